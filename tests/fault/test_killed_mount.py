@@ -42,8 +42,9 @@ class Operations(pyfuse3.Operations):
         return 1
     async def fsyncdir(self, fh, datasync):
         notifier = Notifier(fuse_descriptor())
-        threading.Thread(target=notifier.forget_names, args=({pyfuse3.ROOT_INODE: [b"f"]},)).start()
-        threading.Timer(0.5, lambda: print("stuck", flush=True)).start()
+        thread = threading.Thread(target=notifier.forget_names, args=({pyfuse3.ROOT_INODE: [b"f"]},))
+        thread.start()
+        threading.Timer(0.5, lambda: print("stuck" if thread.is_alive() else "done", flush=True)).start()
         await trio.sleep_forever()
 
 async def main():
@@ -77,11 +78,11 @@ def test_who_waits_for_a_killed_mount_gets_an_error(tmp_path: Path, guarded: str
             os.kill(int(guard), signal.SIGTERM)  # it is deaf to what the group is told
         user = subprocess.Popen([sys.executable, "-c", USER, str(mount)], stderr=subprocess.PIPE, text=True)
         assert process.stdout.readline() == "stuck\n"
+        assert user.poll() is None, "nothing waits for the mount: no power"
         process.kill()
         user.kill()
         if guarded == "alone":
-            time.sleep(1.0)
-            assert user.poll() is None, "nothing waits for the mount: no power"
+            time.sleep(1.0)  # Linux 6.18 leaves both waiting; some later kernels end the connection by themselves
             assert table.is_dead(str(mount))
         process.wait(ENDED_S)
         user.wait(ENDED_S)

@@ -79,6 +79,7 @@ def test_files_are_made_durable_without_the_mount_being_asked_for_their_director
                 f.write(b"x")
                 f.flush()
                 os.fsync(f.fileno())
+            work.stat()  # as older kernels do by themselves, to check permissions
 
     create(range(3))
     woken, quiet = asked()
