@@ -11,8 +11,10 @@ import errno
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import Optional, Protocol
 
+from node.host.direct import PAGE_BYTES, DirectWriter, split
+from node.wire.limits import DIRECT_BYTES_MIN
 from node.wire.types import Buffer
 
 _IOV_MAX = 1024
@@ -87,10 +89,13 @@ class Disk(Protocol):
 class SystemFile:
     """A DiskFile on the host's file system. The descriptor lives as long as anyone holds this object."""
 
-    def __init__(self, path: Path, *, create: bool = False, foreign: bool = False) -> None:
+    def __init__(
+        self, path: Path, *, create: bool = False, foreign: bool = False, direct: Optional[DirectWriter] = None
+    ) -> None:
         """``foreign``: another process's file, of which this one only reads. It may be anything: opening it never
-        waits."""
+        waits. ``direct`` takes large writes."""
         self._fd = -1
+        self._direct = direct
         flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW if foreign else os.O_RDWR
         self._fd = os.open(path, flags | os.O_CLOEXEC | (os.O_CREAT | os.O_EXCL if create else 0), 0o600)
 
@@ -120,6 +125,15 @@ class SystemFile:
         return b"".join(parts)
 
     def pwrite(self, buffers: Sequence[Buffer], offset: int) -> None:
+        if self._direct is not None and sum(map(len, buffers)) >= DIRECT_BYTES_MIN:
+            odd = -offset % PAGE_BYTES
+            head, buffers = split(buffers, odd)
+            self._write_cached(head, offset)
+            done = self._direct.write(self._fd, buffers, offset + odd)
+            buffers, offset = split(buffers, done)[1], offset + odd + done
+        self._write_cached(buffers, offset)
+
+    def _write_cached(self, buffers: Sequence[Buffer], offset: int) -> None:
         for at in range(0, len(buffers), _IOV_MAX):
             group = buffers[at : at + _IOV_MAX]
             todo = sum(memoryview(buffer).nbytes for buffer in group)
@@ -161,12 +175,13 @@ class SystemDisk:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
+        self._direct = DirectWriter()
         if not directory.is_dir():
             directory.mkdir(mode=0o700)
             _fsync_directory(directory.parent)
 
     def open(self, name: str, *, create: bool = False) -> SystemFile:
-        return SystemFile(self._directory / name, create=create)
+        return SystemFile(self._directory / name, create=create, direct=self._direct)
 
     def list(self) -> list[str]:
         return sorted(os.listdir(self._directory))
