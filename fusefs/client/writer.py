@@ -4,7 +4,7 @@ A block takes either of two ways to its servers. *Fan-out*: this client sends it
 first, which passes it on while it stores it, and so on to the last; the answer counts the copies. A chain loads this
 client's line once instead of R times, but is only as fast as its slowest member: so it is an option, only for large
 blocks, and a chain that failed or was slow is made good by fan-out (a put of what is there only touches it), which
-also takes the next blocks for a while.
+also takes the next blocks for a while, and until each of these servers has answered again.
 
 What waits for a server while a request is under way to it goes out together in the next one; full blocks do not
 wait, up to a bound, which is lower where the line is slow (``pace``). A put succeeds when enough servers hold each
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Optional
 
@@ -36,6 +36,7 @@ LONGER_S = 5.0  # by which a deadline is put off at a time
 IN_FLIGHT_MAX = 4  # requests to one server
 BATCH_BYTES = 2 * MIB  # enough waiting to begin another request beside those in flight
 LAG_BYTES_MAX = 8 * MIB  # beyond, a server is not given what is durable without it
+STUCK_BYTES_MAX = 32 * MIB  # nor is that kept until it answers again
 CHAIN_BYTES_MIN = 64 * KIB  # smaller blocks go to each server, many in one request
 CHAIN_TIMEOUT_S = 3.0  # then its blocks are given to each server
 CHAIN_AVOIDED_S = 10.0
@@ -125,6 +126,11 @@ class _Outbox:
         self.pace = Pace(TRY_TIMEOUT_S)
         self.moved_s = -math.inf  # when it took something last
 
+    def shed(self) -> None:
+        """Let go of what is durable without this route; repair brings it there."""
+        self.waiting = deque([item for item in self.waiting if item.needed > 0])
+        self.waiting_bytes = sum([len(item.encoded.frame) for item in self.waiting])
+
 
 class Writer:
     """Puts blocks. Requests run in ``nursery``, so that a caller who is cancelled takes nobody else's block along."""
@@ -136,8 +142,8 @@ class Writer:
         self._placement = placement
         self._nursery = nursery
         self._chain = chain
-        self._avoided: dict[Route, float] = {}  # chains, until when
-        self._outboxes: dict[Route, _Outbox] = {}
+        self._avoided: dict[frozenset[int], float] = {}  # the servers of chains that failed, and when
+        self._outboxes: defaultdict[Route, _Outbox] = defaultdict(_Outbox)
         self._attempts: set[_Round] = set()  # under way
         self.patient_until = 0.0  # puts that wait behind others for so long are on their way all the same
         self._chained = 0
@@ -163,6 +169,7 @@ class Writer:
                 deadline = await self._settled(attempt, deadline)
             finally:
                 self._attempts.discard(attempt)
+                attempt.items.clear()  # they know their round: their bytes would stay until cycles are collected
             epoch = min(epoch or attempt.epoch, attempt.epoch or epoch)
             failed = {encoded.block for encoded, _ in attempt.failed}
             stored |= {one.block: (one, attempt.pg_epoch) for one in blocks if one.block not in failed}
@@ -223,7 +230,7 @@ class Writer:
                 continue
             item = _Item(attempt, encoded, needed, len(servers), self._routes(servers, len(encoded.frame)))
             for route in item.routes:
-                outbox = self._outboxes.setdefault(route, _Outbox())
+                outbox = self._outboxes[route]
                 outbox.waiting.append(item)
                 outbox.waiting_bytes += len(encoded.frame)
                 touched.add(route)
@@ -236,14 +243,23 @@ class Writer:
     def _routes(self, servers: Sequence[int], size_bytes: int) -> Sequence[Route]:
         """The ways of a block: one chain, or each server."""
         chain = tuple(servers)
-        if self._chain and len(chain) > 1 and size_bytes >= CHAIN_BYTES_MIN:
-            if self._avoided.get(chain, 0.0) <= trio.current_time():
-                return (chain,)
+        if self._chain and len(chain) > 1 and size_bytes >= CHAIN_BYTES_MIN and not self._avoids(chain):
+            return (chain,)
         return [(server,) for server in servers]
+
+    def _avoids(self, chain: Route) -> bool:
+        """Whether a chain of these servers, in any order, has failed lately, or one of them has been silent since."""
+        failed_s = self._avoided.get(frozenset(chain))
+        return failed_s is not None and (
+            trio.current_time() < failed_s + CHAIN_AVOIDED_S
+            or any(self._outboxes[(server,)].moved_s < failed_s for server in chain)
+        )
 
     def _pump(self, route: Route) -> None:
         """Begin requests as far as the rule of natural batching allows."""
         outbox = self._outboxes[route]
+        if outbox.waiting_bytes > STUCK_BYTES_MAX:
+            outbox.shed()
         while outbox.waiting and (
             not outbox.in_flight
             or (
@@ -305,7 +321,7 @@ class Writer:
                 failure = FsError(Code.PROTOCOL, f"{len(codes)} codes for {len(batch)} blocks")
                 codes = copies = ()
         except FsError as error:
-            failure = error
+            failure = FsError(error.code, error.detail)  # without the traceback, which would keep the batch alive
             if error.code is Code.TIMEOUT:
                 outbox.pace.missed()
         except Exception:  # a bug costs these blocks this attempt, not the mount
@@ -343,9 +359,14 @@ class Writer:
             if codes and codes[index] == Code.STALE_EPOCH:
                 item.chained(epoch, made, len(route), _error_of(codes[index], name))
                 continue
-            self._avoided[route] = trio.current_time() + CHAIN_AVOIDED_S
+            self._avoided[frozenset(route)] = trio.current_time()
             error = FsError(Code.UNREACHABLE, f"a chain from {name} made {made} of {len(route)} copies")
             item.chained(epoch, made, len(route), error)  # whether that is final shows when each server is asked
+        if self._avoids(route):  # what waits for it would only wait as long again
+            outbox = self._outboxes[route]
+            waiting, outbox.waiting, outbox.waiting_bytes = outbox.waiting, deque(), 0
+            for item in waiting:
+                item.chained(epoch, 0, len(route), FsError(Code.UNREACHABLE, f"a chain from {name} has failed"))
 
     def statistics(self) -> dict[str, Any]:
         return {

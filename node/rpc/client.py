@@ -73,6 +73,10 @@ class _Request:
         self.timeout_s = timeout_s
         self.task: trio.lowlevel.Task | None = None
 
+    def unload(self) -> None:
+        """It was sent, or never will be. A timer may keep this for long, and must not keep its payload."""
+        self.body, self.data = b"", ()
+
     def __lt__(self, other: _Request) -> bool:
         return self.number < other.number
 
@@ -256,7 +260,7 @@ class Connection:
         if sent:
             self._flying[entry.number] = entry
             self._flying_bytes += entry.weight
-            entry.body, entry.data = b"", ()  # a timer may keep the entry for long after its payload was sent
+            entry.unload()
         return sent
 
     def _put(self, kind: int, body: bytes, data: Sequence[Buffer] = (), **fields: int) -> bool:
@@ -276,6 +280,7 @@ class Connection:
 
     def _finish(self, entry: _Request, result: outcome.Outcome[Reply]) -> None:
         task, entry.task = entry.task, None
+        entry.unload()
         if task is not None:
             trio.lowlevel.reschedule(task, result)
 
@@ -285,6 +290,7 @@ class Connection:
     def _abandon(self, entry: _Request) -> None:
         """Nobody waits any more. In flight it keeps its credit until the peer is done with it, or long overdue."""
         entry.task = None
+        entry.unload()
         entry.deadline = trio.current_time() + HEARTBEAT_TIMEOUT_S
         self._watch(entry)
 

@@ -8,6 +8,7 @@ import random
 import pytest
 import trio.testing
 
+from fusefs.client.writer import CHAIN_AVOIDED_S, CHAIN_TIMEOUT_S
 from metadata import api
 from node.wire.errors import Code, FsError
 from node.wire.limits import BLOCK_BYTES_MAX
@@ -88,4 +89,26 @@ async def test_two_failures_are_told(autojump_clock: object) -> None:
         for ident in (2, 3):
             world.stores[ident].before.clear()
         await volume.fsync(handle)
+        await volume.release(handle)
+
+
+async def test_a_member_that_hangs_is_waited_for_once(autojump_clock: object) -> None:
+    world = World(servers=3, replicas=3)
+    world.stores[2].before.append(Gate(lambda request: isinstance(request, storage.Put)))
+    async with world.mount(chain=True) as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+
+        async def write(seed: int) -> tuple[float, int]:
+            """How long it takes, and how many blocks go by chain."""
+            await trio.sleep(2 * CHAIN_AVOIDED_S)
+            began_s, before = trio.current_time(), volume.statistics()["writer"]["chained"]
+            await volume.write(handle, 0, random.Random(seed).randbytes(12 * MIB))
+            await volume.fsync(handle)
+            return trio.current_time() - began_s, volume.statistics()["writer"]["chained"] - before
+
+        assert (await write(1))[0] < 1.5 * CHAIN_TIMEOUT_S
+        assert await write(2) == (0, 0)
+        world.stores[2].before.clear()
+        await write(3)
+        assert await write(4) == (0, 12)
         await volume.release(handle)
