@@ -35,7 +35,9 @@ from metadata.state.machine import Machine, Outcome
 from metadata.store.disk import FatalDiskError
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
-from node.wire.limits import RAFT_TICK_S, READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX
+from node.wire.limits import (
+    RAFT_TICK_S, READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX, UNAPPLIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX,
+)
 
 log = get_logger(__name__)
 
@@ -100,6 +102,7 @@ class Node:
         self._reads = Reads(READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX)
         self._stuck: Optional[StorageAppend] = None  # written, but the disk is full: not durable yet
         self._held: dict[int, Message] = {}  # to each follower: an append that tells only the commit index
+        self._unapplied: list[StorageApply] = []  # of a follower: committed, and waiting for more
         self._unfit: Optional[Exception] = None  # why this member must end
         self._campaign_in = 0  # ticks until this member campaigns for a leader that was lost, 0: it does not
         self._audited = machine.audited.index
@@ -270,6 +273,7 @@ class Node:
         self.stable.maintain(now_s)
 
     def _tick(self) -> None:
+        self._catch_up()
         self._hooks.tick()
         self._flush_held()
         if self.stable.store.damaged and self.role is Role.FOLLOWER:
@@ -290,7 +294,9 @@ class Node:
         for state in ready.read_states:
             self._reads.confirmed(state.context, state.index)
         if ready.apply is not None:
-            self._apply(ready.apply)
+            self._unapplied.append(ready.apply)
+            if not self._may_wait(ready.apply):
+                self._catch_up()
         self._reads.applied(self.stable.applied)
 
     # --- the disk --------------------------------------------------------------------------------------------
@@ -324,6 +330,7 @@ class Node:
         return True
 
     def _install(self, meta: SnapshotMeta) -> None:
+        self._catch_up()
         log.info("installing a snapshot", index=meta.index, term=meta.term)
         self.stable.install(meta, self._hooks.loaded(meta))
         self.machine.reload()
@@ -359,9 +366,12 @@ class Node:
             self._hooks.send(now)
 
     def _tells_only_commit(self, message: Message) -> bool:
-        """Whether the follower is known to have all that the leader has: then this is no probe and no repetition."""
+        """Whether the follower has all that the leader has, or was sent it: of two followers one is always the later.
+        Where that was lost, this append finds it out a tick later, or the next one does."""
         progress = self.core.progress.get(message.to)
-        return progress is not None and progress.state == State.REPLICATE and progress.match == message.index
+        if progress is None or progress.state != State.REPLICATE:
+            return False
+        return message.index in (progress.match, self.core.log.last)
 
     def _flush_held(self) -> None:
         if self._held:
@@ -369,6 +379,21 @@ class Node:
             self._hooks.send(held)
 
     # --- the state machine -----------------------------------------------------------------------------------
+
+    def _may_wait(self, work: StorageApply) -> bool:
+        """Nobody waits for the state of a follower, and small entries cost less in a row than each after its own sync.
+        They wait until the next tick at most."""
+        return (
+            self.role is Role.FOLLOWER
+            and self.core.log.applying_bytes < UNAPPLIED_BYTES_MAX
+            and work.entries[-1].index - self.stable.applied < UNAPPLIED_ENTRIES_MAX
+            and all([entry.kind != EntryKind.CONF for entry in work.entries])
+        )
+
+    def _catch_up(self) -> None:
+        """Apply all that the core has handed out."""
+        while self._unapplied:
+            self._apply(self._unapplied.pop(0))
 
     def _apply(self, work: StorageApply) -> None:
         apply, applied = self.machine.apply, self._proposals.applied
@@ -405,6 +430,7 @@ class Node:
     # --- leadership ------------------------------------------------------------------------------------------
 
     def _take_role(self, leader: int, role: Role) -> None:
+        self._catch_up()
         led, self.role, self.leader = self.role is Role.LEADER, role, leader
         if leader:
             self._campaign_in = 0

@@ -11,10 +11,11 @@ import trio
 
 from metadata import api
 from metadata.raft.core import Role
+from metadata.raft.messages import Kind, Message
 from metadata.server.peers import Wiped
 from metadata.store.replay import Damaged
 from node.wire.errors import Code, FsError
-from node.wire.limits import RAFT_ELECTION_TICKS, RAFT_TICK_S
+from node.wire.limits import RAFT_ELECTION_TICKS, RAFT_TICK_S, UNAPPLIED_ENTRIES_MAX
 from tests.unit.metaserver.test_member import FaultyDisk
 from tests.unit.metaserver.world import Session, World, make, world
 
@@ -39,6 +40,43 @@ async def test_members_agree(tmp_path: Path) -> None:
             await session.do(make(b"%d" % number))
         await caught_up(made, 1, 2, 3)
         assert len({node_of(made, number).machine.digest() for number in (1, 2, 3)}) == 1
+
+
+async def test_an_entry_is_one_append_to_each_follower(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also to the one whose answer the leader does not wait for: that it is committed comes with the next."""
+    async with world(tmp_path, 3) as made:
+        session = await Session.open(made)
+        await caught_up(made, 1, 2, 3)
+        leader = await made.leader()
+        late = node_of(made, leader % 3 + 1)
+        heard: list[Message] = []
+        with monkeypatch.context() as patch:
+            patch.setattr(late, "step", heard.append)
+            for number in (1, 2, 3):
+                patch.setattr(node_of(made, number), "_tick", lambda: None)
+            for number in range(10):
+                await session.do(make(b"%d" % number))
+        assert sum(message.kind == Kind.APPEND and not message.entries for message in heard) <= 1
+        await caught_up(made, 1, 2, 3)  # though all of them were lost
+
+
+async def test_a_follower_applies_what_has_collected_before_it_leads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with world(tmp_path, 3) as made:
+        session = await Session.open(made)
+        leader = await made.leader()
+        heir = node_of(made, leader % 3 + 1)
+        monkeypatch.setattr(heir, "_tick", lambda: None)
+        lags = []
+        for number in range(2 * UNAPPLIED_ENTRIES_MAX + 5):
+            await session.do(make(b"%d" % number))
+            lags.append(heir.core.log.applying - heir.machine.applied)
+        assert 1 < max(lags) < UNAPPLIED_ENTRIES_MAX
+        node_of(made, leader).core.transfer_leader(heir.member)
+        await made.until(lambda: heir.settled)
+        for number in range(len(lags)):
+            assert isinstance(await session.look(b"%d" % number), api.AttrResult)
 
 
 async def test_a_follower_names_the_leader(tmp_path: Path) -> None:
