@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from metadata.api import Extent
@@ -15,6 +16,8 @@ from node.wire.limits import BLOCK_BYTES_MAX, FILE_BYTES_MAX
 from node.wire.types import BLOCK_ID_BYTES
 
 CHUNK = BLOCK_BYTES_MAX
+
+_offset = attrgetter("offset")
 
 
 class Amended(NamedTuple):
@@ -187,12 +190,7 @@ def covered(extents: Iterable[Extent]) -> int:
 
 def meeting(extents: Sequence[Extent], low: int, high: int) -> tuple[int, int]:
     """Where those that meet [low, high) begin and end; they are in order."""
-    return bisect_right(extents, low, key=_end), bisect_left(extents, high, key=_offset)
-
-
-def _offset(extent: Extent) -> int:
-    return extent.offset
-
-
-def _end(extent: Extent) -> int:
-    return extent.offset + extent.length
+    first = bisect_right(extents, low, key=_offset)
+    if first and extents[first - 1].offset + extents[first - 1].length > low:
+        first -= 1
+    return first, bisect_left(extents, high, key=_offset)

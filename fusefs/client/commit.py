@@ -82,16 +82,18 @@ class Group:
 
     @property
     def bytes(self) -> int:
-        return sum(run.end - run.start for run in self.runs)
+        return sum([run.end - run.start for run in self.runs])
 
     def shift(self, delta: int) -> None:
         for run in self.runs:
             run.start += delta
             run.end += delta
 
-    def extents(self) -> Iterator[Extent]:
+    def extents(self) -> list[Extent]:
+        extents: list[Extent] = []
         for run, encoded in zip(self.runs, self.encoded):
-            yield from chunking.extents_of(run.start, encoded.block, encoded.length)
+            extents += chunking.extents_of(run.start, encoded.block, encoded.length)
+        return extents
 
 
 def runs_of(pieces: Iterable[Piece]) -> Iterator[Run]:
@@ -261,32 +263,28 @@ class Committer:
         return unsure
 
     async def _count(self, file: File, group: Group, chunks: Sequence[int], deadline: float) -> None:
-        """Count exactly, on what is committed now."""
-        wanted = set(chunks)
+        """Count exactly, on what is committed now, and without waiting for the journal, which may come to wait for this
+        file meanwhile."""
+        try:
+            found = await self._reader.chunks(file.ino, chunks, deadline)
+        except FsError as error:
+            if error.code is Code.STALE and in_journal(file):
+                return  # which has yet to make it: nothing of it is there
+            raise
         for chunk, runs in _by_chunk(group.runs):
-            if chunk not in wanted:
+            if chunk not in found:
                 continue
-            start = chunk * BLOCK_BYTES_MAX
-            try:
-                attr, extents = await self._extents(file, start, start + BLOCK_BYTES_MAX, deadline)
-            except FsError as error:
-                if error.code is Code.STALE and in_journal(file):
-                    continue  # which has yet to make it: nothing of it is there
-                raise
+            start, (attr, extents) = chunk * BLOCK_BYTES_MAX, found[chunk]
             if file.append_base is not None and attr.size > start:
                 # An append lands in the chunk of the true end, which need not be the one we believe in
-                start = attr.size - attr.size % BLOCK_BYTES_MAX
+                last = chunking.chunk_of(attr.size)
                 runs = [Run(attr.size, attr.size + 1, [])]
-                if start != chunk * BLOCK_BYTES_MAX:
-                    _, extents = await self._extents(file, start, start + BLOCK_BYTES_MAX, deadline)
+                if last != chunk:
+                    _, extents = (await self._reader.chunks(file.ino, (last,), deadline))[last]
             count = chunking.extents_after(extents, [(run.start, run.end) for run in runs])
             file.extents[chunk] = count
             if count > chunking.extents_max(chunk):
                 group.crowded.add(chunk)
-
-    async def _extents(self, file: File, start: int, end: int, deadline: float) -> tuple[Attr, list[Extent]]:
-        # What is committed, and without waiting for the journal, which may come to wait for this file meanwhile
-        return await self._reader.extents(file.ino, start, end, deadline, journal=True)
 
     async def commit(
         self, file: File, groups: Sequence[Group], ops: tuple[Op, ...], deadline: float
@@ -373,14 +371,14 @@ class Committer:
         base = None if groups[0].placed else file.append_base
         return Commit(
             file.ino,
-            tuple(extent for group in groups for extent in group.extents()),
+            tuple([extent for group in groups for extent in group.extents()]),
             groups[-1].end,
             groups[-1].mtime_ns or _mtime_ns(file, groups),
-            min(group.touched.epoch for group in groups),
+            min([group.touched.epoch for group in groups]),
             append=base is not None,
             expected_size=base or 0,
             base_version=base_version,
-            pg_epoch=min(group.touched.pg_epoch for group in groups),
+            pg_epoch=min([group.touched.pg_epoch for group in groups]),
             data=b"".join([plain for group in groups for plain in group.data]),
         )
 

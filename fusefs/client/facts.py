@@ -15,7 +15,7 @@ from typing import NamedTuple, Optional
 from msgspec.structs import replace
 
 from metadata.api import Attr, Commit, Committed, Extent, Op, PunchHole, Result, SetAttr
-from metadata.extents import erase, meeting, overlay
+from metadata.extents import amend, erase, meeting
 
 NO_END = 1 << 63
 ABSENT = 0  # instead of an inode number: there is no such name
@@ -24,7 +24,7 @@ _RECORD_BYTES = 700
 _NAME_BYTES = 130
 _EXTENT_BYTES = 220
 RECALLED_MAX = 1024  # inodes
-OVERLAID_MAX = 64  # extents of a file; with more it costs less to ask where its data is
+OVERLAID_MAX = 16_384  # extents of a file; with more it costs less to ask where its data is
 
 
 class Layout(NamedTuple):
@@ -264,18 +264,15 @@ class Facts:
         record = self._records.get(ino)
         if record is None or record.layout is None or not extents:
             return
-        if moved:
+        layout, old = record.layout, record.layout.extents
+        first, last = meeting(old, extents[0].offset, extents[-1].offset + extents[-1].length)
+        if moved or (first < len(old) and len(old) > OVERLAID_MAX):
             self.put_layout(ino, None)
             return
-        layout = record.layout
-        end = layout.extents[-1].offset + layout.extents[-1].length if layout.extents else 0
-        known = layout.start == 0 and layout.end == NO_END
-        if known and extents[0].offset >= end:
-            self.put_layout(ino, layout._replace(extents=layout.extents + tuple(extents)))
-        elif known and len(layout.extents) + len(extents) <= OVERLAID_MAX:
-            self.put_layout(ino, layout._replace(extents=tuple(overlay(layout.extents, extents))))
-        else:
-            self.put_layout(ino, None)
+        new = old[:first] + tuple(amend(old[first:last], extents).extents if first < last else extents) + old[last:]
+        if layout.start or layout.end != NO_END:
+            new = tuple(extents_in(new, layout.start, layout.end))
+        self.put_layout(ino, Layout(layout.data_version, layout.start, layout.end, new))
 
     def put_target(self, ino: int, target: bytes) -> None:
         """The target of a symbolic link."""

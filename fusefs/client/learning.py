@@ -9,7 +9,9 @@ from typing import Optional
 from fusefs.client.facts import ABSENT, NO_END, Layout
 from fusefs.client.leases import Change, Leases, Name, Ticket
 from metadata import api
+from metadata.extents import CHUNK, erase
 from node.wire.errors import Code
+from node.wire.limits import CHUNK_EXTENTS_MAX
 
 _DOTS = (b".", b"..")
 LOCK_OPS = (api.Lock, api.Unlock, api.CancelLock, api.PutLocks)
@@ -142,10 +144,11 @@ def _extents(leases: Leases, ticket: Ticket, query: api.GetExtents, result: api.
         if known.start <= start and end <= known.end:
             return
         if known.start <= start <= known.end:  # goes on where the known part ends
-            kept = tuple(extent for extent in known.extents if extent.offset + extent.length <= start)
-            at = kept[-1].offset + kept[-1].length if kept else 0
-            extents = kept + tuple(extent for extent in extents if extent.offset >= at)
+            anew = min(start, extents[0].offset) if extents else start
+            extents = (*erase(known.extents, anew, NO_END), *extents)
             start = known.start
+        elif query.length <= CHUNK and len(known.extents) > CHUNK_EXTENTS_MAX:
+            return  # one read somewhere else is not worth all that is known
     facts.put_layout(query.ino, Layout(result.attr.data_version, start, end, tuple(extents)))
 
 

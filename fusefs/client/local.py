@@ -414,7 +414,8 @@ def _stored(record: Record, runs: Sequence[Run], counted: bool) -> int:
     if layout is None or not counted:
         size = max(record.attr.size, runs[-1][1] if runs else 0)
         return min(record.attr.stored + sum(stop - start for start, stop in runs), max(size, record.attr.stored))
-    return _covered(layout.extents, runs)
+    near = extents_in(layout.extents, runs[0][0], runs[-1][1]) if runs and layout.extents else ()
+    return covered(layout.extents) - covered(near) + _covered(near, runs)
 
 
 def _covered(extents: Sequence[Extent], runs: Sequence[Run]) -> int:

@@ -17,6 +17,7 @@ from fusefs.client.blocks import SMALL_BLOCK_BYTES, Blocks
 from fusefs.client.chunking import chunk_of
 from fusefs.client.codec import join
 from fusefs.client.dirty import Piece
+from fusefs.client.facts import extents_in
 from fusefs.client.files import File
 from fusefs.client.handles import Handle
 from fusefs.client.neighbours import FILE_BYTES_MAX, Neighbours
@@ -24,14 +25,18 @@ from fusefs.client.readplan import Segment, plan
 from fusefs.client.session import Session
 from metadata.api import Attr, Extent, Extents, GetExtents
 from node.wire.errors import Code, FsError
-from node.wire.limits import BLOCK_BYTES_MAX, COMPACT_EXTENTS_MIN
+from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, COMPACT_EXTENTS_MIN
 from node.wire.types import Buffer
 
 EXTENTS_AHEAD_CHUNKS = 256  # of which a sequential reader learns the extents at once
-EXTENTS_AROUND_CHUNKS = 1024  # of which a random reader does
+EXTENTS_AROUND_CHUNKS = 1024  # a window: a random reader learns them from its beginning on
+EXTENTS_KNOWN_MAX = 65_536  # of one file, by learning more and more
+PAGE_READS = 7  # a page of extents costs as much as so many questions for one read
 AHEAD_EVERY_S, AROUND_EVERY_S = 0.1, 1.0  # at most, for one file: where others write, what was learnt is soon old
+ELSEWHERE_EVERY_S = 60.0  # where much that was learnt is given up for it
 EXPECT_EVERY_S = 0.25
 WIDE_MAX = 256
+CHUNKS_AT_ONCE = 32
 
 
 class Missed(Exception):
@@ -72,6 +77,7 @@ class Reader:
         self.fragmented: Callable[[int, int], None] = lambda ino, chunk: None  # is told chunks of many extents
         self._wide: OrderedDict[int, float] = OrderedDict()  # file -> when much was asked for last
         self._expected: OrderedDict[int, float] = OrderedDict()  # and when it was asked where its blocks lie
+        self._beyond = 0  # random reads behind what is known of their files
 
     async def read(
         self, file: File, handle: Handle, offset: int, length: int, *, placed: bool = True, held: bool = False
@@ -123,7 +129,7 @@ class Reader:
             return b""
         near = [extent for extent in extents if extent.offset < end]
         if attr.size > BLOCK_BYTES_MAX and near and self._blocks.short.hopes(near[-1].block):
-            self._expect(file.ino, offset, attr.size, extents)
+            self._expect(file.ino, offset, extents)
         segments = plan(pieces, near, offset, end)
         whole = ahead > 0 or length >= BLOCK_BYTES_MAX // 2
         if ahead:
@@ -137,17 +143,16 @@ class Reader:
                 raise
             raise Missed(error, near) from None
 
-    def _expect(self, ino: int, offset: int, size: int, extents: Sequence[Extent]) -> None:
+    def _expect(self, ino: int, offset: int, extents: Sequence[Extent]) -> None:
         """A file of some size is read: its large blocks may lie on this host, those around this place as well."""
         if not _seldom(self._expected, ino, EXPECT_EVERY_S):
             return
         window = EXTENTS_AROUND_CHUNKS * BLOCK_BYTES_MAX
         start = offset - offset % window
-        until = min(start + window, size)
-        known = self._session.leases.layout(ino, start, until, self._session.now_s())
-        known = known or self._known(ino, offset, min(offset + 1, until), until)
-        around = known[1] if known is not None else extents
-        self._blocks.short.expect([extent.block for extent in around if extent.block_length > SMALL_BLOCK_BYTES])
+        record = self._session.leases.facts.peek(ino)  # a guess does no harm here, so no lease is asked for
+        if record is not None and record.layout is not None:
+            extents = [*extents, *extents_in(record.layout.extents, start, start + window)]
+        self._blocks.short.expect({one.block: None for one in extents if one.block_length > SMALL_BLOCK_BYTES})
 
     def _tell_fragmented(self, ino: int, extents: Sequence[Extent]) -> None:
         counts: dict[int, int] = {}
@@ -166,13 +171,12 @@ class Reader:
         *,
         ahead: int = 0,
         wide: bool = False,
-        journal: bool = False,
         held: bool = False,
     ) -> tuple[Attr, list[Extent]]:
         """Return attributes and the extents that meet [offset, end), perhaps some of ``ahead`` chunks beyond.
 
         Where they are leased, and with ``wide``, more is asked for than is needed now: all of a file that is not large,
-        much of a large one. ``journal`` and ``held``: as in Session.read.
+        much of a large one. ``held``: as in Session.read.
         """
         until = end + ahead * BLOCK_BYTES_MAX
         known = self._known(ino, offset, end, until)
@@ -183,17 +187,18 @@ class Reader:
             until = end + EXTENTS_AHEAD_CHUNKS * BLOCK_BYTES_MAX
         elif wide and not ahead and (around := self._around(ino, offset)) is not None:
             await self._session.query(GetExtents(ino, *around), Extents, deadline, held=held)
+            self._expected.pop(ino, None)
             known = self._known(ino, offset, end, until)
             if known is not None:
                 return known
-        return await self.committed(ino, offset, end, deadline, until=until, journal=journal, held=held)
+        return await self.committed(ino, offset, end, deadline, until=until, held=held)
 
     async def committed(
         self, ino: int, offset: int, end: int, deadline: float, *, until: int = 0, journal: bool = False,
         held: bool = False,
     ) -> tuple[Attr, list[Extent]]:
         """As ``extents``, as the service has it, which what leases say may be ahead of; of what lies beyond, up to
-        ``until``, as much as comes by itself."""
+        ``until``, as much as comes by itself. ``journal``: as in Session.read."""
         extents: list[Extent] = []
         at, until = offset, max(until, end)
         while True:
@@ -206,6 +211,24 @@ class Reader:
             if at >= end:
                 return page.attr, extents
 
+    async def chunks(self, ino: int, chunks: Sequence[int], deadline: float) -> dict[int, tuple[Attr, list[Extent]]]:
+        """Return ``extents`` of each of these chunks, on behalf of the journal; many are asked for in one question."""
+        starts = {chunk: chunk * BLOCK_BYTES_MAX for chunk in chunks}
+        found: dict[int, tuple[Attr, list[Extent]]] = {}
+        for chunk, start in starts.items():
+            if (known := self._known(ino, start, start + BLOCK_BYTES_MAX, start + BLOCK_BYTES_MAX)) is not None:
+                found[chunk] = known
+        unknown = [chunk for chunk in starts if chunk not in found]
+        for at in range(0, len(unknown), CHUNKS_AT_ONCE):
+            queries = [GetExtents(ino, starts[chunk], BLOCK_BYTES_MAX) for chunk in unknown[at : at + CHUNKS_AT_ONCE]]
+            for query, page in zip(queries, await self._session.read(*queries, deadline=deadline, journal=True)):
+                start, end = query.offset, query.offset + query.length
+                if isinstance(page, Extents) and not page.more:
+                    found[chunk_of(start)] = page.attr, list(page.extents)
+                else:  # the answer was full, or this raises what is wrong
+                    found[chunk_of(start)] = await self.committed(ino, start, end, deadline, journal=True)
+        return found
+
     def _known(self, ino: int, offset: int, end: int, until: int) -> Optional[tuple[Attr, list[Extent]]]:
         """What leases say of [offset, end), and of what follows up to ``until`` as far as it is known."""
         leases, now_s = self._session.leases, self._session.now_s()
@@ -217,13 +240,22 @@ class Reader:
         return known if until <= end else more
 
     def _around(self, ino: int, offset: int) -> Optional[tuple[int, int]]:
-        """What to ask for around a random read: the chunks of the file that lie with it in one window. None: there is
-        no sense in it."""
-        attr = self._session.leases.attr(ino, self._session.now_s())
-        if attr is None or attr.size <= BLOCK_BYTES_MAX or not self._may_widen(ino, AROUND_EVERY_S):
+        """What to ask for beside a random read: a page from the window on that it lies in. Where that is not all of the
+        file, the next page after as many reads beyond as it costs. None: there is no sense in it."""
+        leases = self._session.leases
+        attr = leases.attr(ino, self._session.now_s())
+        if attr is None or attr.size <= BLOCK_BYTES_MAX or offset >= attr.size:
             return None
-        window = EXTENTS_AROUND_CHUNKS * BLOCK_BYTES_MAX
-        return offset - offset % window, window
+        known = leases.facts.take(ino).layout
+        start = offset - offset % (EXTENTS_AROUND_CHUNKS * BLOCK_BYTES_MAX)
+        every_s = AROUND_EVERY_S
+        if known is not None and len(known.extents) >= EXTENTS_KNOWN_MAX // 2:
+            every_s = ELSEWHERE_EVERY_S
+        if known is not None and len(known.extents) > CHUNK_EXTENTS_MAX and known.start <= offset:
+            if len(known.extents) + chunk_of(offset - known.end) < EXTENTS_KNOWN_MAX:
+                self._beyond += 1
+                return None if self._beyond % PAGE_READS else (known.end, max(attr.size - known.end, 1))
+        return (start, attr.size - start) if self._may_widen(ino, every_s) else None
 
     def _may_widen(self, ino: int, every_s: float) -> bool:
         """Whether much may be asked for now; then it counts as asked."""
