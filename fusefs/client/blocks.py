@@ -161,6 +161,7 @@ class Blocks:
     def _batches(self, blocks: Sequence[tuple[bytes, int]]) -> None:
         """Ask for blocks that are not on their way, those of one server together."""
         batches: dict[int, list[tuple[bytes, int]]] = {}
+        sizes: dict[int, int] = {}  # of each of them, in bytes
         for block, length in blocks:
             if block in self._fetches:
                 continue  # named twice
@@ -170,10 +171,11 @@ class Blocks:
                 continue
             self._fetches[block] = _Fetch(length)
             server = next((one for one in servers if one in batches), servers[0])  # of its replicas one that is asked
-            if sum(size for _, size in batches.get(server, ())) + length > BATCH_BYTES_MAX and server in batches:
+            if server in batches and sizes[server] + length > BATCH_BYTES_MAX:
                 self._nursery.start_soon(self._fetch_batch, server, batches.pop(server))
                 server = servers[0]
             batch = batches.setdefault(server, [])
+            sizes[server] = length + (sizes[server] if batch else 0)
             batch.append((block, length))
             if len(batch) == BATCH_BLOCKS_MAX:
                 self._nursery.start_soon(self._fetch_batch, server, batches.pop(server))

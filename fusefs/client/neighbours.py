@@ -139,6 +139,7 @@ class Neighbours:
         self._tour = Tour()
         self._following = Following(session, blocks, nursery, order, self._larger)
         self._parents: OrderedDict[int, int] = OrderedDict()  # directory -> the one in which it was listed last
+        self._inside: dict[int, tuple[tuple[int, bool], list[int]]] = {}  # of ``_directories``, and as of when
         self._credit = 0  # what was of use, less what was fetched for the first file of a directory
         self._files = 0
         self._hits = 0
@@ -236,11 +237,14 @@ class Neighbours:
         left, left_bytes = self._window(), WINDOW_BYTES_MAX
         chosen: list[tuple[_Walk, list[Attr]]] = []
         for directory in islice(self._tour.beyond(self._onward), TOUR_MAX):
+            if directory in self._walks:
+                self._tour.fetched(directory, 0)
+                continue
             page = leases.listing(directory, b"", LITTLE_MAX + left, now_s)
             if page is None or left < WINDOW_MIN or left_bytes <= 0:
                 break
             here: list[tuple[_Walk, list[Attr]]] = []
-            if directory not in self._walks and any(_is_small(attr) for _, attr in page[0]):
+            if any(_is_small(attr) for _, attr in page[0]):
                 walk = self._walk(directory)
                 here = self._choose(walk, self._around(directory, walk.course, LITTLE_MAX + left), left, True)
                 if here and not walk.few:
@@ -295,8 +299,21 @@ class Neighbours:
 
     def _directories(self, parent: int) -> list[int]:
         """Those in a directory, in the order in which they are gone through."""
-        page = self._session.leases.listing(parent, b"", SIBLINGS_MAX, self._session.now_s())
-        return [] if page is None else self._hold(parent, self._order.sort([attr for _, attr in page[0]]))
+        leases, now_s = self._session.leases, self._session.now_s()
+        attr = leases.attr(parent, now_s)
+        if attr is not None and attr.nlink <= 2:  # each directory in it is a link
+            return []
+        state = 0 if attr is None else attr.data_version, self._order.by_inode
+        known = self._inside.pop(parent, None)
+        if attr is None or known is None or known[0] != state:  # what is old might lead in a circle
+            page = leases.listing(parent, b"", SIBLINGS_MAX, now_s)
+            if page is None:
+                return []
+            known = state, self._hold(parent, self._order.sort([attr for _, attr in page[0]]))
+        self._inside[parent] = known
+        if len(self._inside) > TOUR_MAX:
+            del self._inside[next(iter(self._inside))]
+        return known[1]
 
     async def _fetch(self, chosen: list[tuple[_Walk, list[Attr]]]) -> None:
         try:

@@ -7,6 +7,7 @@ which of the two keeps its direction where the other one does not. Pure; a guess
 from __future__ import annotations
 
 from collections.abc import Iterable
+from operator import attrgetter
 from typing import Any
 
 from metadata.api import Attr
@@ -47,8 +48,4 @@ class Order:
 
     def sort(self, listed: Iterable[Attr]) -> list[Attr]:
         """What a listing has, in the order in which somebody will come to it."""
-        return sorted(listed, key=_ino) if self.by_inode else list(listed)
-
-
-def _ino(attr: Attr) -> int:
-    return attr.ino
+        return sorted(listed, key=attrgetter("ino")) if self.by_inode else list(listed)
