@@ -46,7 +46,7 @@ class OwnedSocket:
         self._heads = heads
         self._receive = receive
         self._turn = turn
-        self._events: Callable[[], int] = functools.partial(_get_int, sock, int(zmq.EVENTS))
+        self._readable = functools.partial(zmq.zmq_poll, [(sock, _POLLIN)], 0)  # EVENTS, without its enumeration
         self._awake = True  # the owner will look at EVENTS before it waits
         self._park: trio.CancelScope | None = None
         self.received = 0
@@ -67,12 +67,12 @@ class OwnedSocket:
         else:
             send(last, _NOBLOCK)
         self.sent += 1
-        if not self._awake and self._events() & _POLLIN:
+        if not self._awake and self._readable():
             self.wake()
 
     def takes_messages(self) -> bool:
         """Whether a send would succeed."""
-        return bool(self._events() & _POLLOUT)
+        return bool(_get_int(self.sock, zmq.EVENTS) & _POLLOUT)
 
     def wake(self) -> None:
         """Make the owner take another turn."""
@@ -87,49 +87,47 @@ class OwnedSocket:
 
     async def run(self) -> None:
         """Own the socket until cancelled; does not close it."""
-        sock = self.sock
-        descriptor = _get_int(sock, int(zmq.FD))
+        descriptor = _get_int(self.sock, zmq.FD)
+        while True:
+            with trio.CancelScope() as self._park:  # one for many waits: it costs more than a small message
+                await self._serve(descriptor, self._park)
+
+    async def _serve(self, descriptor: int, park: trio.CancelScope) -> None:
+        """Take turns until ``park`` is cancelled. Its deadline is never put off: a turn too many does no harm."""
+        due = math.inf
         while True:
             self._awake = True
             self.drain()
             deadline = self._turn()
-            if self._events() & _POLLIN:
+            if self._readable():
                 await trio.lowlevel.checkpoint()
                 continue
-            if deadline <= trio.current_time():
-                await trio.lowlevel.checkpoint()
-                continue
-            self._park = trio.CancelScope(deadline=deadline)
+            if deadline < due:
+                park.deadline = due = deadline
             self._awake = False
-            with self._park:
-                await trio.lowlevel.wait_readable(descriptor)
-            self._park = None
+            await trio.lowlevel.wait_readable(descriptor)
             self.wakes += 1
 
     def drain(self) -> None:
         """Receive what is there. From another task than the owner's too: what comes later is a new edge for it."""
+        recv = self.sock.recv
         for _ in range(_DRAIN_MAX):
             try:
-                first = self.sock.recv(_NOBLOCK)
+                frame = recv(_NOBLOCK, copy=False)
             except zmq.Again:
                 return
+            heads = [frame.bytes]
+            data: list[memoryview] = []
+            while frame.more:
+                frame = recv(_NOBLOCK, copy=False)
+                if len(heads) < self._heads:
+                    heads.append(frame.bytes)
+                elif len(data) <= FRAME_PARTS_MAX:  # one more than allowed is enough to be refused
+                    data.append(frame.buffer)
             self.received += 1
-            self._receive(*self._rest(first))
-
-    def _rest(self, first: bytes) -> tuple[list[bytes], list[memoryview]]:
-        sock = self.sock
-        heads = [first]
-        data: list[memoryview] = []
-        more = sock.get(zmq.RCVMORE)
-        while more and len(heads) < self._heads:
-            heads.append(sock.recv(_NOBLOCK))
-            more = sock.get(zmq.RCVMORE)
-        while more:
-            frame = sock.recv(_NOBLOCK, copy=False)
-            more = frame.more
-            if len(data) <= FRAME_PARTS_MAX:  # one more than allowed is enough to be refused
-                data.append(frame.buffer)
-        return heads, data
+            self._receive(heads, data)
+            if not self._readable():  # cheaper than the exception
+                return
 
 
 def never() -> float:
