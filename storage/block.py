@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Generator, Sequence
+from itertools import accumulate
 from typing import NamedTuple, NoReturn, Optional, TypeVar
 
 import lz4.block
@@ -187,16 +188,7 @@ def verify(encoded: Buffer, block_id: bytes, raw_length: int) -> None:
         _corrupt(block_id, f"has {table.length} bytes, announced were {raw_length}")
     if table.first or table.count != table.pieces:
         _corrupt(block_id, "is not whole")
-    view = memoryview(encoded).cast("B")
-    if table.pieces == 1:
-        digest = blake3(table.plain(view, 0)).digest()
-    else:
-        hasher = blake3()
-        for index in range(table.pieces):
-            hasher.update(table.plain(view, index))
-        digest = hasher.digest()
-    if digest != block_id:
-        _corrupt(block_id, "does not hash to its name")
+    Pieces(table, 0, table.pieces, memoryview(encoded).cast("B")[table.start :]).plain(0, 0)
 
 
 class PieceTable:
@@ -242,9 +234,10 @@ class PieceTable:
         self._checksum: int = checksum
         self._table: bytes = table
         self._fields: tuple[int, ...] = layout.unpack(table)
-        self._offsets: list[int] = [start]
-        for index in range(first, first + count):
-            self._offsets.append(self._offsets[-1] + self._check(index))
+        stored = self._fields[2 * first : 2 * (first + count) : 2]
+        if length < BLOCK_BYTES_MAX or stored.count(PIECE_BYTES) != count:  # else all are raw and as long as can be
+            stored = tuple([self._check(index) for index in range(first, first + count)])
+        self._offsets: list[int] = list(accumulate(stored, initial=start))
         if not prefix and size != self._offsets[-1]:
             _corrupt(block_id, f"has {size} bytes encoded, its table says {self._offsets[-1]}")
 

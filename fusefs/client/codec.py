@@ -14,6 +14,8 @@ from node.wire.types import Buffer
 from storage.api import decode_block, encode_block, name_block
 
 THREAD_BYTES_MIN = 64 * KIB  # up to here a thread hop costs more than the work
+BLOCK_COST_BYTES = 16 * KIB  # as much is hashed and packed while Python deals with one block
+INLINE_BYTES_MAX = 512 * KIB
 THREADS = 2
 
 
@@ -54,7 +56,7 @@ class Codec:
 
     async def encode(self, plain: Sequence[Sequence[Buffer]]) -> list[Encoded]:
         """Encode blocks, each given in parts."""
-        if sum(len(part) for parts in plain for part in parts) <= THREAD_BYTES_MIN:
+        if _inline(len(plain), sum([len(part) for parts in plain for part in parts])):
             return [_encode(parts) for parts in plain]
         return await trio.to_thread.run_sync(lambda: [_encode(parts) for parts in plain], limiter=self._threads())
 
@@ -68,7 +70,7 @@ class Codec:
 
     async def decode_all(self, blocks: Sequence[Coded]) -> Sequence[Buffer | FsError]:
         """Decode whole blocks in one go; CORRUPT_BLOCK in the place of each that is not what its name says."""
-        if sum(one.length for one in blocks) <= THREAD_BYTES_MIN:
+        if _inline(len(blocks), sum([one.length for one in blocks])):
             return [_decode(one) for one in blocks]
         return await trio.to_thread.run_sync(lambda: [_decode(one) for one in blocks], limiter=self._threads())
 
@@ -76,6 +78,12 @@ class Codec:
         if self._limiter is None:
             self._limiter = trio.CapacityLimiter(THREADS)
         return self._limiter
+
+
+def _inline(blocks: int, size_bytes: int) -> bool:
+    """Whether a thread would gain nothing: there is little to do, or most of it needs the interpreter, which would pass
+    between thread and loop twice for each small block."""
+    return size_bytes <= THREAD_BYTES_MIN or size_bytes <= min(blocks * BLOCK_COST_BYTES, INLINE_BYTES_MAX)
 
 
 def _decode(one: Coded) -> Buffer | FsError:
