@@ -25,12 +25,10 @@ def changed(op: Op, result: Result) -> Iterator[int]:
         yield result.replaced
 
 
-def told(result: Result) -> Iterator[Attr]:
+def told(result: Result) -> tuple[Attr, ...]:
     """The attributes that a result carries."""
-    if isinstance(result, (Made, AttrResult, Committed)):
-        yield result.attr
-    if isinstance(result, (Made, Removed)) and result.parent is not None:
-        yield result.parent
+    own = (result.attr,) if isinstance(result, (Made, AttrResult, Committed)) else ()
+    return own + (result.parent,) if isinstance(result, (Made, Removed)) and result.parent is not None else own
 
 
 def shown(results: Iterable[Result]) -> list[int]:

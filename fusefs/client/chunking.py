@@ -42,6 +42,8 @@ def spans(offset: int, length: int) -> Iterator[tuple[int, int]]:
 
 def extents_of(offset: int, block: bytes, length: int, block_offset: int = 0) -> list[Extent]:
     """Place a block, or its bytes from ``block_offset``, at ``offset``: an extent for each chunk that it touches."""
+    if 0 < length - block_offset <= BLOCK_BYTES_MAX - offset % BLOCK_BYTES_MAX:  # as all do but appended ones
+        return [Extent(offset, length - block_offset, block, block_offset, length)]
     return [
         Extent(start, stop - start, block, block_offset + start - offset, length)
         for start, stop in spans(offset, length - block_offset)

@@ -43,6 +43,13 @@ class Flush:
 class File:
     """One inode. Everything here changes only between awaits of the tasks named in NOTES.md."""
 
+    __slots__ = (
+        "ino", "incarnation", "handles", "removed", "dead", "dirty", "ledger", "mtime_ns", "known", "append_base",
+        "end_known", "moved", "extents", "exclusive", "late", "wishes", "changing", "recalls", "through", "paging",
+        "late_writes", "shown", "written", "since", "journaled", "reserved", "taken", "watched", "fresh", "cost",
+        "dirtied_at", "retry_at", "moving_until", "stuck", "patience", "running", "behind", "position", "requests",
+    )  # fmt: skip
+
     def __init__(self, ino: int, incarnation: int) -> None:
         self.ino = ino
         self.incarnation = incarnation  # of the session that it is open under
@@ -114,7 +121,7 @@ class File:
     @property
     def idle_data(self) -> bool:
         """Whether there is nothing to write back, and nobody about to."""
-        return not self.dirty and not self.running and not self.requests and not self.wishes
+        return not self.dirty.bytes and not self.running and not self.requests and not self.wishes
 
     @property
     def idle(self) -> bool:

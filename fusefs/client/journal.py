@@ -261,7 +261,7 @@ class Journal:
     def concerns(self, inos: Iterable[int]) -> bool:
         """Whether the service does not know yet how one of these was changed here."""
         concerned = self._concerned
-        return bool(concerned) and any(ino in concerned for ino in inos)
+        return bool(concerned) and not concerned.keys().isdisjoint(inos)
 
     def inos(self) -> tuple[int, ...]:
         """The inodes that were changed here and of which the service does not know it yet."""

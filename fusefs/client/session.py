@@ -513,12 +513,12 @@ class Session:
         reply = answer.body
         results = whole(reply.results, len(mutation.ops))
         granted = term != 0 and self.leases.granted(ticket, reply.lease_term, self.now_s())
-        self.leases.confirmed(ticket, api.shown(results), reply.shared if granted else None)
+        shown = dict.fromkeys(api.shown(results))
+        self.leases.confirmed(ticket, shown, reply.shared if granted else None)
         self._brought.take(mutation.ops, results, foretold=bool(mutation.times_ns))
-        for result in results:
-            for attr in api.told(result):
-                if not self.journal.concerns((attr.ino,)):
-                    self._brought.settled(attr.ino)
+        for ino in shown:
+            if not self.journal.concerns((ino,)):
+                self._brought.settled(ino)
         self.abandon(mutation)
         return results
 

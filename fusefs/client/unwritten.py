@@ -59,7 +59,7 @@ class Unwritten:
         self.bytes += cost - file.cost
         shrunk = cost < file.cost
         file.cost = cost
-        if not file.dirty:
+        if not cost:
             self._files.pop(file, None)
         if shrunk and self._room and not self.full:
             self.wake()
@@ -72,7 +72,8 @@ class Unwritten:
 
     def wake(self) -> None:
         """Sync: who waits for room looks again."""
-        self._room.unpark_all()
+        if self._room:
+            self._room.unpark_all()
 
     def erase(self, file: File, low: int, high: Optional[int]) -> None:
         """Sync: dirty bytes in [low, high) are no part of the file any more; None: to the end."""

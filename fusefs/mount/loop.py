@@ -22,9 +22,10 @@ import functools
 import os
 import select
 import time
+import types
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 import pyfuse3
 import trio
@@ -32,8 +33,8 @@ import trio
 from fusefs.mount.profile import OPERATIONS
 from fusefs.mount.workers import open_workers
 
-BUDGET = 12  # requests
-TURN_S = 0.003  # where one of them stands for many that were gathered
+BUDGET = 48  # requests
+TURN_S = 0.001  # a turn costs as much as a request or two
 SPIN_S = 0.00005  # after an answer, for the next request
 
 R = TypeVar("R")
@@ -116,6 +117,10 @@ class _LowLevel:
             self._lock.hand_over()
             await trio.lowlevel.checkpoint()
 
+    def pause(self) -> None:
+        """A task of its own answers the last request: the next one will not come before that has had its turn."""
+        self._served = 0
+
     def _soon(self) -> bool:
         """Whether a request comes within a moment. Whoever is about to make one gets the CPU."""
         end = time.perf_counter() + SPIN_S
@@ -176,12 +181,7 @@ class Loop:
 
     def noticed(self, handler: Callable[..., Coroutine[Any, Any, R]]) -> Callable[..., Any]:
         """A handler that has another worker read on when it suspends, and none spin while it waits."""
-        suspends, ended = self._suspends, self._ended
-
-        def call(*args: Any) -> Any:
-            return noticing(handler(*args), suspends, ended)
-
-        return call
+        return functools.partial(noticing, self._suspends, self._ended, handler)
 
     def _suspends(self) -> None:
         self.lowlevel.suspended += 1
@@ -192,57 +192,26 @@ class Loop:
         self._lock.hand_over()  # its worker may end now; those that have not waited go on
 
 
-class noticing(Generic[R]):
-    """Awaits a coroutine; ``suspends`` is called when it suspends for the first time, not when it never does, and
+@types.coroutine
+def noticing(
+    suspends: Callable[[], None], ended: Callable[[], None], handler: Callable[..., Coroutine[Any, Any, R]], *args: Any
+) -> Generator[Any, Any, R]:
+    """Await a handler; ``suspends`` is called when it suspends for the first time, not when it never does, and
     ``ended`` when such a one has ended, in whatever way."""
-
-    __slots__ = ("_coroutine", "_suspends", "_ended", "_waiting")
-
-    def __init__(
-        self, coroutine: Coroutine[Any, Any, R], suspends: Callable[[], None], ended: Callable[[], None]
-    ) -> None:
-        self._coroutine = coroutine
-        self._suspends = suspends
-        self._ended = ended
-        self._waiting = False
-
-    def __await__(self) -> Generator[Any, Any, R]:
-        return self
-
-    def __iter__(self) -> noticing[R]:
-        return self
-
-    def __next__(self) -> Any:
-        return self.send(None)
-
-    def send(self, value: Any) -> Any:
-        """As of a generator; the end of the coroutine passes through as StopIteration."""
+    coroutine = handler(*args)
+    try:
+        wish = coroutine.send(None)
+        suspends()
         try:
-            wish = self._coroutine.send(value)
-        except BaseException:
-            self._end()
-            raise
-        if not self._waiting:
-            self._waiting = True
-            self._suspends()
-        return wish
-
-    def throw(self, *error: Any) -> Any:
-        """As of a generator."""
-        try:
-            return self._coroutine.throw(*error)
-        except BaseException:
-            self._end()
-            raise
-
-    def close(self) -> None:
-        """As of a generator."""
-        try:
-            self._coroutine.close()
+            while True:
+                try:
+                    answer = yield wish
+                except BaseException as error:  # noqa: ASYNC103  the handler's to raise, also when this is closed
+                    wish = coroutine.throw(error)
+                else:
+                    wish = coroutine.send(answer)
         finally:
-            self._end()
-
-    def _end(self) -> None:
-        if self._waiting:
-            self._waiting = False
-            self._ended()
+            ended()
+    except StopIteration as end:
+        result: R = end.value
+        return result

@@ -11,8 +11,8 @@ from __future__ import annotations
 import mmap
 import os
 from collections import OrderedDict
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
 
 import trio
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 ASKS_S = 1.0  # who reads a file that others change reads it again within so much time, or seldom
 ASKED_MAX = 4096
 MAPS_S = 0.1  # to look at lists of mappings
+
+_NOTHING = nullcontext()
 
 
 class Dropper(Protocol):
@@ -149,14 +151,9 @@ class Mappable:
             found = await trio.to_thread.run_sync(mapped, openers, self.device, abandon_on_cancel=True)
         return found
 
-    @contextmanager
-    def truncating(self, ino: int, really: bool) -> Iterator[None]:
+    def truncating(self, ino: int, really: bool) -> AbstractContextManager[None]:
         """While a request is answered that may truncate a file: the kernel writes no pages of it back."""
-        if not really:
-            yield
-            return
-        with self._truncating.during(ino):
-            yield
+        return self._truncating.during(ino) if really else _NOTHING
 
     def holds(self, ino: int, start: int, end: int, *, fills: bool) -> Held:
         """A request comes for which the kernel has these pages locked, until ``gives``."""

@@ -35,7 +35,8 @@ class OperationProfile(msgspec.Struct):
         self.total_ns += took_ns
         if took_ns > self.max_ns:
             self.max_ns = took_ns
-        self.buckets[bucket_of(took_ns)] += 1
+        units = took_ns >> _UNIT_BITS
+        self.buckets[_QUICK[units] if 0 <= units < len(_QUICK) else bucket_of(took_ns)] += 1
 
     def add_quick(self, count: int, size: int) -> None:
         """Count so many that no handler was needed for, with their bytes."""
@@ -89,6 +90,9 @@ def bucket_of(took_ns: int) -> int:
         return max(units, 0)
     bits = units.bit_length()
     return min(4 * (bits - 2) + (units >> (bits - 3) & 3), BUCKETS - 1)
+
+
+_QUICK = [bucket_of(units << _UNIT_BITS) for units in range(1024)]  # up to a millisecond, as nearly all take
 
 
 def end_ns(bucket: int) -> int:

@@ -70,6 +70,7 @@ class KernelRequests:
         self._grown = grown
         self._bring = bring
         self._strip = strip
+        self.on_begun: Callable[[], None] = lambda: None  # a task waits for its first turn
         self._handlers: dict[str, Callable[..., Awaitable[None]]] = {
             "getlk": self._getlk,
             "setlk": self._setlk,
@@ -86,6 +87,7 @@ class KernelRequests:
             request.fail(errno.ENOSYS)
         else:
             self._nursery.start_soon(self._answer, name, handler, request, arguments)
+            self.on_begun()
 
     async def _answer(
         self, name: str, handler: Callable[..., Awaitable[None]], request: Request, arguments: tuple[Any, ...]

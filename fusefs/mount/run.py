@@ -296,6 +296,7 @@ class _Kernel:
             extension.set_taker(operations.take)
             operations.follow = extension.follow
             self._loop_of_ours.gather(extension.hand_over)
+            requests.on_begun = self._loop_of_ours.lowlevel.pause
 
     async def _loop(self, done: trio.CancelScope) -> None:
         await pyfuse3.main(min_tasks=WORKERS_MIN, max_tasks=WORKERS_MAX)

@@ -230,8 +230,8 @@ async def test_noticing_passes_everything_through() -> None:
 
     ended: list[str] = []
 
-    def watched(coroutine: Coroutine[Any, Any, Any], name: str) -> noticing[Any]:
-        return noticing(coroutine, lambda: seen.append(name), lambda: ended.append(name))
+    def watched(coroutine: Coroutine[Any, Any, Any], name: str) -> Any:
+        return noticing(lambda: seen.append(name), lambda: ended.append(name), lambda: coroutine)
 
     assert await watched(quick(), "quick") == 3 and not seen and not ended
     assert await watched(slow(), "slow") == 4 and seen == ended == ["slow"]
