@@ -40,6 +40,7 @@ from metadata.server.node import Node
 from metadata.state.command import AdoptBlocks, AdvanceEpoch, CommandKind, ForgetBlocks
 from metadata.state.machine import Machine
 from node.host.logging import get_logger
+from node.host.tasks import Tasks
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
 from node.wire.limits import GC_CALL_S, GC_COUNT_MAX, GC_PAGE_BLOCKS, GC_PAGES_PER_ROUND_MAX, PUT_BLOCKS_MAX
@@ -100,14 +101,13 @@ class Collector:
         self._again = False  # some are to be tried again in a later epoch
         self._left_bytes: dict[int, int] = {}  # unconfirmed on each server after the last sweep
         self._turn = trio.Lock()
-        self._nursery: Optional[trio.Nursery] = None
+        self._tasks = Tasks()
         self._last = Round()
         self._totals = {"rounds": 0, "listed": 0, "adopted": 0, "deleted": 0, "kept": 0, "advanced": 0}
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Take a round every interval while this member leads, until cancelled."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+        async with self._tasks.hosting():
             task_status.started()
             await repeat("garbage collection", self._interval_s, self._due, self.round)
 
@@ -117,9 +117,9 @@ class Collector:
     def handle(self, call: Call) -> None:
         """Answer CollectGarbage, when the round that it asks for is done."""
         self._group.check()
-        if self._nursery is None or not self._machine.formatted:
+        if not self._tasks.hosted or not self._machine.formatted:
             raise FsError(Code.RETRY, "the volume is not formatted yet")
-        self._nursery.start_soon(self._answer, call)
+        self._tasks.start_soon(self._answer, call)
 
     async def _answer(self, call: Call) -> None:
         try:

@@ -21,6 +21,7 @@ from metadata.server.healing import Healing, Volume
 from metadata.state.command import CommandKind, IntroduceServer, SetServerState, SetTable
 from metadata.state.machine import Machine
 from node.host.logging import get_logger
+from node.host.tasks import Tasks
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
 from node.wire.limits import GROUP_DIGESTS_MAX, HEAL_ASK_S, HEAL_CALL_S, HEAL_DUTY_S
@@ -57,13 +58,12 @@ class Healer:
         self._key: object = None  # what the last decision was made of
         self._rounds = 0
         self._reports = 0
-        self._nursery: trio.Nursery | None = None
+        self._tasks = Tasks()
         self.healing = Healing(0, 0.0, noout_s=noout_s)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Look after things until cancelled."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+        async with self._tasks.hosting():
             task_status.started()
             await repeat("healing", HEAL_DUTY_S, self._due, self.turn)
 
@@ -171,13 +171,13 @@ class Healer:
     def handle(self, call: Call) -> None:
         """Answer GetHealing, StartScrub, ChangeServer and SetStrategy."""
         self._group.check()
-        if self._nursery is None or self._term != self._group.term or not self._machine.formatted:
+        if not self._tasks.hosted or self._term != self._group.term or not self._machine.formatted:
             raise FsError(Code.RETRY, "the leader has only just begun")
         if isinstance(call.request, ChangeServer):
-            self._nursery.start_soon(self._change_server, call, call.request)
+            self._tasks.start_soon(self._change_server, call, call.request)
             return
         if isinstance(call.request, SetStrategy):
-            self._nursery.start_soon(self._set_strategy, call, call.request.strategy)
+            self._tasks.start_soon(self._set_strategy, call, call.request.strategy)
             return
         if isinstance(call.request, StartScrub):
             self.healing.orders.scrub(call.request.bytes_per_s, True)

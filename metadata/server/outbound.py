@@ -9,6 +9,7 @@ import msgspec
 import trio
 
 from metadata.api import ServerRecord
+from node.host.tasks import Tasks
 from node.wire.types import Buffer
 
 
@@ -29,12 +30,11 @@ class ChunkServers:
         self._connect = connect
         self._known: dict[int, tuple[str, Connection]] = {}
         self._starting = trio.Lock()
-        self._nursery: trio.Nursery | None = None
+        self._tasks = Tasks()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host the connections until cancelled."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+        async with self._tasks.hosting():
             task_status.started()
             await trio.sleep_forever()
 
@@ -46,10 +46,10 @@ class ChunkServers:
             known = self._known.get(record.server)
             if known is None or known[0] != record.address:
                 if known is not None:
-                    known[1].close()
-                assert self._nursery is not None, "not running"
-                known = self._known[record.server] = (record.address, self._connect(record))
-                await self._nursery.start(known[1].run)
+                    self._known.pop(record.server)[1].close()
+                known = record.address, self._connect(record)
+                await self._tasks.start(known[1].run)
+                self._known[record.server] = known  # only now: until it runs, it is cancelled with its caller
         return (await known[1].call(request, data, timeout_s=timeout_s)).body
 
     def forget(self) -> None:

@@ -33,6 +33,7 @@ from metadata.server.wire import (
 from metadata.state.tables import SnapshotView
 from node.host.cluster import Member
 from node.host.logging import get_logger
+from node.host.tasks import Tasks
 from node.rpc.client import Connection
 from node.rpc.server import Call, Server
 from node.wire.errors import Code, FsError, ProtocolError
@@ -108,7 +109,7 @@ class Peers:
         self._source: Optional[SnapshotSource] = None
         self._receiver: Optional[Receiver] = None
         self._lost = False
-        self._nursery: Optional[trio.Nursery] = None
+        self._tasks = Tasks()
         self._met: set[int] = set()  # peers that greeted back, in this run
         self._meeting = trio.Event()
         self._counts = {"envelopes_sent": 0, "envelopes_dropped": 0, "envelopes_received": 0, "strangers": 0}
@@ -130,10 +131,9 @@ class Peers:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the connections and introduce this member until cancelled. Raises where a peer says it was wiped."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+        async with self._tasks.hosting():
             for peer in list(self.peers.values()):
-                await nursery.start(self._attend, peer)
+                await self._tasks.start(self._attend, peer)
             task_status.started()
             await trio.sleep_forever()
 
@@ -168,8 +168,8 @@ class Peers:
                 return
             known.scope.cancel()
         self.peers[member.id] = peer = Peer(member, self._connect(member), self._connect(member))
-        if self._nursery is not None:
-            self._nursery.start_soon(self._attend, peer)
+        if self._tasks.hosted:
+            self._tasks.start_soon(self._attend, peer)
 
     async def admitted(self) -> None:
         """Return when enough peers have answered this member's greeting for it to begin its log.
@@ -346,11 +346,11 @@ class Peers:
     def _send_snapshot(self, message: Message) -> None:
         peer, node = self.peers.get(message.to), self._node
         assert node is not None
-        if peer is None or not self.pins.get(message.to) or self._nursery is None:
+        if peer is None or not self.pins.get(message.to) or not self._tasks.hosted:
             node.snapshot_sent(message.to, False)
         elif not peer.streaming:
             peer.streaming = True
-            self._nursery.start_soon(self._stream, peer, message)
+            self._tasks.start_soon(self._stream, peer, message)
 
     async def _stream(self, peer: Peer, message: Message) -> None:
         node, source = self._node, self._source

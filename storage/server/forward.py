@@ -9,6 +9,7 @@ from typing import Any, Protocol
 import trio
 
 from node.host.sparing import Sparing, and_more
+from node.host.tasks import Tasks
 from node.wire.errors import Code, FsError
 from storage import api
 from storage.pipeline import Finished, Pipeline, Send
@@ -33,14 +34,13 @@ class Peers:
         self._connect = connect
         self._addresses: dict[int, api.ServerAddress] = {}
         self._connections: dict[int, Connection] = {}
-        self._nursery: trio.Nursery | None = None
+        self._tasks = Tasks()
         self._starting = trio.Lock()
         self._sparing = Sparing()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host connections and puts under way until cancelled."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+        async with self._tasks.hosting():
             task_status.started()
             await trio.sleep_forever()
 
@@ -61,9 +61,9 @@ class Peers:
 
     def forward(self, put: api.Put, data: Sequence[memoryview], deadline: float) -> Forwarding:
         """Begin to pass a put on along ``put.forward``, which must not be empty; ``deadline`` is on trio's clock."""
-        assert self._nursery is not None and put.forward
+        assert put.forward
         forwarding = Forwarding(self, put, data, deadline)
-        self._nursery.start_soon(forwarding.run)
+        self._tasks.start_soon(forwarding.run)
         return forwarding
 
     async def connection(self, server: int) -> Connection | None:
@@ -71,9 +71,8 @@ class Peers:
         async with self._starting:  # first puts come together, and a connection must run before it is used
             connection = self._connections.get(server)
             if connection is None and server in self._addresses:
-                assert self._nursery is not None
                 connection = self._connections[server] = self._connect(self._addresses[server])
-                await self._nursery.start(connection.run)
+                await self._tasks.start(connection.run)
             return connection
 
 

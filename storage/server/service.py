@@ -13,6 +13,7 @@ from typing import Any, Optional, Protocol
 
 import trio
 
+from node.host.tasks import Tasks
 from node.wire.errors import Code, FsError, ProtocolError
 from node.wire.limits import (
     GET_BYTES_MAX, GET_RANGES_MAX, GROUP_DIGESTS_MAX, KIB, LOCATE_BLOCKS_MAX, PIECE_BYTES, PUT_BLOCKS_MAX,
@@ -72,11 +73,11 @@ class Service:
         self._forward = forward
         self._table = table or KnownTable()
         self._directory = directory
-        self._nursery: Optional[trio.Nursery] = None
+        self._tasks = Tasks()
         self._verifying = trio.CapacityLimiter(_VERIFY_THREADS)
         self._fetching = trio.CapacityLimiter(_FETCH_THREADS)
         self._pending_bytes = 0  # payload of puts that are not answered yet
-        self._tasks = 0
+        self._unfinished = 0
         self._usual_get_s = 0.0  # how long small gets took to read lately
         self._idle = trio.Event()
         self._counts = {"puts": 0, "gets": 0, "touches": 0, "overloaded": 0, "rejected_blocks": 0}
@@ -91,25 +92,24 @@ class Service:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host the tasks of larger requests until cancelled."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+        async with self._tasks.hosting():
             task_status.started()
             await trio.sleep_forever()
 
     async def finish(self) -> None:
         """Return when every request taken so far is answered. For after the last one was taken."""
-        while self._tasks:
+        while self._unfinished:
             self._idle = trio.Event()
             await self._idle.wait()
         await self._committer.flush()
 
     async def _task(self, work: Callable[..., Awaitable[None]], *arguments: Any) -> None:
-        self._tasks += 1
+        self._unfinished += 1
         try:
             await work(*arguments)
         finally:
-            self._tasks -= 1
-            if not self._tasks:
+            self._unfinished -= 1
+            if not self._unfinished:
                 self._idle.set()
 
     # -- put, touch, delete
@@ -129,8 +129,7 @@ class Service:
             operations = _verified(request, call.data, stale)
             self._committer.submit(operations, partial(self._put_done, call, operations, size_bytes))
         else:
-            assert self._nursery is not None
-            self._nursery.start_soon(self._task, self._put_large, call, size_bytes, stale)
+            self._tasks.start_soon(self._task, self._put_large, call, size_bytes, stale)
 
     async def _put_large(self, call: Call, size_bytes: int, stale: Collection[int]) -> None:
         request: api.Put = call.request
@@ -189,8 +188,7 @@ class Service:
         self._table.heard(request.pg_epoch)
         known = self._table.table
         if request.pg_epoch > known.epoch:
-            assert self._nursery is not None
-            self._nursery.start_soon(self._task, self._delete_later, call)
+            self._tasks.start_soon(self._task, self._delete_later, call)
         elif known.epoch and not request.pg_epoch:
             raise FsError(Code.STALE_EPOCH, f"a delete of no placement table, here it is of epoch {known.epoch}")
         else:
@@ -225,8 +223,7 @@ class Service:
             raise FsError(Code.STALE, "this is another store by now")
         if not 0 <= request.limit <= UNCONFIRMED_MAX or not 0 <= request.epoch <= EPOCH_MAX:
             raise ProtocolError(f"a list of {request.limit} blocks touched in epoch {request.epoch}")
-        assert self._nursery is not None
-        self._nursery.start_soon(self._task, self._list_unconfirmed, call)
+        self._tasks.start_soon(self._task, self._list_unconfirmed, call)
 
     async def _list_unconfirmed(self, call: Call) -> None:
         request: api.ListUnconfirmed = call.request
@@ -244,8 +241,7 @@ class Service:
         request: api.ListBlocks = call.request
         if not 0 < request.limit <= UNCONFIRMED_MAX or len(request.after) > BLOCK_ID_BYTES:
             raise ProtocolError(f"a list of {request.limit} blocks after a name of {len(request.after)} bytes")
-        assert self._nursery is not None
-        self._nursery.start_soon(self._task, self._list_blocks, call)
+        self._tasks.start_soon(self._task, self._list_blocks, call)
 
     async def _list_blocks(self, call: Call) -> None:
         request: api.ListBlocks = call.request
@@ -261,8 +257,7 @@ class Service:
         """Say which of some blocks are here."""
         request: api.FindBlocks = call.request
         _check_names(request.blocks, UNCONFIRMED_MAX)
-        assert self._nursery is not None
-        self._nursery.start_soon(self._task, self._find_blocks, call)
+        self._tasks.start_soon(self._task, self._find_blocks, call)
 
     async def _find_blocks(self, call: Call) -> None:
         request: api.FindBlocks = call.request
@@ -293,8 +288,7 @@ class Service:
         self._check_meant(request.server)
         if not 0 < request.limit <= UNCONFIRMED_MAX or len(request.after) not in (0, BLOCK_ID_BYTES):
             raise ProtocolError(f"a list of {request.limit} blocks after a name of {len(request.after)} bytes")
-        assert self._nursery is not None
-        self._nursery.start_soon(self._task, self._list_group, call)
+        self._tasks.start_soon(self._task, self._list_group, call)
 
     async def _list_group(self, call: Call) -> None:
         request: api.ListGroup = call.request
@@ -310,8 +304,7 @@ class Service:
         """Look at copies that a reader found bad."""
         request: api.Suspect = call.request
         _check_names(request.blocks, SUSPECTS_MAX)
-        assert self._nursery is not None
-        self._nursery.start_soon(self._task, self._suspect, call)
+        self._tasks.start_soon(self._task, self._suspect, call)
 
     async def _suspect(self, call: Call) -> None:
         request: api.Suspect = call.request
@@ -338,8 +331,7 @@ class Service:
         if size_bytes < _THREAD_BYTES or (size_bytes <= _INLINE_GET_BYTES and self._usual_get_s <= _INLINE_S_MAX):
             self._get_done(call, self._fetch_timed(request.ranges))
         else:
-            assert self._nursery is not None
-            self._nursery.start_soon(self._task, self._get_large, call)
+            self._tasks.start_soon(self._task, self._get_large, call)
 
     async def _get_large(self, call: Call) -> None:
         small = sum(map(self._estimate, call.request.ranges)) <= _INLINE_GET_BYTES
@@ -377,8 +369,7 @@ class Service:
         if not self._directory:
             raise FsError(Code.NOT_SUPPORTED, "this store has no files")
         _check_names(request.blocks, LOCATE_BLOCKS_MAX)
-        assert self._nursery is not None
-        self._nursery.start_soon(self._task, self._locate, call)
+        self._tasks.start_soon(self._task, self._locate, call)
 
     async def _locate(self, call: Call) -> None:
         request: api.Locate = call.request

@@ -1,0 +1,65 @@
+"""The leader's connections to chunk servers, where a call meets a cancellation at any of its steps."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+from metadata.server.outbound import ChunkServers
+
+RECORD: Any = SimpleNamespace(server=1, address="ipc://s1")
+ORDERS = 50  # trio runs the tasks of one turn in any order
+
+
+class Connection:
+    """Answers whether it runs."""
+
+    running = False
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        self.running = True
+        try:
+            task_status.started()
+            await trio.sleep_forever()
+        finally:
+            self.running = False
+
+    async def call(self, request: Any, data: Any = (), *, timeout_s: float = 0) -> Any:
+        await trio.lowlevel.checkpoint()
+        return SimpleNamespace(body=self.running)
+
+    def close(self) -> None:
+        self.running = False
+
+
+async def ask(servers: ChunkServers) -> Any:
+    return await servers.call(RECORD, RECORD, timeout_s=1)
+
+
+async def ask_and_cancel(servers: ChunkServers, nursery: trio.Nursery, turns: int) -> None:
+    nursery.start_soon(ask, servers)
+    for _ in range(turns):
+        await trio.lowlevel.checkpoint()
+    nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("turns", range(5))
+async def test_a_member_ends_quietly_during_a_first_call(turns: int) -> None:
+    for _ in range(ORDERS):
+        servers = ChunkServers(lambda record: Connection())
+        async with trio.open_nursery() as nursery:
+            await nursery.start(servers.run)
+            await ask_and_cancel(servers, nursery, turns)
+
+
+@pytest.mark.parametrize("turns", range(5))
+async def test_a_first_call_that_is_cancelled_leaves_no_dead_connection(nursery: trio.Nursery, turns: int) -> None:
+    for _ in range(ORDERS):
+        servers = ChunkServers(lambda record: Connection())
+        await nursery.start(servers.run)
+        async with trio.open_nursery() as caller:
+            await ask_and_cancel(servers, caller, turns)
+        assert await ask(servers)
