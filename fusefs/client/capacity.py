@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import Optional
 
-from fusefs.client.journal import Growth, Journal
+from fusefs.client.batching import Growth
+from fusefs.client.journal import Journal
 from fusefs.client.session import Session
 from metadata.api import StatVolume, VolumeStat
 from node.wire.errors import Code, FsError

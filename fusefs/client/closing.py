@@ -12,6 +12,7 @@ import trio
 
 from fusefs.client.commit import in_journal
 from fusefs.client.files import File, Files
+from fusefs.client.journal import STILL_S
 from fusefs.client.leases import OWN_MARGIN_S
 from fusefs.client.local import Local, Run
 from fusefs.client.session import Session
@@ -86,6 +87,16 @@ class Closing:
             file.since = self._journal.newest
         file.written = file.unsealed + count
 
+    def ahead(self, file: File) -> bool:
+        """Whether a file is written faster than the journal brings it."""
+        return file.journaled > 1 and self._journal.lags
+
+    async def keep_pace(self, file: File) -> None:
+        """Wait while it is, a second at most: what a crash loses, and what a recall waits for, must stay little."""
+        with trio.move_on_after(STILL_S):
+            while self.ahead(file):
+                await self._journal.advanced()
+
     def close(self, file: File) -> bool:
         """Have what is dirty committed by the journal, soon; False where the caller has to wait for that himself: it
         is not leased exclusively, or there may be no room for it (rule 13)."""
@@ -102,10 +113,9 @@ class Closing:
         somebody waits until they are durable."""
         if not file.unsealed:
             return file.journaled > 0
-        if file.dead is not None or file.changing:
+        if file.dead is not None or file.changing or file.committing:  # such a commit may wait for the journal
             return False
-        runs = [(piece.offset, piece.end) for piece in file.dirty.pieces()]
-        told = self._local.data(file.ino, runs, file.mtime_ns)
+        told = self._local.data(file.ino, file.dirty.spans(), file.mtime_ns)
         time_ns, growth = told or (self._untold(file), None)
         if time_ns is None:
             return False

@@ -7,9 +7,8 @@ the same commit, and groups are committed in file order, so that no reader sees 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Optional
 
 import trio
 
@@ -18,6 +17,7 @@ from fusefs.client.blocks import SMALL_BLOCK_BYTES
 from fusefs.client.codec import Codec, Encoded, join, named
 from fusefs.client.dirty import Piece
 from fusefs.client.files import File
+from fusefs.client.groups import Group, Run, by_chunk
 from fusefs.client.logdata import LogData
 from fusefs.client.reader import Reader
 from fusefs.client.results import expect, raise_failed
@@ -25,109 +25,12 @@ from fusefs.client.mutation import Mutation
 from fusefs.client.session import Session
 from fusefs.client.tasks import together
 from fusefs.client.writer import Touched, Writer
-from metadata.api import Attr, AttrResult, Commit, Committed, Extent, Failed, GetAttr, Op, Result
+from metadata.api import Attr, AttrResult, Commit, Committed, Failed, GetAttr, Op, Result
 from node.wire.errors import Code, FsError
-from node.wire.limits import (
-    BLOCK_BYTES_MAX, COMPACT_EXTENTS_MIN, EXTENTS_PER_CHUNK_MAX, GROUP_BYTES_MAX, PUT_BLOCKS_MAX, REWRITTEN_CHUNKS_MAX,
-)
-from node.wire.types import Buffer
+from node.wire.limits import BLOCK_BYTES_MAX, COMPACT_EXTENTS_MIN, EXTENTS_PER_CHUNK_MAX, REWRITTEN_CHUNKS_MAX
 
 BOUNDS_KEPT_MAX = 65_536  # chunks of one file whose extents are counted: 64 GiB of it
 _UNDECIDED = frozenset({Code.TIMEOUT, Code.NO_SPACE})  # another try may tell what became of the tries before
-
-
-class Run:
-    """Dirty bytes without a gap inside one chunk: they become one block."""
-
-    __slots__ = ("start", "end", "parts")
-
-    def __init__(self, start: int, end: int, parts: list[Buffer]) -> None:
-        self.start = start
-        self.end = end
-        self.parts = parts
-
-    @property
-    def fills_chunk(self) -> bool:
-        return self.end - self.start == BLOCK_BYTES_MAX
-
-
-class Group:
-    """Runs in file order that are put together and committed together; at most GROUP_BYTES_MAX."""
-
-    def __init__(self, runs: list[Run], generation: int) -> None:
-        self.runs = runs
-        self.generation = generation
-        self.encoded: list[Encoded] = []
-        self.touched = Touched(0, 0)
-        self.data: list[bytes] = []  # of each block, where they travel with the commit
-        self.unsure: Optional[list[int]] = None  # chunks where the bound of extents does not settle it
-        self.carrying = False  # their bytes shall travel with the commit where no chunk is crowded
-        self.crowded: set[int] = set()  # chunks that would have too many extents
-        self.placed = False  # it goes where it lies, though the file is appended to: nobody else moves its end
-        self.done = trio.Event()
-        self.error: Optional[FsError] = None
-        self.mtime_ns = 0  # 0: the file's, when it is committed
-
-    @property
-    def carried_bytes(self) -> int:
-        return sum(map(len, self.data))
-
-    @property
-    def start(self) -> int:
-        return self.runs[0].start
-
-    @property
-    def end(self) -> int:
-        return self.runs[-1].end
-
-    @property
-    def bytes(self) -> int:
-        return sum([run.end - run.start for run in self.runs])
-
-    def shift(self, delta: int) -> None:
-        for run in self.runs:
-            run.start += delta
-            run.end += delta
-
-    def extents(self) -> list[Extent]:
-        extents: list[Extent] = []
-        for run, encoded in zip(self.runs, self.encoded):
-            extents += chunking.extents_of(run.start, encoded.block, encoded.length)
-        return extents
-
-
-def runs_of(pieces: Iterable[Piece]) -> Iterator[Run]:
-    """Join neighbouring pieces and cut them at the chunks."""
-    run: Optional[Run] = None
-    for piece in pieces:
-        view = memoryview(piece.data)
-        for start, end in chunking.spans(piece.offset, len(piece.data)):
-            whole = end - start == len(piece.data)
-            part: Buffer = piece.data if whole else view[start - piece.offset : end - piece.offset]
-            if run is not None and run.end == start and start % BLOCK_BYTES_MAX:
-                run.parts.append(part)
-                run.end = end
-                continue
-            if run is not None:
-                yield run
-            run = Run(start, end, [part])
-    if run is not None:
-        yield run
-
-
-def groups_of(pieces: Iterable[Piece], generation: int) -> Iterator[Group]:
-    """Pack runs in order into groups of at most GROUP_BYTES_MAX."""
-    runs: list[Run] = []
-    size = 0
-    for run in runs_of(pieces):
-        length = run.end - run.start
-        if runs and (size + length > GROUP_BYTES_MAX or len(runs) >= PUT_BLOCKS_MAX):
-            yield Group(runs, generation)
-            runs, size = [], 0
-        runs.append(run)
-        size += length
-    if runs:
-        yield Group(runs, generation)
 
 
 class Committer:
@@ -151,14 +54,12 @@ class Committer:
         """Until when a put may last that waits behind others on a slow line."""
         return self._writer.patient_until
 
-    def carry(self, file: File, group: Group) -> bool:
-        """Have the bytes of a group travel with its commit, where they are few. Returns whether it may be committed at
-        once; else it must be ``put`` first, which then need not be a put."""
-        group.carrying = self._logdata.takes(group.bytes)
-        if not group.carrying or self.unsure(file, group):
-            return False
-        self._take_along(group)
-        return True
+    def carry(self, group: Group) -> bool:
+        """Have the bytes of a group travel with its commit, where they are few; return whether they do."""
+        carried = self._logdata.takes(group.bytes)
+        if carried:
+            self._take_along(group)
+        return carried
 
     def _take_along(self, group: Group) -> None:
         for run in group.runs:
@@ -179,25 +80,26 @@ class Committer:
         """The service has no room for what was to travel with commits."""
         self._logdata.refused()
 
-    async def put(self, file: File, group: Group, deadline: float) -> None:
-        """Make the blocks of a group durable; find out meanwhile whether its chunks get crowded."""
-        if group.carrying:
-            await self._count(file, group, self.unsure(file, group), deadline)
+    async def put(self, file: File, group: Group, deadline: float, *, carry: bool = False) -> None:
+        """Make the blocks of a group durable; find out meanwhile whether its chunks get crowded. With ``carry`` it may
+        travel with its commit instead."""
+        if group.crowded:  # from the beginning
+            return
+        unsure = bool(self.unsure(file, group))
+        if carry and self._logdata.takes(group.bytes):
+            if unsure:
+                await self.count(file, group, deadline)
             if not group.crowded:
                 self._take_along(group)
                 return
-        group.encoded = await self._codec.encode([run.parts for run in group.runs])
-        self._keep(group)
-        unsure = [] if group.carrying else self.unsure(file, group)
-        if not unsure:
-            await self._store(group, deadline)
-            return
-        await together(
-            lambda: self._count(file, group, unsure, deadline), lambda: self._store(group, deadline)
-        )
+            unsure = False
+        if unsure:
+            await together(lambda: self.count(file, group, deadline), lambda: self.put_together([group], deadline))
+        else:
+            await self.put_together([group], deadline)
 
     async def put_together(self, groups: Sequence[Group], deadline: float) -> None:
-        """Make the blocks of groups durable, of any files, where no chunk gets crowded and nothing is carried."""
+        """Make the blocks of groups durable, of any files."""
         encoded = await self._codec.encode([run.parts for group in groups for run in group.runs])
         at = 0
         for group in groups:
@@ -213,19 +115,26 @@ class Committer:
         if run.start == 0 and run.end <= SMALL_BLOCK_BYTES:
             self._reader.came(group.encoded[0].block, bytes(join(run.parts)))
 
-    async def merge(self, file: File, group: Group, deadline: float) -> None:
+    async def merge(self, file: File, group: Group, step: Callable[[], float]) -> None:
         """Put crowded chunks whole, old bytes and new, so that the group can be committed along with others. Only where
-        nobody else changes the file, and nothing else of it is under way."""
-        runs: list[Run] = []
-        for chunk, parts in _by_chunk(group.runs):
-            runs += [(await self._whole(file, chunk, parts, deadline))[1]] if chunk in group.crowded else parts
-        group.encoded = await self._codec.encode([run.parts for run in runs])
-        group.runs = runs
-        await self._store(group, deadline)
-        for chunk in group.crowded:
-            file.extents[chunk] = 1
+        nobody else changes the file, and the service has all that was done to its data before. Of these chunks the
+        group keeps the names only: it cannot be put again."""
+        await self.uncarry([group], step())
+        all_runs: list[Run] = []
+        all_encoded: list[Encoded] = []
+        for chunk, runs, encoded in group.blocks():
+            if chunk in group.crowded:
+                assert runs[0].parts, "it is whole already"
+                _, whole = await self._whole(file, chunk, runs, step())
+                (block,) = await self._codec.encode([whole.parts])
+                group.touched = Touched(*map(min, group.touched, await self._writer.put([block], step())))
+                runs, encoded = [Run(whole.start, whole.end, [])], [Encoded(block.block, block.length, b"")]
+                file.extents[chunk] = 1
+                self.rewrites += 1
+            all_runs += runs
+            all_encoded += encoded
+        group.runs, group.encoded = all_runs, all_encoded
         group.crowded.clear()
-        self.rewrites += 1
 
     async def _whole(self, file: File, chunk: int, runs: Sequence[Run], deadline: float) -> tuple[Attr, Run]:
         """One run of all that a chunk has, and gets; and the attributes as of what it has: of the service, whose data
@@ -244,15 +153,15 @@ class Committer:
     def unsure(self, file: File, group: Group) -> list[int]:
         """The chunks that may get crowded with this group; asked once for each, in the order of the file."""
         if group.unsure is None:
-            group.unsure = self._estimate(file, group)
+            group.unsure = self.estimate(file, group)
         return group.unsure
 
-    def _estimate(self, file: File, group: Group) -> list[int]:
+    def estimate(self, file: File, group: Group) -> list[int]:
         """Raise the bounds of extents in each chunk; return the chunks where the bound does not settle it."""
         unsure = []
         if len(file.extents) >= BOUNDS_KEPT_MAX:
             file.forget_bounds()
-        for chunk, runs in _by_chunk(group.runs):
+        for chunk, runs in by_chunk(group.runs):
             if runs[0].fills_chunk:
                 file.extents[chunk] = 1
                 continue
@@ -262,20 +171,20 @@ class Committer:
                 unsure.append(chunk)
         return unsure
 
-    async def _count(self, file: File, group: Group, chunks: Sequence[int], deadline: float) -> None:
-        """Count exactly, on what is committed now, and without waiting for the journal, which may come to wait for this
-        file meanwhile."""
+    async def count(self, file: File, group: Group, deadline: float) -> None:
+        """Find out which chunks get crowded: exactly, on what is committed now, and without waiting for the journal,
+        which may come to wait for this file meanwhile."""
         try:
-            found = await self._reader.chunks(file.ino, chunks, deadline)
+            found = await self._reader.chunks(file.ino, self.unsure(file, group), deadline)
         except FsError as error:
             if error.code is Code.STALE and in_journal(file):
                 return  # which has yet to make it: nothing of it is there
             raise
-        for chunk, runs in _by_chunk(group.runs):
+        for chunk, runs in by_chunk(group.runs):
             if chunk not in found:
                 continue
             start, (attr, extents) = chunk * BLOCK_BYTES_MAX, found[chunk]
-            if file.append_base is not None and attr.size > start:
+            if file.append_base is not None and not group.placed and attr.size > start:
                 # An append lands in the chunk of the true end, which need not be the one we believe in
                 last = chunking.chunk_of(attr.size)
                 runs = [Run(attr.size, attr.size + 1, [])]
@@ -303,7 +212,7 @@ class Committer:
                     raise
             await self.uncarry(groups, deadline)
             for group in groups:  # other mounts have added extents, and our bounds are wrong
-                group.crowded = {chunk for chunk, runs in _by_chunk(group.runs) if not runs[0].fills_chunk}
+                group.crowded = {chunk for chunk, runs in by_chunk(group.runs) if not runs[0].fills_chunk}
         if file.append_base is not None:
             await self._rewrite_end(file, deadline)
             return await self._commit(file, groups, ops, deadline)
@@ -409,21 +318,16 @@ class Committer:
             file.note(committed.attr)
         else:  # what is known by right of the lease may be ahead of it, and what was told by that right of others
             file.known = None
+        for group in groups:  # each has all that is as old between its ends
+            file.dirty.clean(group.start, group.end, group.generation)
+        self._tell_fragmented(file, groups)
         if file.append_base is not None:
             start, end = groups[0].start if groups[0].placed else file.append_base, groups[-1].end
-            for group in groups:
-                file.dirty.clean(group.start, group.end, group.generation)
             file.append_base = committed.offset + end - start
-            self._tell_fragmented(file, groups)
             if committed.offset != start:
                 file.dirty.shift(committed.offset - start)
                 file.moved += committed.offset - start
                 file.forget_bounds()
-            return
-        for group in groups:
-            for run in group.runs:
-                file.dirty.clean(run.start, run.end, group.generation)
-        self._tell_fragmented(file, groups)
 
     def _tell_fragmented(self, file: File, groups: Sequence[Group]) -> None:
         for chunk in {chunking.chunk_of(run.start) for group in groups for run in group.runs if not run.fills_chunk}:
@@ -434,13 +338,11 @@ class Committer:
 
     async def _rewrite(self, file: File, group: Group, deadline: float) -> None:
         """Commit a group in file order, some chunks at a time; crowded ones become one block of old and new bytes."""
-        at = 0
         parts: dict[int, Group] = {}
         crowded: list[int] = []  # of them
-        for chunk, runs in _by_chunk(group.runs):
+        for chunk, runs, encoded in group.blocks():
             part = parts[chunk] = Group(runs, group.generation)
-            part.encoded, at = group.encoded[at : at + len(runs)], at + len(runs)
-            part.touched = group.touched
+            part.encoded, part.touched = encoded, group.touched
             if chunk in group.crowded:
                 crowded.append(chunk)
             if len(crowded) == REWRITTEN_CHUNKS_MAX:
@@ -538,15 +440,3 @@ def _mtime_ns(file: File, groups: Sequence[Group]) -> int:
     programs have seen."""
     left = file.dirty.bytes - sum(group.bytes for group in groups) if in_journal(file) else 0
     return file.mtime_ns - (left + BLOCK_BYTES_MAX - 1) // BLOCK_BYTES_MAX if left > 0 else file.mtime_ns
-
-
-def _by_chunk(runs: Sequence[Run]) -> Iterator[tuple[int, list[Run]]]:
-    """Group runs by the chunk that they lie in, in order."""
-    same: list[Run] = []
-    for run in runs:
-        if same and chunking.chunk_of(same[0].start) != chunking.chunk_of(run.start):
-            yield chunking.chunk_of(same[0].start), same
-            same = []
-        same.append(run)
-    if same:
-        yield chunking.chunk_of(same[0].start), same

@@ -121,6 +121,19 @@ class Dirty:
             found.append(_clip(piece, start, piece.end if end is None else end))
         return found
 
+    def between(self, after: int, generation: int) -> list[Piece]:
+        """Return ``pieces`` up to a generation, without those of generation ``after`` and older."""
+        return [
+            Piece(one.offset, one.data, one.generation, one.since)
+            for one in self._pieces if one.generation > after and one.since <= generation
+        ]
+
+    def spans(self) -> list[tuple[int, int]]:
+        """Return where the dirty bytes are: from, to, in order."""
+        if self.bytes and self.end - self.start == self.bytes:
+            return [(self.start, self.end)]
+        return [(piece.offset, piece.offset + len(piece.data)) for piece in self._pieces]
+
     def run(self, start: int) -> tuple[int, int]:
         """Return where the first dirty bytes at or after ``start`` begin, and where they end: at a gap or a chunk's
         end. (start, start) when there are none."""

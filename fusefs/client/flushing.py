@@ -15,8 +15,9 @@ from typing import Optional
 
 import trio
 
-from fusefs.client.commit import Committer, Group, groups_of
+from fusefs.client.commit import Committer
 from fusefs.client.files import File, Files, Flush
+from fusefs.client.groups import Group, sparing_groups_of
 from fusefs.client.pipeline import Pipeline
 from fusefs.client.streaming import next_complete
 from fusefs.client.unwritten import Unwritten
@@ -151,7 +152,7 @@ class Flushing:
         await self._committer.settle(file, self.step(file))
         cut = request.cut if file.append_base is None else None
         pieces = file.dirty.pieces(0, cut, request.generation)
-        groups = groups_of(pieces, request.generation)
+        groups = sparing_groups_of(pieces, request.generation)
         results = await self._drain(file, lambda: next(groups, None), request.ops, request.carry)
         if cut is not None and results and not isinstance(results[0], Failed):
             file.dirty.clean(cut, None, request.generation)
@@ -189,8 +190,7 @@ class Flushing:
             return await self._committer.execute(file, ops, self.step(file)) if ops else ()
         second = take()
         if second is None:
-            if not (carry and self._committer.carry(file, first)):
-                await self._committer.put(file, first, self.step(file))
+            await self._committer.put(file, first, self.step(file), carry=carry)
             results = await self._committer.commit(file, (first,), ops, self.step(file))
             self.committed(file, ())
             return results

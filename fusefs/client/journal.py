@@ -20,64 +20,38 @@ An error of an operation that was answered long ago is told at the next fsync or
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple, Optional, Protocol
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Optional, Protocol
 
 import trio
 
+from fusefs.client.batching import BATCH_OPS, SAME, Data, Entry, Growth, Unit, gather
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import INO_RANGE_MAX, LOG_DATA_ENTRY_BYTES, SUBMIT_EXTENTS_MAX, SUBMIT_OPS_MAX
+from node.wire.limits import INO_RANGE_MAX, SUBMIT_OPS_MAX
 
 if TYPE_CHECKING:
-    from fusefs.client.commit import Group
     from fusefs.client.files import File
 
 log = logging.getLogger(__name__)
 
 DELAY_S = 0.03  # for others to come along
-BATCH_OPS = 256  # more only where a unit has more that must not be cut
 UNIT_OPS = 128  # and what files that are open have
 LONGER_S = 5.0  # by which the deadline of who waits for data on their way is put off at a time
 HURRY_OPS = BATCH_OPS  # as many do not wait
 ENTRIES_MAX = 16_384  # beyond, operations go to the service themselves
+LAG_S = 0.2  # behind by more, it has writers wait
+STILL_S = 1.0  # but not when nothing has arrived for so long: waiting would not help
 RETRY_S = 0.2
 FULL_S = 3.0  # by then another member leads, whose disk may have room
 INOS = min(4096, INO_RANGE_MAX)
 INOS_LOW = 1024
 
 _PASSING = {Code.OVERLOADED, Code.TIMEOUT, Code.RETRY, Code.UNREACHABLE, Code.NOT_LEADER, Code.SHUTTING_DOWN}
-
-
-class Growth(NamedTuple):
-    """What the volume has more with a change."""
-
-    files: int = 0
-    stored_bytes: int = 0
-
-
-SAME = Growth()
-
-
-class Entry:
-    """One operation, or (``file``) the data of a file up to a generation."""
-
-    __slots__ = ("number", "op", "time_ns", "inos", "growth", "file", "generation", "group", "carry")
-
-    def __init__(
-        self, number: int, op: Optional[api.Op], time_ns: int, inos: tuple[int, ...], growth: Optional[Growth]
-    ) -> None:
-        self.number = number
-        self.op = op
-        self.time_ns = time_ns
-        self.inos = inos
-        self.growth = growth
-        self.file: Optional[File] = None
-        self.generation = 0
-        self.group: Optional[Group] = None  # on its way to the chunk servers, to be committed in a batch
-        self.carry = False  # little data may travel with its commit: somebody waits for it
 
 
 class Channel(Protocol):
@@ -93,31 +67,6 @@ class Channel(Protocol):
     async def more_inos(self, count: int) -> api.InoRange: ...
 
     def changed_here(self) -> None: ...
-
-
-class Data(Protocol):
-    """Write-back, as far as a journal needs it."""
-
-    def reserve(self, file: File, generation: int, carry: bool) -> Optional[Group]:
-        """Put what is dirty, where one small group is all there is and nobody else writes the file back; else None.
-        With ``carry`` it may travel with its commit instead."""
-        ...
-
-    def hasten(self, *, carry: bool) -> None:
-        """The journal waits for what is reserved; with ``carry`` somebody waits for the journal."""
-        ...
-
-    def message(self, file: File, put: Group) -> Optional[api.Commit]:
-        """The commit of a finished put; None where it does not fit into a batch."""
-        ...
-
-    def landed(self, file: File, put: Group, committed: api.Committed) -> None: ...
-
-    def unreserve(self, file: File) -> None: ...
-
-    def log_full(self) -> None: ...
-
-    async def flush_for_journal(self, file: File, generation: int, carry: bool) -> None: ...
 
 
 class Journal:
@@ -137,10 +86,11 @@ class Journal:
         self._versions: dict[int, int] = {}  # directory -> its data version at the service, before what is left
         self._number = 0  # of the newest entry
         self._done = 0  # all up to here have left
-        self._units: deque[tuple[int, bool]] = deque()  # number of the last entry, whether it must not be cut
+        self._units: deque[Unit] = deque()
         self._unit_end = 0  # the last entry of the newest of them
         self._ending = False  # a unit
         self._tight = False  # the one that is being made must not be cut
+        self._advanced_s = -math.inf  # when something was answered last
         self._answered = trio.lowlevel.ParkingLot()
         self._work = trio.Event()
         self._hurry = trio.Event()
@@ -245,7 +195,7 @@ class Journal:
 
     def _mark(self) -> None:
         if self._number > self._unit_end:
-            self._units.append((self._number, self._tight))
+            self._units.append(Unit(self._number, self._tight, trio.current_time()))
             self._unit_end = self._number
         self._tight = False
 
@@ -322,6 +272,17 @@ class Journal:
             self._waiting -= 1
 
     @property
+    def lags(self) -> bool:
+        """Whether it gets on, but is behind."""
+        now_s = trio.current_time()
+        return bool(self._units) and self._units[0].ended_s < now_s - LAG_S and self._advanced_s > now_s - STILL_S
+
+    async def advanced(self) -> None:
+        """Return when more may have arrived."""
+        self._hurry.set()
+        await self._answered.park()
+
+    @property
     def _full(self) -> bool:
         return self._full_since_s is not None and trio.current_time() >= self._full_since_s + FULL_S
 
@@ -386,6 +347,7 @@ class Journal:
                     if self._entries:  # they may have been lost meanwhile
                         self._end_unit(hurried=hurried)
                         await self._send_some()
+                        self._advanced_s = trio.current_time()
                 except FsError as error:  # the session has ended, and clear was or will be called
                     log.info("the journal could not be sent: %s", error)
                     await trio.sleep(RETRY_S)
@@ -413,8 +375,12 @@ class Journal:
             self._wants_inos = trio.Event()
 
     async def _send_some(self) -> None:
-        batch = await self._gather()
+        head = list(islice(self._entries, SUBMIT_OPS_MAX))
+        batch = await gather(head, iter(list(self._units)), self.data, lambda: self._waiting > 0)
+        if not self._entries or self._entries[0] is not head[0]:
+            return  # cleared meanwhile
         if not batch:
+            await self._bring_data(head[0])
             return
         number = batch[-1].number
         ops = tuple(map(self._op_of, batch))
@@ -459,49 +425,6 @@ class Journal:
         assert message is not None
         return message
 
-    async def _gather(self) -> list[Entry]:
-        """The entries at the head that can be sent now; waits for the first one, or brings it by itself.
-
-        A file that is new in this batch waits for its data: after a crash it is there with them or not at all.
-        """
-        units = iter(list(self._units))
-        last, tight = next(units)
-        batch: list[Entry] = []
-        whole = 0  # of these a batch may consist
-        made: set[int] = set()
-        room_bytes, room_extents = LOG_DATA_ENTRY_BYTES, SUBMIT_EXTENTS_MAX
-        for entry in list(self._entries):
-            if len(batch) >= (BATCH_OPS if whole else SUBMIT_OPS_MAX):
-                break
-            if entry.file is not None:
-                if entry.group is None:
-                    entry.group = self.data.reserve(entry.file, entry.generation, entry.carry)
-                put = entry.group
-                if put is not None and not put.done.is_set():
-                    if whole and entry.file.ino not in made:
-                        break
-                    self.data.hasten(carry=self._waiting > 0)
-                    await put.done.wait()
-                    if not self._entries or self._entries[0] is not (batch[0] if batch else entry):
-                        return []
-                commit = None if put is None or put.error is not None else self.data.message(entry.file, put)
-                if put is None or commit is None:
-                    if not batch:
-                        await self._bring_data(entry)
-                    break
-                room_bytes -= put.carried_bytes
-                room_extents -= len(commit.extents)
-                if room_bytes < 0 or room_extents < 0:
-                    break
-            elif isinstance(entry.op, api.Make):
-                made.add(entry.op.ino)
-            batch.append(entry)
-            if entry.number > last:
-                last, tight = next(units)
-            if not tight or entry.number == last:
-                whole = len(batch)
-        return batch[:whole] if whole else batch
-
     async def _bring_data(self, entry: Entry) -> None:
         """Write a file back outside a batch: much data, an append, or one that failed."""
         file = entry.file
@@ -530,6 +453,8 @@ class Journal:
         if error.code is Code.OVERLOADED:  # those before it were enough for one Submit: it is the first of the next
             return
         if entry.file is not None:
+            if error.code is Code.TOO_BIG and entry.group is not None and self.data.refit(entry.file, entry.group):
+                return
             entry.carry = False
             if error.code is Code.LOG_FULL:
                 self.data.log_full()
@@ -546,7 +471,7 @@ class Journal:
         assert self._entries[0] is entry
         self._entries.popleft()
         self._done = entry.number
-        if self._units[0][0] == entry.number:
+        if self._units[0].last == entry.number:
             self._units.popleft()
         self._sent += 1
         if entry.file is not None:

@@ -15,8 +15,9 @@ from typing import Optional
 
 from msgspec.structs import replace
 
+from fusefs.client.batching import SAME, Growth
 from fusefs.client.facts import ABSENT, NO_END, Layout, Record, extents_in
-from fusefs.client.journal import SAME, Growth, Journal
+from fusefs.client.journal import Journal
 from fusefs.client.leases import Leases
 from metadata import api
 from metadata.api import Attr, Extent

@@ -7,19 +7,15 @@ sync (measured: a file alone in its request costs a third more of the mount's ti
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import trio
 
-from fusefs.client.commit import Committer, Group
+from fusefs.client.commit import Committer
 from fusefs.client.files import File
-from node.wire.errors import Code, FsError
+from fusefs.client.groups import Group, failing
 from node.wire.limits import KIB
-
-log = logging.getLogger(__name__)
 
 LINGER_S = 0.02  # for others to come along; less than the journal waits
 PARCEL_BYTES = 256 * KIB  # as many, or so many groups, do not wait
@@ -46,9 +42,6 @@ class Parcels:
 
     def add(self, file: File, group: Group) -> None:
         """Have a group put, soon. Does not wait."""
-        if group.carrying or self._committer.unsure(file, group):
-            self._nursery.start_soon(self._put_alone, file, group)
-            return
         self._waiting.append(Item(file, group))
         self._bytes += group.bytes
         if self._bytes >= PARCEL_BYTES or len(self._waiting) >= PARCEL_GROUPS:
@@ -60,13 +53,13 @@ class Parcels:
         """What is here waits for no others. With ``carry`` somebody waits until it is committed: a small group travels
         with its commit."""
         parcel, self._waiting, self._bytes = self._waiting, [], 0
-        parcel = [item for item in parcel if not (carry and self.carry(item.file, item.group))]
+        parcel = [item for item in parcel if not (carry and self.carry(item.group))]
         if parcel:
             self._nursery.start_soon(self._put, parcel)
 
-    def carry(self, file: File, group: Group) -> bool:
+    def carry(self, group: Group) -> bool:
         """Have a group travel with its commit, where that can be: then there is nothing to put."""
-        carried = self._committer.carry(file, group)
+        carried = self._committer.carry(group)
         if carried:
             group.done.set()
         return carried
@@ -79,29 +72,9 @@ class Parcels:
     async def _put(self, parcel: Sequence[Item]) -> None:
         """All or none: after an error each is brought by itself."""
         groups = [item.group for item in parcel]
-        with _ending(groups):
-            deadline = min([self._step(item.file) for item in parcel])
-            await self._committer.put_together(groups, deadline)
-
-    async def _put_alone(self, file: File, group: Group) -> None:
-        with _ending([group]):
-            await self._committer.put(file, group, self._step(file))
-            if group.crowded and file.exclusive and file.reserved == 1:  # else not all is there that a chunk will have
-                await self._committer.merge(file, group, self._step(file))
-
-
-@contextmanager
-def _ending(groups: Sequence[Group]) -> Iterator[None]:
-    """However this ends, they are done, and have its error."""
-    try:
-        yield
-    except FsError as error:
-        for group in groups:
-            group.error = error
-    except Exception:  # a bug costs this attempt, not the mount
-        log.exception("a put of %d groups failed unexpectedly", len(groups))
-        for group in groups:
-            group.error = FsError(Code.IO, "a put failed unexpectedly")
-    finally:
-        for group in groups:
-            group.done.set()
+        try:
+            with failing(groups):
+                await self._committer.put_together(groups, min([self._step(item.file) for item in parcel]))
+        finally:
+            for group in groups:
+                group.done.set()

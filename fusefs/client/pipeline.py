@@ -8,8 +8,9 @@ from typing import Optional
 
 import trio
 
-from fusefs.client.commit import Committer, Group
+from fusefs.client.commit import Committer
 from fusefs.client.files import File
+from fusefs.client.groups import Group
 from metadata.api import Op, Result
 from node.wire.errors import FsError
 from node.wire.limits import COMMIT_EXTENTS_MAX, WINDOW_GROUPS

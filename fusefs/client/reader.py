@@ -215,7 +215,8 @@ class Reader:
         """Return ``extents`` of each of these chunks, on behalf of the journal; many are asked for in one question."""
         starts = {chunk: chunk * BLOCK_BYTES_MAX for chunk in chunks}
         found: dict[int, tuple[Attr, list[Extent]]] = {}
-        for chunk, start in starts.items():
+        ahead = self._session.leases.facts.erasing(ino)  # what is known lacks extents that the service still has
+        for chunk, start in () if ahead else starts.items():
             if (known := self._known(ino, start, start + BLOCK_BYTES_MAX, start + BLOCK_BYTES_MAX)) is not None:
                 found[chunk] = known
         unknown = [chunk for chunk in starts if chunk not in found]

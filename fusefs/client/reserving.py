@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Optional
 
 from fusefs.client.closing import Closing
-from fusefs.client.commit import Committer, Group, groups_of
+from fusefs.client.commit import Committer
+from fusefs.client.crowding import Crowding
 from fusefs.client.files import File, Files
 from fusefs.client.flushing import Flushing
+from fusefs.client.groups import Group, groups_of
 from fusefs.client.parcels import Parcels
 from fusefs.client.unwritten import Unwritten
 from metadata.api import Commit, Committed
@@ -19,7 +21,7 @@ class Reserving:
 
     def __init__(
         self, files: Files, committer: Committer, parcels: Parcels, unwritten: Unwritten, flushing: Flushing,
-        closing: Closing,
+        closing: Closing, crowding: Crowding,
     ) -> None:
         self._files = files
         self._committer = committer
@@ -27,6 +29,9 @@ class Reserving:
         self._unwritten = unwritten
         self._flushing = flushing
         self._closing = closing
+        self.next = crowding.next
+        self.follows = crowding.follows
+        self.refit = crowding.refit
 
     def reserve(self, file: File, generation: int, carry: bool) -> Optional[Group]:
         """Put what is dirty and not reserved, where that is one group and nobody else writes the file back; else
@@ -35,17 +40,17 @@ class Reserving:
             return None
         if not file.placed:
             return None
-        pieces = file.dirty.pieces(0, None, generation)
-        pieces = [piece for piece in pieces if not file.reserved or piece.generation > file.taken]
+        pieces = file.dirty.between(file.taken if file.reserved else 0, generation)
         if not 0 < sum(len(piece.data) for piece in pieces) <= GROUP_BYTES_MAX:
             return None
-        first, *others = groups_of(pieces, generation)
-        if others:
+        groups = groups_of(pieces, generation)
+        first = next(groups)
+        if first.end < pieces[-1].end:
             return None
         first.mtime_ns = file.mtime_ns
         first.placed = file.append_base is not None
         file.reserve(generation)
-        if not (carry and self._parcels.carry(file, first)):
+        if not (carry and self._parcels.carry(first)):
             self._parcels.add(file, first)
         return first
 
@@ -83,7 +88,7 @@ class Reserving:
     async def flush_for_journal(self, file: File, generation: int, carry: bool) -> None:
         """Commit what was written up to a generation, by the file's own task: what came later comes after what else was
         done meanwhile. With ``carry`` it may travel with the commit."""
-        if file.dirty.pieces(0, None, generation):
+        if file.dirty.between(0, generation):
             await self._flushing.flush(file, carry=carry, upto=generation)
         elif self._closing.erasing(file):  # nothing is left of it, but it was foretold to change the file
             await self._flushing.flush(file, (Commit(file.ino, (), 0, file.mtime_ns, 0),), upto=generation)

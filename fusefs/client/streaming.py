@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Optional
 
 from fusefs.client import chunking
-from fusefs.client.commit import Group, groups_of
 from fusefs.client.files import File
+from fusefs.client.groups import Group, sparing_groups_of
 from node.wire.limits import GROUP_BYTES_MAX, MIB
 
 EAGER_BYTES = 8 * MIB  # dirty in one file: from here on incomplete chunks go out too
@@ -32,6 +32,6 @@ def next_complete(file: File) -> Optional[Group]:
     if stop == begin:
         return None
     generation = file.dirty.seal()
-    group = next(groups_of(file.dirty.pieces(begin, stop), generation))
+    group = next(sparing_groups_of(file.dirty.pieces(begin, stop), generation))
     file.position = group.end  # not ``stop``: what does not fit into one group is the beginning of the next
     return group

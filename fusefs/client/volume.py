@@ -23,6 +23,7 @@ from fusefs.client.codec import Codec
 from fusefs.client.coming import Coming
 from fusefs.client.commit import Committer
 from fusefs.client.compaction import Compactor
+from fusefs.client.crowding import Crowding
 from fusefs.client.directories import Directories, DirHandle
 from fusefs.client.fileio import FileIO
 from fusefs.client.files import Files
@@ -155,7 +156,9 @@ class Volume:
         unwritten.on_lost = self._given_up
         self._tell_loss: Callable[[int], None] = lambda ino: None
         self.times_lost = 0  # how often something was lost that had returned: with a session, or refused by the service
-        self._session.journal.data = Reserving(self._files, committer, parcels, unwritten, flushing, closing)
+        self._session.journal.data = Reserving(
+            self._files, committer, parcels, unwritten, flushing, closing, Crowding(committer, nursery, flushing.step)
+        )
         self._session.journal.on_failed = self._failed
 
     async def start(self) -> None:

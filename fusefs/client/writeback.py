@@ -67,6 +67,8 @@ class WriteBack:
         pages others see after the next fsync.
         """
         file = handle.file
+        if paged is False and self._closing.ahead(file):
+            await self._closing.keep_pace(file)
         self.check(handle)
         if self._unwritten.full:
             await self._wait_for_room(handle)
@@ -97,7 +99,7 @@ class WriteBack:
         file, append = handle.file, bool(flags & os.O_APPEND)
         if flags & os.O_DSYNC or (append and not handle.direct) or append != (file.append_base is not None):
             return False  # without direct I/O the kernel may have put it elsewhere in its pages
-        return file.exclusive and not (file.late or file.recalls or self._unwritten.full)
+        return file.exclusive and not (file.late or file.recalls or self._unwritten.full or self._closing.ahead(file))
 
     def take(self, file: File, pieces: Sequence[tuple[int, bytes]]) -> None:
         """Sync: the same as ``write``, after one for which it ``follows``."""

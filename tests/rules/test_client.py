@@ -13,12 +13,12 @@ import trio
 import trio.testing
 
 from fusefs.client.closing import Closing
-from fusefs.client.commit import Committer, Group
+from fusefs.client.commit import Committer
 from fusefs.client.files import File
 from fusefs.client.journal import Journal
 from fusefs.client.namespace import Namespace
 from fusefs.client.volume import Volume
-from fusefs.client.writer import Touched
+from fusefs.client.writer import Touched, Writer
 from metadata import api
 from metadata.server.mover import Mover
 from node.wire.errors import Code, FsError
@@ -91,11 +91,11 @@ def test_rule_10_first_put_then_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     play(main)
     weak = True
 
-    async def store(self: Committer, group: Group, deadline: float) -> None:
+    async def put(self: Writer, blocks: object, deadline: float) -> Touched:
         await trio.lowlevel.checkpoint()
-        group.touched = Touched(self._session.gc_epoch, self._session.pg_epoch)
+        return Touched(self._session.gc_epoch, self._session.pg_epoch)
 
-    monkeypatch.setattr(Committer, "_store", store)
+    monkeypatch.setattr(Writer, "put", put)
     assert violated(lambda: play(main))
 
 

@@ -9,8 +9,9 @@ import pytest
 import trio
 import trio.testing
 
+from fusefs.client.batching import BATCH_OPS
 from fusefs.client.files import File
-from fusefs.client.journal import BATCH_OPS, HURRY_OPS, Journal
+from fusefs.client.journal import HURRY_OPS, Journal
 from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
 from metadata import api
 from metadata.state import shard
@@ -44,9 +45,16 @@ class Channel:
         return api.InoRange(first, 10)
 
 
+def journal_of(channel: Channel) -> Journal:
+    """One that is given no data."""
+    journal = Journal(channel)  # type: ignore[arg-type]
+    journal.data = SimpleNamespace()  # type: ignore[assignment]
+    return journal
+
+
 async def test_numbers_of_a_session_that_has_ended_are_not_given_out(autojump_clock: object) -> None:
     channel = Channel()
-    journal = Journal(channel)  # type: ignore[arg-type]
+    journal = journal_of(channel)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(journal.run)
         assert journal.take_ino() == 0
@@ -67,7 +75,7 @@ async def test_each_number_is_given_once_and_more_come_before_the_last(
     monkeypatch.setattr("fusefs.client.journal.INOS_LOW", 5)
     channel = Channel()
     channel.go_on.set()
-    journal = Journal(channel)  # type: ignore[arg-type]
+    journal = journal_of(channel)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(journal.run)
         assert journal.take_ino() == 0
@@ -81,7 +89,7 @@ async def test_each_number_is_given_once_and_more_come_before_the_last(
 
 async def test_a_backlog_does_not_have_all_that_comes_later_go_out_in_handfuls(autojump_clock: object) -> None:
     channel = Channel()
-    journal = Journal(channel)  # type: ignore[arg-type]
+    journal = journal_of(channel)
     journal.seal_open = lambda hurried, but: None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(journal.run)
@@ -97,7 +105,7 @@ async def test_a_backlog_does_not_have_all_that_comes_later_go_out_in_handfuls(a
 
 async def test_who_waited_for_a_batch_under_way_does_not_hurry_what_comes_later(autojump_clock: object) -> None:
     channel = Channel()
-    journal = Journal(channel)  # type: ignore[arg-type]
+    journal = journal_of(channel)
     journal.delay_s = 1.0
     async with trio.open_nursery() as nursery:
         nursery.start_soon(journal.run)
@@ -116,11 +124,11 @@ async def test_who_waited_for_a_batch_under_way_does_not_hurry_what_comes_later(
 async def test_what_was_done_after_a_write_does_not_arrive_without_it(before: bool, autojump_clock: object) -> None:
     """Also where the file is renamed or closed, and its bytes are in the journal at once, but not at the servers."""
     channel = Channel()
-    journal = Journal(channel)  # type: ignore[arg-type]
-    put = SimpleNamespace(done=trio.Event(), error=None, carried_bytes=0)
+    journal = journal_of(channel)
+    put = SimpleNamespace(fitted=trio.Event(), error=None, carried_bytes=0)
     journal.data = SimpleNamespace(  # type: ignore[assignment]
         reserve=lambda *_: put, message=lambda *_: api.Commit(5, (), 1, 1, 0), hasten=lambda **_: None,
-        landed=lambda *_: None, unreserve=lambda *_: None,
+        landed=lambda *_: None, unreserve=lambda *_: None, next=lambda *_: None, follows=lambda *_: True,
     )  # fmt: skip
     file = File(5, 1)
     file.dirty.write(0, b"x")
@@ -135,7 +143,7 @@ async def test_what_was_done_after_a_write_does_not_arrive_without_it(before: bo
         nursery.start_soon(journal.run)
         await trio.sleep(1)
         assert channel.batches == ([] if before else [1]), "what was done before need not wait for the servers"
-        put.done.set()
+        put.fitted.set()
         await journal.drain(trio.current_time() + 1)
         nursery.cancel_scope.cancel()
     assert sum(channel.batches) == 3
@@ -151,7 +159,7 @@ async def test_what_was_too_much_for_one_batch_comes_with_the_next(autojump_cloc
             await super().bring(ops)
             return (api.Done(),) * len(ops[:2]) + (api.Failed(int(Code.OVERLOADED), "enough"),) * len(ops[2:])
 
-    journal = Journal(Limited())  # type: ignore[arg-type]
+    journal = journal_of(Limited())
     failed: list[object] = []
     journal.on_failed = lambda inos, error: failed.append(error)
     async with trio.open_nursery() as nursery:
@@ -167,7 +175,7 @@ async def test_files_in_many_pieces_are_not_too_much_for_one_batch(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: object
 ) -> None:
     """The service would refuse such a batch each time, and so take nothing of this mount any more."""
-    monkeypatch.setattr("fusefs.client.journal.SUBMIT_EXTENTS_MAX", 32)
+    monkeypatch.setattr("fusefs.client.batching.SUBMIT_EXTENTS_MAX", 32)
     monkeypatch.setattr("metadata.state.validate.SUBMIT_EXTENTS_MAX", 32)
     world = World(alone=True)
     async with world.mount() as volume:

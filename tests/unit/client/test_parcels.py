@@ -9,8 +9,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from fusefs.client.commit import Committer, Group, Run
+from fusefs.client.commit import Committer
 from fusefs.client.files import File
+from fusefs.client.groups import Group, Run
 from fusefs.client.parcels import LINGER_S, PARCEL_BYTES, PARCEL_GROUPS, Parcels
 from node.wire.errors import Code, FsError
 
@@ -19,29 +20,20 @@ CARRIED_BYTES = 1000
 
 
 class Puts:
-    """A committer that notes what it is asked to put together, and what alone."""
+    """A committer that notes what it is asked to put."""
 
     def __init__(self) -> None:
         self.together: list[tuple[float, list[Group]]] = []
-        self.alone: list[Group] = []
-        self.crowding: set[int] = set()  # inodes
         self.error: FsError | Exception | None = None
 
-    def unsure(self, file: File, group: Group) -> list[int]:
-        return [0] if file.ino in self.crowding else []
-
-    def carry(self, file: File, group: Group) -> bool:
-        group.carrying = group.bytes <= CARRIED_BYTES
-        return group.carrying
+    def carry(self, group: Group) -> bool:
+        return group.bytes <= CARRIED_BYTES
 
     async def put_together(self, groups: Sequence[Group], deadline: float) -> None:
         self.together.append((trio.current_time(), list(groups)))
         await trio.sleep(1.0)
         if self.error is not None:
             raise self.error
-
-    async def put(self, file: File, group: Group, deadline: float) -> None:
-        self.alone.append(group)
 
 
 def group(size: int = 100) -> Group:
@@ -111,23 +103,6 @@ def test_who_waits_for_the_commit_takes_along_what_is_small() -> None:
         await large.done.wait()
 
     assert [(at, sent) for at, sent in play(script).together] == [(0.0, [large])]
-
-
-def test_a_group_that_may_crowd_a_chunk_goes_alone() -> None:
-    crowding, carrying, plain = group(), group(), group()
-    carrying.carrying = True
-
-    async def script(puts: Puts, parcels: Parcels) -> None:
-        puts.crowding.add(1)
-        parcels.add(File(1, 1), crowding)
-        parcels.add(File(2, 1), carrying)
-        parcels.add(File(3, 1), plain)
-        await plain.done.wait()
-        assert crowding.done.is_set() and carrying.done.is_set()
-
-    puts = play(script)
-    assert puts.alone == [crowding, carrying] or puts.alone == [carrying, crowding]
-    assert [sent for _, sent in puts.together] == [[plain]]
 
 
 @pytest.mark.parametrize("error, code", [(FsError(Code.NO_SPACE), Code.NO_SPACE), (ValueError("a bug"), Code.IO)])

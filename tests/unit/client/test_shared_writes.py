@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -36,7 +37,7 @@ from tests.harness import LONG
 
 from .test_leases import Truth, with_two_mounts
 from .test_recalls import Slow
-from .world import always, once
+from .world import World, always, once, own_directory
 
 STEPS = 20
 TASKS = 2  # of each mount
@@ -161,6 +162,27 @@ def test_what_write_returned_is_read_by_everybody(seed: int, local: bool) -> Non
 @given(st.integers(0, 1 << 32), st.sampled_from([0.0, 0.1]))
 def test_what_write_returned_is_read_after_an_election(seed: int, loss: float) -> None:
     run(seed, elections=3, loss=loss)
+
+
+def test_fsync_beside_a_write_that_waits_for_the_journal_does_not_have_the_journal_wait_for_it() -> None:
+    """The write was made without a lease, which has come back by the time of the fsync."""
+
+    async def main() -> None:
+        world = World(alone=True)
+        async with world.mount(write_through=True) as volume, trio.open_nursery() as nursery:
+            handle, _ = await volume.create(await own_directory(volume), b"f", 0o600, os.O_RDWR, 0, 0)
+            await volume.fsync(handle)
+            recalled = trio.Event()
+            with patch.object(volume._session.recalls, "quiet", lambda deadline: recalled.wait()):
+                with volume._session.journal.suspended():
+                    nursery.start_soon(volume.write, handle, 0, b"x")
+                    await trio.sleep(0.01)
+                assert handle.file.through
+                nursery.start_soon(volume.fsync, handle)
+                await trio.sleep(0.01)
+            recalled.set()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def test_a_write_that_stays_here_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:

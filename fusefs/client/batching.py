@@ -1,0 +1,154 @@
+"""The entries of the journal, and which of them go out together next."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
+
+from metadata import api
+from node.wire.limits import LOG_DATA_ENTRY_BYTES, SUBMIT_EXTENTS_MAX
+
+if TYPE_CHECKING:
+    from fusefs.client.files import File
+    from fusefs.client.groups import Group
+
+BATCH_OPS = 256  # more only where a unit has more that must not be cut
+
+_OF_DATA = frozenset({api.Make, api.Commit, api.PunchHole, api.CloneRange})
+
+
+class Growth(NamedTuple):
+    """What the volume has more with a change."""
+
+    files: int = 0
+    stored_bytes: int = 0
+
+
+SAME = Growth()
+
+
+class Entry:
+    """One operation, or (``file``) the data of a file up to a generation."""
+
+    __slots__ = ("number", "op", "time_ns", "inos", "growth", "file", "generation", "group", "carry")
+
+    def __init__(
+        self, number: int, op: Optional[api.Op], time_ns: int, inos: tuple[int, ...], growth: Optional[Growth]
+    ) -> None:
+        self.number = number
+        self.op = op
+        self.time_ns = time_ns
+        self.inos = inos
+        self.growth = growth
+        self.file: Optional[File] = None
+        self.generation = 0
+        self.group: Optional[Group] = None  # on its way to the chunk servers, to be committed in a batch
+        self.carry = False  # little data may travel with its commit: somebody waits for it
+
+
+class Unit(NamedTuple):
+    """Entries that bring all that was done before some moment."""
+
+    last: int  # the number of the last of them
+    tight: bool  # it must not be cut
+    ended_s: float
+
+
+class Data(Protocol):
+    """Write-back, as far as a journal needs it."""
+
+    def reserve(self, file: File, generation: int, carry: bool) -> Optional[Group]:
+        """Put what is dirty, where one small group is all there is and nobody else writes the file back; else None.
+        With ``carry`` it may travel with its commit instead."""
+        ...
+
+    def next(self, file: File, group: Group) -> None:
+        """The service has all that was done to the data of a file before this group, which can be ``fitted`` now."""
+        ...
+
+    def follows(self, file: File, group: Group) -> bool:
+        """Whether its chunks have room for a group, behind those that were asked about before."""
+        ...
+
+    def refit(self, file: File, group: Group) -> bool:
+        """They had none after all. Return whether the group may stay, to be fitted anew."""
+        ...
+
+    def hasten(self, *, carry: bool) -> None:
+        """The journal waits for what is reserved; with ``carry`` somebody waits for the journal."""
+        ...
+
+    def message(self, file: File, put: Group) -> Optional[api.Commit]:
+        """The commit of a finished put; None where it does not fit into a batch."""
+        ...
+
+    def landed(self, file: File, put: Group, committed: api.Committed) -> None: ...
+
+    def unreserve(self, file: File) -> None: ...
+
+    def log_full(self) -> None: ...
+
+    async def flush_for_journal(self, file: File, generation: int, carry: bool) -> None: ...
+
+
+def _prepare(entries: Sequence[Entry], data: Data) -> None:
+    """Begin, side by side, what these wait for."""
+    changed: set[int] = set()  # files whose data are, by entries so far
+    for entry in entries:
+        file, op = entry.file, entry.op
+        if file is None:
+            if type(op) in _OF_DATA or (isinstance(op, api.SetAttr) and op.size is not None):
+                changed.update(entry.inos)
+            continue
+        if entry.group is None:
+            entry.group = data.reserve(file, entry.generation, entry.carry)
+            if entry.group is None:
+                return
+        if file.ino not in changed:
+            changed.add(file.ino)
+            data.next(file, entry.group)
+
+
+async def gather(
+    entries: Sequence[Entry], units: Iterator[Unit], data: Data, awaited: Callable[[], bool]
+) -> list[Entry]:
+    """Of the entries at the head, those that can be sent now; waits for the first one. None of them: that one has to be
+    brought by itself. ``awaited``: whether somebody waits for the journal.
+
+    A file that is new in this batch waits for its data: after a crash it is there with them or not at all.
+    """
+    _prepare(entries, data)
+    unit = next(units)
+    batch: list[Entry] = []
+    whole = 0  # of these a batch may consist
+    made: set[int] = set()
+    room_bytes, room_extents = LOG_DATA_ENTRY_BYTES, SUBMIT_EXTENTS_MAX
+    for entry in entries:
+        if whole and len(batch) >= BATCH_OPS:
+            break
+        file, put = entry.file, entry.group
+        if file is not None:
+            if put is None:
+                break
+            may_end = whole and file.ino not in made  # else it is tried where there may be no room, and mostly is
+            if not put.fitted.is_set():
+                if may_end:
+                    break
+                data.hasten(carry=awaited())
+                await put.fitted.wait()
+            commit = None if put.error is not None else data.message(file, put)
+            if commit is None or (not data.follows(file, put) and may_end):
+                break
+            made.discard(file.ino)
+            room_bytes -= put.carried_bytes
+            room_extents -= len(commit.extents)
+            if room_bytes < 0 or room_extents < 0:
+                break
+        elif isinstance(entry.op, api.Make):
+            made.add(entry.op.ino)
+        batch.append(entry)
+        if entry.number > unit.last:
+            unit = next(units)
+        if not unit.tight or entry.number == unit.last:
+            whole = len(batch)
+    return batch[:whole] if whole else batch

@@ -1,0 +1,167 @@
+"""Dirty bytes as they travel: runs, which become blocks, and groups of them, which become commits."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import groupby
+from typing import Optional
+
+import trio
+
+from fusefs.client import chunking
+from fusefs.client.codec import Encoded
+from fusefs.client.dirty import Piece
+from fusefs.client.writer import Touched
+from metadata.api import Extent
+from node.wire.errors import Code, FsError
+from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, GROUP_BYTES_MAX, PUT_BLOCKS_MAX
+from node.wire.types import Buffer
+
+log = logging.getLogger(__name__)
+
+
+class Run:
+    """Dirty bytes without a gap inside one chunk: they become one block."""
+
+    __slots__ = ("start", "end", "parts")
+
+    def __init__(self, start: int, end: int, parts: list[Buffer]) -> None:
+        self.start = start
+        self.end = end
+        self.parts = parts
+
+    @property
+    def fills_chunk(self) -> bool:
+        return self.end - self.start == BLOCK_BYTES_MAX
+
+
+class Group:
+    """Runs in file order that are put together and committed together; at most GROUP_BYTES_MAX."""
+
+    def __init__(self, runs: list[Run], generation: int) -> None:
+        self.runs = runs
+        self.generation = generation
+        self.encoded: list[Encoded] = []
+        self.touched = Touched(0, 0)
+        self.data: list[bytes] = []  # of each block, where they travel with the commit
+        self.unsure: Optional[list[int]] = None  # chunks where the bound of extents does not settle it
+        self.crowded: set[int] = set()  # chunks that would have too many extents
+        self.refused = False  # by the service, for that reason
+        self.placed = False  # it goes where it lies, though the file is appended to: nobody else moves its end
+        self.done = trio.Event()  # it is put, or has its error
+        self.fitted = self.done  # and its chunks have room for it
+        self.error: Optional[FsError] = None
+        self.mtime_ns = 0  # 0: the file's, when it is committed
+
+    @property
+    def carried_bytes(self) -> int:
+        return sum(map(len, self.data))
+
+    @property
+    def start(self) -> int:
+        return self.runs[0].start
+
+    @property
+    def end(self) -> int:
+        return self.runs[-1].end
+
+    @property
+    def bytes(self) -> int:
+        return sum([run.end - run.start for run in self.runs])
+
+    def blocks(self) -> Iterator[tuple[int, list[Run], list[Encoded]]]:
+        """Each chunk, with its runs and their blocks."""
+        at = 0
+        for chunk, runs in by_chunk(self.runs):
+            yield chunk, runs, self.encoded[at : at + len(runs)]
+            at += len(runs)
+
+    def shift(self, delta: int) -> None:
+        for run in self.runs:
+            run.start += delta
+            run.end += delta
+
+    def extents(self) -> list[Extent]:
+        extents: list[Extent] = []
+        for run, encoded in zip(self.runs, self.encoded):
+            extents += chunking.extents_of(run.start, encoded.block, encoded.length)
+        return extents
+
+
+def runs_of(pieces: Iterable[Piece]) -> Iterator[Run]:
+    """Join neighbouring pieces and cut them at the chunks."""
+    run: Optional[Run] = None
+    for piece in pieces:
+        view = memoryview(piece.data)
+        for start, end in chunking.spans(piece.offset, len(piece.data)):
+            whole = end - start == len(piece.data)
+            part: Buffer = piece.data if whole else view[start - piece.offset : end - piece.offset]
+            if run is not None and run.end == start and start % BLOCK_BYTES_MAX:
+                run.parts.append(part)
+                run.end = end
+                continue
+            if run is not None:
+                yield run
+            run = Run(start, end, [part])
+    if run is not None:
+        yield run
+
+
+def groups_of(pieces: Iterable[Piece], generation: int) -> Iterator[Group]:
+    """Pack runs in order into groups of at most GROUP_BYTES_MAX."""
+    return _packed(runs_of(pieces), generation)
+
+
+def sparing_groups_of(pieces: Iterable[Piece], generation: int) -> Iterator[Group]:
+    """The same; but a chunk in more runs than it can ever have is a group that is crowded from the beginning, and of
+    which nothing is put but the whole chunk."""
+    for dense, chunks in groupby(by_chunk(runs_of(pieces)), lambda one: len(one[1]) > CHUNK_EXTENTS_MAX):
+        if not dense:
+            yield from _packed((run for _, runs in chunks for run in runs), generation)
+            continue
+        for chunk, runs in chunks:
+            group = Group(runs, generation)
+            group.crowded.add(chunk)
+            yield group
+
+
+def _packed(all_runs: Iterable[Run], generation: int) -> Iterator[Group]:
+    runs: list[Run] = []
+    size = 0
+    for run in all_runs:
+        length = run.end - run.start
+        if runs and (size + length > GROUP_BYTES_MAX or len(runs) >= PUT_BLOCKS_MAX):
+            yield Group(runs, generation)
+            runs, size = [], 0
+        runs.append(run)
+        size += length
+    if runs:
+        yield Group(runs, generation)
+
+
+def by_chunk(runs: Iterable[Run]) -> Iterator[tuple[int, list[Run]]]:
+    """Group runs by the chunk that they lie in, in order."""
+    same: list[Run] = []
+    for run in runs:
+        if same and chunking.chunk_of(same[0].start) != chunking.chunk_of(run.start):
+            yield chunking.chunk_of(same[0].start), same
+            same = []
+        same.append(run)
+    if same:
+        yield chunking.chunk_of(same[0].start), same
+
+
+@contextmanager
+def failing(groups: Sequence[Group]) -> Iterator[None]:
+    """Whatever goes wrong in here is not raised, but is the error of these groups."""
+    try:
+        yield
+    except FsError as error:
+        for group in groups:
+            group.error = error
+    except Exception:  # a bug costs this attempt, not the mount
+        log.exception("a put of %d groups failed unexpectedly", len(groups))
+        for group in groups:
+            group.error = FsError(Code.IO, "a put failed unexpectedly")

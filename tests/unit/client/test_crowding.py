@@ -1,0 +1,186 @@
+"""Files that are in the journal many times, until their chunks are crowded: ``echo >> log`` in a loop, and its kin."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from random import Random
+
+import pytest
+import trio
+
+from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
+from fusefs.client.volume import Volume
+from metadata import api
+from node.wire.errors import Code
+from node.wire.limits import MIB
+from storage import api as storage
+from tests.harness import LONG
+
+from .world import Gate, World, contents, once, own_directory
+
+CALL_S = 0.0003  # of a program
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch, autojump_clock: object) -> object:
+    """Time passes only by sleeping, so nothing may be left to a thread."""
+    monkeypatch.setattr("fusefs.client.codec.THREAD_BYTES_MIN", 1 << 40)
+    return autojump_clock
+
+
+class Work:
+    """Some files, each opened anew for each change; and all that they have ever been."""
+
+    def __init__(self, world: World, volume: Volume, inos: list[int]) -> None:
+        self.world, self.volume, self.inos = world, volume, inos
+        self.files = {ino: bytearray() for ino in inos}
+        self.moments = {self._moment()}
+
+    def _moment(self) -> int:
+        return hash(tuple(map(bytes, self.files.values())))
+
+    async def write(self, ino: int, *pieces: tuple[int, bytes], flags: int = 0) -> None:
+        handle, file = await self.volume.open(ino, os.O_WRONLY | flags), self.files[ino]
+        for offset, data in pieces:
+            file.extend(bytes(max(offset - len(file), 0)))
+            file[offset : offset + len(data)] = data
+            self.moments.add(self._moment())
+            await self.volume.write(handle, offset, data)
+        await self.volume.flush(handle)
+        await self.volume.release(handle)
+        await trio.sleep(CALL_S)
+
+    async def append(self, ino: int, data: bytes) -> None:
+        await self.write(ino, (len(self.files[ino]), data), flags=os.O_APPEND)
+
+    async def cut(self, ino: int, size: int) -> None:
+        self.files[ino] = self.files[ino][:size].ljust(size, b"\0")
+        self.moments.add(self._moment())
+        await self.volume.setattr(ino, size=size)
+
+    async def punch(self, ino: int, low: int, high: int) -> None:
+        handle, file = await self.volume.open(ino, os.O_WRONLY), self.files[ino]
+        file[low:high] = bytes(len(file[low:high]))
+        self.moments.add(self._moment())
+        await self.volume.allocate(handle, PUNCH_HOLE | KEEP_SIZE, low, high - low)
+        await self.volume.release(handle)
+
+    async def sync(self) -> float:
+        """Return how many seconds that took."""
+        began_s = trio.current_time()
+        for ino in self.inos:
+            handle = await self.volume.open(ino, os.O_WRONLY)
+            await self.volume.fsync(handle)
+            await self.volume.release(handle)
+        return trio.current_time() - began_s
+
+    def committed(self, ino: int) -> bytes:
+        """What a crash would leave."""
+        (page,) = self.world.machine.query((api.GetExtents(ino, 0, 4 * MIB),))
+        assert isinstance(page, api.Extents)
+        data = bytearray(page.attr.size)
+        for one in page.extents:
+            frame = self.world.store.blocks[one.block][0]
+            plain = storage.decode_block(frame, one.block, one.block_offset, one.length, one.block_length)
+            data[one.offset : one.offset + one.length] = plain
+        return bytes(data)
+
+
+@asynccontextmanager
+async def working(files: int = 1, *, answer_s: float = 0.002, log_data: bool = False) -> AsyncIterator[Work]:
+    """In the end this mount, and the next, must read what was written."""
+    world = World(alone=True, log_data=log_data)
+    async with world.mount(flush_after_s=1.0) as volume:
+        directory = await own_directory(volume)
+        made = [await volume.mknod(directory, b"%d" % number, 0o100644, 0, 0, 0) for number in range(files)]
+        work = Work(world, volume, [attr.ino for attr in made])
+        await work.sync()
+        for peer in (world.member, world.store):
+            peer.before.append(lambda request: trio.sleep(answer_s))
+        yield work
+        assert {ino: await contents(volume, ino) for ino in work.inos} == work.files
+    async with world.mount() as volume:
+        assert {ino: await contents(volume, ino) for ino in work.inos} == work.files
+    world.check()
+
+
+@pytest.mark.parametrize("files", [1, 5])
+@pytest.mark.parametrize("appends", [True, False])
+@pytest.mark.parametrize("mishap", [False, True])
+async def test_the_journal_keeps_up_with_a_loop(clock: object, files: int, appends: bool, mishap: bool) -> None:
+    rng, calls = Random(1), 2000
+    async with working(files) as work:
+        if mishap:  # the first put fails for good, and its files are written back by their own tasks
+            work.world.store.before.append(once(storage.Put, Code.NO_SPACE))
+        began_s = trio.current_time()
+        for call in range(calls):
+            ino, data = work.inos[call % files], rng.randbytes(10)
+            await (work.append(ino, data) if appends else work.write(ino, (10 * call + call % 7 * 30_000, data)))
+        await work.sync()
+        assert trio.current_time() - began_s < calls * CALL_S + 0.25
+
+
+async def test_who_writes_faster_than_the_journal_brings_it_is_slowed_down(clock: object) -> None:
+    async with working(answer_s=0.02) as work:
+        for call in range(10_000):
+            await work.append(work.inos[0], b"%d" % call)
+        assert await work.sync() < 1
+
+
+async def test_writers_do_not_wait_long_for_a_journal_that_stands_still(clock: object) -> None:
+    async with working() as work:
+        gate, began_s = Gate(lambda request: isinstance(request, api.Submit)), trio.current_time()
+        work.world.member.before.append(gate)
+        for call in range(100):
+            await work.append(work.inos[0], b"%d" % call)
+            await trio.sleep(0.02)
+        assert trio.current_time() - began_s < 4
+        gate.opened.set()
+
+
+@pytest.mark.parametrize("punches", [False, True])
+async def test_what_was_erased_does_not_come_back_with_a_rewritten_chunk(clock: object, punches: bool) -> None:
+    async with working() as work:
+        (ino,) = work.inos
+        await work.write(ino, (0, b"old " * 1000))
+        await work.sync()
+        await (work.punch(ino, 100, 3000) if punches else work.cut(ino, 0))
+        await work.write(ino, *[(10 * number, b"%d" % number) for number in range(200)])
+        await trio.sleep(1)
+
+
+async def test_a_chunk_in_very_many_pieces_is_put_as_one_block(clock: object) -> None:
+    async with working() as work:
+        (ino,) = work.inos
+        await work.write(ino, (0, b"old " * MIB))
+        await work.sync()
+        before = len(work.world.store.blocks)
+        comb = [(MIB + 500 * number, b"%d" % number) for number in range(3000)]
+        await work.write(ino, (7, b"before"), *comb, (3 * MIB, b"behind"))
+        await work.sync()
+        assert len(work.world.store.blocks) - before == 4
+
+
+@pytest.mark.parametrize("seed", range(200 if LONG else 6))
+async def test_the_service_always_has_what_there_was_at_some_moment(clock: object, seed: int) -> None:
+    rng, logs = Random(seed), seed % 3 == 2
+    async with working(rng.choice([1, 3]), answer_s=rng.choice([0.0002, 0.002, 0.02]), log_data=logs) as work:
+        seen: set[int] = set()
+        if not logs:
+            work.world.member.after.append(lambda request: seen.add(hash(tuple(map(work.committed, work.inos)))))
+        for _ in range(800):
+            ino, at, what = rng.choice(work.inos), rng.randrange(20_000), rng.random()
+            if what < 0.01:
+                await work.cut(ino, rng.choice([0, at]))
+            elif what < 0.02:
+                await work.punch(ino, at, at + 3000)
+            elif what < 0.03:
+                await work.sync()
+            elif ino == work.inos[0] and seed % 2:
+                await work.append(ino, rng.randbytes(20))
+            else:
+                count = 120 if what < 0.05 else 1
+                await work.write(ino, *[(at + 20 * number, rng.randbytes(10)) for number in range(count)])
+    assert seen <= work.moments
