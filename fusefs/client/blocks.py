@@ -40,7 +40,7 @@ class BlockCache:
 
     def __init__(self, bytes_max: int) -> None:
         self._blocks: OrderedDict[bytes, Buffer] = OrderedDict()
-        self._bytes_max = bytes_max
+        self.bytes_max = bytes_max
         self.bytes = 0
         self.hits = 0
         self.misses = 0
@@ -58,11 +58,11 @@ class BlockCache:
         return block in self._blocks
 
     def put(self, block: bytes, plain: Buffer) -> None:
-        if block in self._blocks or len(plain) > self._bytes_max:
+        if block in self._blocks or len(plain) > self.bytes_max:
             return
         self._blocks[block] = plain
         self.bytes += len(plain) + ENTRY_COST
-        while self.bytes > self._bytes_max:
+        while self.bytes > self.bytes_max:
             _, dropped = self._blocks.popitem(last=False)
             self.bytes -= len(dropped) + ENTRY_COST
 

@@ -24,7 +24,7 @@ from node.wire.limits import MIB
 AHEAD = 8  # files that are asked about at once
 BEGIN_BYTES = 1 * MIB  # of the next file; from there on its own read-ahead is fast enough
 NEXT_MAX = 64  # that are looked up at once; in a large directory that takes a while
-KNOWN_BYTES = 16 * MIB  # of each: what it consists of there
+KNOWN_BYTES = 64 * MIB  # of each: what it consists of there
 WALKS_MAX = 256
 
 

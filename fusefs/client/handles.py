@@ -10,6 +10,8 @@ from node.wire.limits import BLOCK_BYTES_MAX, PIECE_BYTES
 if TYPE_CHECKING:
     from fusefs.client.files import File
 
+FADING = 0.75  # with each read
+
 
 class Stream:
     """Whether someone reads in order, and so how far ahead to fetch. Pure.
@@ -19,11 +21,13 @@ class Stream:
     may only want to know what the file is: that alone is no order yet.
     """
 
-    __slots__ = ("_next", "_window")
+    __slots__ = ("_next", "_window", "_total_bytes", "_own_bytes", "_all_bytes")
 
     def __init__(self) -> None:
         self._next = 0
         self._window = 0
+        self._total_bytes = 0  # that all had read in order when this one did last
+        self._own_bytes = self._all_bytes = 0.0  # read lately
 
     def reading(self, offset: int, length: int, window_max: int) -> int:
         """Note a read and return how many chunks beyond it to fetch; 0: a random read."""
@@ -35,6 +39,14 @@ class Stream:
             self._window = 0
             self._next = offset + length
         return self._window
+
+    def share(self, length: int, total_bytes: int) -> float:
+        """Note a read in order, with which all readers have come to ``total_bytes``; return which part of what they
+        read lately was this one's."""
+        self._own_bytes = self._own_bytes * FADING + length
+        self._all_bytes = self._all_bytes * FADING + (total_bytes - self._total_bytes if self._total_bytes else length)
+        self._total_bytes = total_bytes
+        return self._own_bytes / self._all_bytes
 
 
 class Handle:

@@ -77,6 +77,7 @@ class Reader:
         self.fragmented: Callable[[int, int], None] = lambda ino, chunk: None  # is told chunks of many extents
         self._wide: OrderedDict[int, float] = OrderedDict()  # file -> when much was asked for last
         self._expected: OrderedDict[int, float] = OrderedDict()  # and when it was asked where its blocks lie
+        self._streamed_bytes = 0  # read in order, by all
         self._beyond = 0  # random reads behind what is known of their files
 
     async def read(
@@ -92,14 +93,22 @@ class Reader:
         if offset <= FILE_BYTES_MAX < offset + length:
             self._neighbours.reads_on(file.ino)
         ahead = handle.stream.reading(offset, length, self._ahead_max)
+        ahead_bytes = ahead and self._affordable(handle, length, ahead)
         deadline = self._session.deadline()
         missed: Optional[Missed] = None
         while True:
             try:
-                return await self._read(file, noted, offset, length, ahead, deadline, missed, held)
+                return await self._read(file, noted, offset, length, ahead_bytes, deadline, missed, held)
             except Missed as error:  # nothing may reference it by now, and what came with a log entry is gone then
                 missed = error
                 noted = _noted(file, offset, length, placed)
+
+    def _affordable(self, handle: Handle, length: int, chunks: int) -> int:
+        """How many bytes to fetch ahead, of so many chunks. Readers share a quarter of the cache by their speeds: what
+        they have passed takes as much again, and more would be gone before they come to it."""
+        self._streamed_bytes += length
+        room_bytes = handle.stream.share(length, self._streamed_bytes) * self._blocks.cache.bytes_max / 4
+        return max(min(chunks * BLOCK_BYTES_MAX, int(room_bytes)), 1)
 
     async def _read(
         self,
@@ -107,14 +116,14 @@ class Reader:
         noted: tuple[Sequence[Piece], int],
         offset: int,
         length: int,
-        ahead: int,
+        ahead_bytes: int,
         deadline: float,
         missed: Optional[Missed],
         held: bool,
     ) -> Buffer:
         """As ``read``. Raises Missed where a block cannot be had, and what it ``missed`` before where that is still
         what the file consists of."""
-        end = offset + length
+        end, ahead = offset + length, -(-ahead_bytes // BLOCK_BYTES_MAX)
         pieces, dirty_end = noted
         if missed is None:
             attr, extents = await self.extents(file.ino, offset, end, deadline, ahead=ahead, wide=True, held=held)
@@ -128,13 +137,12 @@ class Reader:
         if end <= offset:
             return b""
         near = [extent for extent in extents if extent.offset < end]
-        if attr.size > BLOCK_BYTES_MAX and near and self._blocks.short.hopes(near[-1].block):
+        if attr.size > BLOCK_BYTES_MAX and near and self._blocks.short.hopes(extents[-1].block):
             self._expect(file.ino, offset, extents)
         segments = plan(pieces, near, offset, end)
         whole = ahead > 0 or length >= BLOCK_BYTES_MAX // 2
         if ahead:
-            until = end + ahead * BLOCK_BYTES_MAX
-            later = [extent for extent in extents[len(near) :] if extent.offset < until]
+            later = [extent for extent in extents[len(near) :] if extent.offset < end + ahead_bytes]
             self._blocks.ahead([(extent.block, extent.block_length) for extent in later])
         try:
             return join(await self._gather(segments, whole, deadline))
@@ -185,6 +193,7 @@ class Reader:
         wide = wide and self._session.leases.on
         if wide and ahead and self._may_widen(ino, AHEAD_EVERY_S):
             until = end + EXTENTS_AHEAD_CHUNKS * BLOCK_BYTES_MAX
+            self._expected.pop(ino, None)
         elif wide and not ahead and (around := self._around(ino, offset)) is not None:
             await self._session.query(GetExtents(ino, *around), Extents, deadline, held=held)
             self._expected.pop(ino, None)

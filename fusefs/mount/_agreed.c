@@ -48,6 +48,9 @@ static ssize_t io_writev(int fd, struct iovec *iov, int count, void *userdata)
                 init->flags |= FUSE_INIT_EXT;
                 init->flags2 |= (uint32_t)(offered >> 32);
             }
+            /* A "congested" kernel drops its read-ahead and then asks for page after page, as with ten readers at once.
+             * Without that they wait for one of the max_background requests. libfuse would not let this exceed it. */
+            init->congestion_threshold = UINT16_MAX;
             agreed = offered;
         }
         offered = 0;
