@@ -28,6 +28,7 @@ from fusefs.mount.kernel import MARGIN_S
 from fusefs.mount.names import Arriving, Busy, Cooling, ToldNames
 from fusefs.mount.notify import Notifier
 from fusefs.mount.pages import LOOK_S
+from node.host.identity import rests
 from node.wire.limits import SESSION_LEASE_S
 
 NEGATIVE_AFTER = 3  # a missing name that was asked for so often is believed to be missing by the kernel too
@@ -64,7 +65,7 @@ class KernelNames:
         self._told = ToldNames(SESSION_LEASE_S, bytes_max)
         self._asked: OrderedDict[tuple[int, bytes], int] = OrderedDict()  # missing names -> how often
         self._cooling = Cooling()
-        self._arriving = Arriving(PROOF_S)
+        self._arriving = Arriving(PROOF_S, rests)
         self._listed: dict[int, float] = {}  # directories of which a page was told, when last
         self._renamed: dict[int, dict[bytes, None]] = {}  # names carried over without a lease
         self._forgetting = 0  # recalls that take names back, which the kernel may still believe

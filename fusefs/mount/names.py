@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 NAME_BYTES = 280  # of memory for one name, beside its own length
@@ -179,10 +179,12 @@ class Busy:
 class Arriving:
     """Replies that revalidate a name, by the thread that asked: the kernel takes them to heart without a lock.
 
-    The next request of that thread proves that it has; where none comes, time has to do."""
+    The next request of that thread proves that it has, and so does its being at rest: the reply has woken it, and
+    nothing on its way from there sleeps interruptibly. Else time has to do."""
 
-    def __init__(self, within_s: float) -> None:
+    def __init__(self, within_s: float, rests: Callable[[int], bool] = lambda thread: False) -> None:
         self._within_s = within_s
+        self._rests = rests
         self._sent: dict[int, tuple[int, float]] = {}  # thread -> (directory, when)
         self._nameless = 0
 
@@ -205,5 +207,8 @@ class Arriving:
         if not self._sent:
             return 0.0
         wanted = frozenset(parents)
+        for thread, (parent, at_s) in list(self._sent.items()):
+            if now_s >= at_s + self._within_s or (parent in wanted and thread > 0 and self._rests(thread)):
+                del self._sent[thread]
         sent = [at_s for parent, at_s in self._sent.values() if parent in wanted]
         return max(sent) + self._within_s - now_s if sent else 0.0

@@ -59,6 +59,17 @@ def is_ending(pid: int) -> bool:
         return False
 
 
+def rests(thread: int) -> bool:
+    """Whether a thread has gone, or sleeps and may be interrupted. False also where that cannot be seen."""
+    try:
+        os.kill(thread, 0)
+        return bool(_view()) and stat_fields(thread)[STATE] in ("S", "Z", "X")
+    except ProcessLookupError:
+        return True
+    except (OSError, IndexError):
+        return False
+
+
 def stat_fields(pid: int | str) -> list[str]:
     """What /proc/PID/stat says of a process or thread behind its name, which may hold anything. OSError, IndexError: it
     has gone, or is hidden."""

@@ -478,12 +478,28 @@ async def test_a_name_that_was_carried_over_is_recalled_too(leased: Leased, kern
 
 async def test_a_revalidation_is_given_time_to_arrive(leased: Leased, kernel: Kernel) -> None:
     cache, _ = made(leased, 3)
-    cache.names.name_again_s(1, b"n", 5, 77)
+    cache.names.name_again_s(1, b"n", 5, threading.get_native_id())  # which runs whenever it looks
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cache.forget, [1])
         await trio.sleep(0.01)
         assert not kernel.names
-        cache.names.proven(77)
+        cache.names.proven(threading.get_native_id())
+    assert kernel.names == [b"n"]
+
+
+@pytest.mark.parametrize("gone", [False, True])
+async def test_nobody_waits_for_a_thread_that_has_gone_on(leased: Leased, kernel: Kernel, gone: bool) -> None:
+    cache, _ = made(leased, 3)
+    end = threading.Event()
+    thread = threading.Thread(target=end.wait, args=(10,))
+    thread.start()
+    if gone:
+        end.set()
+        thread.join()
+    cache.names.name_again_s(1, b"n", 5, thread.native_id or 0)
+    with trio.fail_after(5):  # the clock of leases stands still
+        await cache.forget([1])
+    end.set()
     assert kernel.names == [b"n"]
 
 
