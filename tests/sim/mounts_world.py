@@ -17,16 +17,15 @@ import random
 import stat
 from collections.abc import Collection
 from typing import Any, Optional
-from unittest.mock import patch
 
 import trio
-import trio.testing
 
 from metadata import api
 from metadata.state.machine import Outcome
 from node.wire.errors import Code, FsError
 from node.wire.limits import LEASES_PER_SESSION_MAX
 from node.wire.types import ROOT_INO
+from tests.seeded import run_seeded
 from tests.sim.checkers import Violation
 from tests.sim.mounts_kernel import Wire
 from tests.sim.mounts_programs import BYTES, DATA, LINKS, NAMES, SIZE, Mount
@@ -328,16 +327,13 @@ async def _play(number: int) -> dict[str, int]:
 
 def play(number: int) -> dict[str, int]:
     """Play one schedule; return how often things happened. Raises Violation."""
-    run = trio._core._run  # type: ignore[attr-defined]
-    with patch.object(run, "_ALLOW_DETERMINISTIC_SCHEDULING", True):
-        run._r.seed(number)
-        violations: list[Violation] = []
-        try:
-            return trio.run(_play, number, clock=trio.testing.MockClock(autojump_threshold=0))
-        except* Violation as group:
-            found: BaseException = group
-            while isinstance(found, BaseExceptionGroup):
-                found = found.exceptions[0]
-            assert isinstance(found, Violation)
-            violations.append(found)
-        raise violations[0]
+    violations: list[Violation] = []
+    try:
+        return run_seeded(number, _play, number)
+    except* Violation as group:
+        found: BaseException = group
+        while isinstance(found, BaseExceptionGroup):
+            found = found.exceptions[0]
+        assert isinstance(found, Violation)
+        violations.append(found)
+    raise violations[0]

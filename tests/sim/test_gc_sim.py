@@ -8,13 +8,12 @@ nothing that is unreferenced may be left. With an ingredient of the rule taken o
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import pytest
 import trio
-import trio.testing
 
 import metadata.server.collector as collector
 import metadata.server.mover as mover
@@ -23,6 +22,7 @@ from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 from storage.store import EPOCH_MAX
 from tests.harness import LONG, seed
+from tests.seeded import run_seeded
 from tests.sim.gc_world import GcWorld, RealStore
 
 SCHEDULES = 400 if LONG else 5
@@ -216,20 +216,7 @@ class Schedule:
 
 def simulate(number: int, *, log_data: bool | None = None) -> None:
     """Run one schedule. In every second one commits may bring data along."""
-    run_deterministically(number, Schedule(number, number % 2 == 1 if log_data is None else log_data).run)
-
-
-def run_deterministically(number: int, life: Callable[[], Awaitable[None]]) -> None:
-    """Run on simulated time. The order of trio's tasks follows from the seed too."""
-    import trio._core._run as internals
-
-    internals._ALLOW_DETERMINISTIC_SCHEDULING = True
-    internals._r = random.Random(number)
-    try:
-        trio.run(life, clock=trio.testing.MockClock(autojump_threshold=0))
-    finally:
-        internals._ALLOW_DETERMINISTIC_SCHEDULING = False
-        internals._r = random.Random()
+    run_seeded(number, Schedule(number, number % 2 == 1 if log_data is None else log_data).run)
 
 
 def leaves(error: BaseException) -> Iterator[BaseException]:

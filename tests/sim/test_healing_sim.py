@@ -24,8 +24,9 @@ from metadata.state.command import CommandKind, SetServerState
 from node.wire.errors import FsError
 from storage.records import Kind
 from tests.harness import LONG, seed
+from tests.seeded import run_seeded
 from tests.sim.healing_world import FULL, LATE_S, NOOUT_S, SILENT_S, Chunk, HealingWorld
-from tests.sim.test_gc_sim import EXPECTED, Lost, Schedule, any_epoch, leaves, run_deterministically
+from tests.sim.test_gc_sim import EXPECTED, Lost, Schedule, any_epoch, leaves
 
 SCHEDULES = 40 if LONG else 1
 HOURS = 3 if LONG else 2
@@ -229,7 +230,7 @@ class Hours(Schedule):
 def simulate(number: int, hours: float = HOURS) -> Hours:
     """Run one schedule."""
     schedule = Hours(number, hours)
-    run_deterministically(number, schedule.run)
+    run_seeded(number, schedule.run)
     return schedule
 
 

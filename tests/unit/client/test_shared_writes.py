@@ -34,6 +34,7 @@ from node.wire.limits import LOG_DATA_COMMIT_BYTES
 from node.wire.types import ROOT_INO
 from storage.api import Get, Put
 from tests.harness import LONG
+from tests.seeded import run_seeded
 
 from .test_leases import Truth, with_two_mounts
 from .test_recalls import Slow
@@ -136,7 +137,7 @@ async def play(seed: int, elections: int, loss: float, local: bool) -> dict[str,
 
 
 def run(seed: int, *, elections: int = 0, loss: float = 0.0, local: bool = True) -> dict[str, Any]:
-    return trio.run(play, seed, elections, loss, local, clock=trio.testing.MockClock(autojump_threshold=0))
+    return run_seeded(seed, play, seed, elections, loss, local)
 
 
 def fails(seed: int) -> bool:

@@ -1,0 +1,19 @@
+"""Runs of trio that a seed repeats."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+from unittest import mock
+
+import trio
+import trio.testing
+
+T = TypeVar("T")
+
+
+def run_seeded(seed: int, main: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    """Run on simulated time, with the order of tasks following from the seed."""
+    with mock.patch.multiple("trio._core._run", _ALLOW_DETERMINISTIC_SCHEDULING=True, _r=random.Random(seed)):
+        return trio.run(main, *arguments, clock=trio.testing.MockClock(autojump_threshold=0))
