@@ -98,6 +98,34 @@ class Locking:
         """Whether the lock that is in the way belongs to a program of this mount."""
         return state.session == self._session.id
 
+    def at_once(
+        self, handle: Handle, owner: int, *, flock: bool, low: int, high: int, exclusive: Optional[bool], pid: int
+    ) -> bool:
+        """Sync. As ``lock``, or with ``exclusive`` None as ``unlock``, where that succeeds without any wait. False:
+        nothing was done, and those have to be asked."""
+        ino, file, key = handle.ino, handle.file, (flock, owner)
+        self._check(handle)
+        known = self._owners.get(ino, {}).get(key)
+        if ino in self._left or (known is not None and (known.pending or known.left)):
+            return False
+        if not (file.idle_data or file.exclusive) or not self._decides(ino) or self._tables.full(ino):
+            return False
+        want = lockset.wanted(self._session.id, api.Lock(ino, owner, flock, low, high, bool(exclusive), pid))
+        if exclusive is None:
+            self._counts["unlocks"] += 1
+            self._here(self._tables.unlock(ino, want))
+            if known is not None and (want.low, want.high) == (0, END):
+                known.holds = False
+                self._settle(ino, key)
+            return True
+        if self._tables.blocked(ino, want):
+            return False
+        if exclusive:
+            self._writes(ino)
+        self._asks(handle, key, pid).holds, turns = self._tables.request(ino, want, 0)
+        self._here(turns)
+        return True
+
     async def lock(
         self,
         handle: Handle,
@@ -117,7 +145,7 @@ class Locking:
         while handle.ino in self._left:  # else a close that is told late would take this lock too
             await self._let_go(handle.ino)
         if exclusive:
-            self._written[handle.ino] = True
+            self._writes(handle.ino)
         else:
             await self._commit(handle)  # it may be weakened
         if not self._decides(handle.ino):
@@ -125,12 +153,8 @@ class Locking:
             if wait is None:
                 await self._refuse(api.GetLock(self._session.id, handle.ino, owner, flock, low, high, exclusive))
             self._check(handle)
-        self._counts["locks"] += 1
-        known = self._owner(handle.ino, (flock, owner))
-        known.handles.add(handle)
-        known.pids.add(pid)
+        known = self._asks(handle, (flock, owner), pid)
         known.pending += 1
-        known.asked += 1
         self._tickets += 1
         ticket = self._tickets if wait is not None else 0
         turn = self._turns[ticket] = trio.Event()
@@ -273,7 +297,7 @@ class Locking:
             return
         if now_s < self._asked.get(ino, -LOCK_ALONE_ASK_S) + LOCK_ALONE_ASK_S:
             return
-        for known in (self._asked, self._written, self._refused):
+        for known in (self._asked, self._refused):
             if len(known) >= ASKED_MAX:
                 known.clear()
         self._asked[ino] = now_s
@@ -432,6 +456,20 @@ class Locking:
             log.warning("inode %d: a wait for a lock could not be withdrawn: %s", op.ino, error)
             known.left.add(op.ticket)
             return False
+
+    def _asks(self, handle: Handle, key: _Key, pid: int) -> _Owner:
+        """Note who asks for a lock."""
+        self._counts["locks"] += 1
+        known = self._owner(handle.ino, key)
+        known.handles.add(handle)
+        known.pids.add(pid)
+        known.asked += 1
+        return known
+
+    def _writes(self, ino: int) -> None:
+        if len(self._written) >= ASKED_MAX:
+            self._written.clear()
+        self._written[ino] = True
 
     def _owner(self, ino: int, key: _Key) -> _Owner:
         return self._owners.setdefault(ino, {}).setdefault(key, _Owner())

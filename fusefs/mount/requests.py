@@ -1,7 +1,8 @@
 """Requests of the kernel that pyfuse3 has no handler for, over a Volume: translation only, as in ``operations``.
 
 Each runs in a task of its own, because a lock may be waited for without end; so none of them keeps a worker of
-pyfuse3's loop busy. Whatever a task raises becomes an errno, and a task that is cancelled has answered.
+pyfuse3's loop busy. Whatever a task raises becomes an errno, and a task that is cancelled has answered. But
+locks that nobody contests are answered at once: a database takes many, and a task costs more than they do.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import errno
 import fcntl
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from time import perf_counter_ns
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -85,9 +87,30 @@ class KernelRequests:
         handler = self._handlers.get(name)
         if handler is None:
             request.fail(errno.ENOSYS)
-        else:
+        elif not self._at_once(name, request, arguments):
             self._nursery.start_soon(self._answer, name, handler, request, arguments)
             self.on_begun()
+
+    def _at_once(self, name: str, request: Request, arguments: tuple[Any, ...]) -> bool:
+        """Answer a lock or an unlock that need not wait; return whether it is one."""
+        began_ns = perf_counter_ns()
+        if name == "setlk":
+            _, fh, owner, kind, low, length, pid, _ = arguments
+            exclusive = None if kind == fcntl.F_UNLCK else kind == fcntl.F_WRLCK
+        elif name == "flock":
+            (_, fh, owner, operation), low, length, pid = arguments, 0, 0, request.pid
+            exclusive = None if operation & fcntl.LOCK_UN else bool(operation & fcntl.LOCK_EX)
+        else:
+            return False
+        with suppress(FsError):  # the task meets it too, and tells
+            if self._volume.locking.at_once(
+                self._files[fh], owner, flock=name == "flock", low=low, high=_high(low, length), exclusive=exclusive,
+                pid=pid,
+            ):
+                request.fail(0)
+                self._profile.operations[name].add(perf_counter_ns() - began_ns)
+                return True
+        return False
 
     async def _answer(
         self, name: str, handler: Callable[..., Awaitable[None]], request: Request, arguments: tuple[Any, ...]

@@ -34,6 +34,7 @@ from metadata.state.machine import Machine, Outcome
 from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 from tests.harness import LONG
+from tests.seeded import run_seeded
 
 from .test_leases import Truth
 from .world import contents
@@ -177,9 +178,11 @@ class Program:
         try:
             if scope is not None and rng.random() < 0.5:
                 scope.deadline = trio.current_time() + rng.expovariate(1.0)
-            await self.volume.locking.lock(
-                handle, want.owner, flock=flock, low=want.low, high=want.high, exclusive=exclusive, pid=7, wait=scope
-            )
+            if not self.at_once(handle, want, exclusive):
+                await self.volume.locking.lock(
+                    handle, want.owner, flock=flock, low=want.low, high=want.high, exclusive=exclusive, pid=7,
+                    wait=scope,
+                )
         except FsError as error:
             code = error.code
         finally:
@@ -206,11 +209,18 @@ class Program:
         self.truth.give_up(ino, want)
         self.truth.under_way[ino] += 1
         try:
-            await self.volume.locking.unlock(handle, want.owner, flock=flock, low=want.low, high=want.high)
+            if not self.at_once(handle, want, None):
+                await self.volume.locking.unlock(handle, want.owner, flock=flock, low=want.low, high=want.high)
         finally:
             self.truth.under_way[ino] -= 1
         if flock:
             self.holds.discard((ino, flock))
+
+    def at_once(self, handle: Handle, want: Held, exclusive: Optional[bool]) -> bool:
+        """As a mount tries first."""
+        return self.volume.locking.at_once(
+            handle, want.owner, flock=want.flock, low=want.low, high=want.high, exclusive=exclusive, pid=7
+        )
 
     async def close(self, ino: int) -> None:
         handle = self.handles.pop(ino, None)
@@ -248,7 +258,8 @@ class Program:
         self.holds.discard((ino, True))
         truth.under_way[ino] += 1
         try:
-            await self.volume.locking.unlock(handle, want.owner, flock=True, low=0, high=END)
+            if not self.at_once(handle, want, None):
+                await self.volume.locking.unlock(handle, want.owner, flock=True, low=0, high=END)
         finally:
             truth.under_way[ino] -= 1
 
@@ -334,8 +345,7 @@ async def play(
 
 
 def run(seed: int, **options: Any) -> Counter[str]:
-    trio._core._run._r.seed(seed)  # in which order tasks go on
-    return trio.run(lambda: play(seed, **options), clock=trio.testing.MockClock(autojump_threshold=0))
+    return run_seeded(seed, lambda: play(seed, **options))
 
 
 def fails(seed: int, **options: Any) -> bool:

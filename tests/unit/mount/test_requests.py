@@ -20,6 +20,8 @@ from fusefs.mount.requests import END, KernelRequests
 from metadata.api import LockState
 from node.wire.errors import Code, FsError
 
+AT_ONCE = object()
+
 
 class FakeRequest:
     """As the extension's: the first answer counts."""
@@ -63,6 +65,10 @@ class FakeVolume:
     def is_own(self, state: LockState) -> bool:
         return state.session == 1
 
+    def at_once(self, *arguments: Any, **options: Any) -> bool:
+        self.tried = options
+        return self.answer is AT_ONCE
+
     def __getattr__(self, name: str) -> Any:
         async def method(*arguments: Any, **options: Any) -> Any:
             self.calls.append((name, arguments, options))
@@ -95,6 +101,20 @@ async def test_ranges_and_kinds_are_translated() -> None:
     await ask(volume, "flock", 9, 5, 77, fcntl.LOCK_UN)
     assert [name for name, _, _ in volume.calls[-3:]] == ["unlock", "lock", "unlock"]
     assert volume.calls[-2][2]["wait"] is None and volume.calls[-2][2]["flock"]
+
+
+async def test_a_lock_that_need_not_wait_needs_no_task() -> None:
+    volume = FakeVolume(AT_ONCE)
+    for kind, operation, exclusive in (
+        (fcntl.F_WRLCK, fcntl.LOCK_EX, True),
+        (fcntl.F_RDLCK, fcntl.LOCK_SH, False),
+        (fcntl.F_UNLCK, fcntl.LOCK_UN, None),
+    ):
+        assert (await ask(volume, "setlk", 9, 5, 77, kind, 20, 10, 1, 0)).answer == ("fail", 0)
+        assert volume.tried == {"flock": False, "low": 20, "high": 29, "exclusive": exclusive, "pid": 1}
+        assert (await ask(volume, "flock", 9, 5, 77, operation)).answer == ("fail", 0)
+        assert volume.tried == {"flock": True, "low": 0, "high": END, "exclusive": exclusive, "pid": FakeRequest.pid}
+    assert not volume.calls
 
 
 async def test_getlk_tells_pids_of_this_host_only() -> None:
