@@ -45,10 +45,10 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import islice
 
+from metadata.cooling import Cooling
 from metadata.turns import Turns
 
 SURPLUS_SHARE = 100  # of the leases that a session may hold, one in so many is recalled when they are too many
-COOL_MAX = 65_536  # inodes that are remembered to be wanted by two
 
 AGAIN_S_MIN, AGAIN_S_MAX = 0.5, 4.0  # until a recall is sent again: for the first time, and at most
 RECALLS_BITS = 32  # of a recall's number; above them is the term
@@ -96,8 +96,7 @@ class LeaseTable:
         self._unsaid: dict[int, set[Debt]] = {}  # inode -> debts of sessions that may have changed it by themselves
         self._pending: dict[int, list[int]] = {}  # inode -> sessions with mutations of it that are not applied yet
         self._applying: dict[int, list[Fire]] = {}  # inode -> who waits until nothing is pending
-        self._cool: dict[int, float] = {}  # inode -> until when nobody has it exclusively
-        self._gave: dict[int, int] = {}  # but this session, of these, which has just given it back
+        self._cooling = Cooling()
         self._turns = Turns()
         self._silent: set[int] = set()  # their time is over, their exclusive leases stand
         self._condemned: set[int] = set()  # a fence is on its way to them: whatever they are granted would end with it
@@ -130,8 +129,7 @@ class LeaseTable:
         self._unsaid.clear()
         self._pending.clear()
         self._applying.clear()
-        self._cool.clear()
-        self._gave.clear()
+        self._cooling.clear()
         self._turns.clear()
         self._silent.clear()
         self._condemned.clear()
@@ -175,17 +173,16 @@ class LeaseTable:
 
     # --- grants -----------------------------------------------------------------------------------------------
 
-    def grant(self, session: int, inos: Sequence[int], now_s: float) -> bool:
-        """Lease all of ``inos`` to the session, or none: where a recall of one is under way."""
-        if self._doubtful or not self.term or session in self._condemned:
-            return False
-        owed = self._owed
+    def free(self, session: int, inos: Sequence[int], now_s: float) -> bool:
+        """Whether none of these is being recalled, is another's alone, or is leased to nobody."""
+        owed, exclusive = self._owed, self._exclusive
         if owed and any(ino in owed for ino in inos):
             return False
-        exclusive = self._exclusive
-        if any(exclusive.get(ino, session) != session for ino in inos):
-            return False
-        if self._turns.contended(inos, now_s):
+        return all(exclusive.get(ino, session) == session for ino in inos) and not self._turns.contended(inos, now_s)
+
+    def grant(self, session: int, inos: Sequence[int], now_s: float) -> bool:
+        """Lease all of ``inos`` to the session, or none: where one is not ``free``."""
+        if self._doubtful or not self.term or session in self._condemned or not self.free(session, inos, now_s):
             return False
         held = self._held.get(session)
         if held is None:
@@ -223,7 +220,7 @@ class LeaseTable:
                 len(self._holders[ino]) > 1
                 or any(other != session for other in self._pending.get(ino, ()))
                 or self._unsettled.get(ino, (session, 0))[0] != session
-                or (self._cool.get(ino, now_s) > now_s and self._gave.get(ino) != session)
+                or self._cooling.bars(ino, session, now_s)
             ):
                 shared.append(ino)
             else:
@@ -266,6 +263,10 @@ class LeaseTable:
         """Whether the session may hold leases, so that what it owes ends by time or by a fence."""
         return session in self._until_s or session in self._silent
 
+    def holds(self, session: int, ino: int) -> bool:
+        """Whether a session has a lease on an inode."""
+        return session in self._holders.get(ino, ())
+
     def held(self, session: int) -> int:
         """How many leases a session holds."""
         return len(self._held.get(session, ()))
@@ -304,14 +305,14 @@ class LeaseTable:
 
     def come(self, inos: Iterable[int], asking: int, now_s: float) -> None:
         """``asking`` comes with a request about these. Where its turn is long it may have leases."""
-        for ino in inos:
-            wanted = self._cool.get(ino, now_s) > now_s or self._turns.known(ino)
+        for ino in dict.fromkeys(inos):
+            wanted = self._cooling.bars(ino, asking, now_s) or self._turns.known(ino)
             if wanted and self._turns.come(ino, asking, now_s):
-                self._cool.pop(ino, None)
+                self._cooling.end(ino)
 
     def interrupted(self, inos: Iterable[int], now_s: float) -> None:
         """Others have locks on these, so whoever comes now does not begin his turn."""
-        self._cool_down([ino for ino in inos if self._turns.interrupted(ino)], self._cool_s, now_s)
+        self._cooling.begin([ino for ino in inos if self._turns.interrupted(ino)], self._cool_s, now_s)
 
     def _others(self, inos: Iterable[int], asking: int) -> dict[int, list[int]]:
         """Who else holds leases on these, and on which."""
@@ -326,6 +327,7 @@ class LeaseTable:
         """``asking`` is about to change these inodes by itself: recall what others hold and may only look at, and what
         they may change where turns are long."""
         affected = self._others([ino for ino in dict.fromkeys(inos) if ino not in self._exclusive], asking)
+        self._cooling.claim(inos, asking)
         long = self.seize([ino for ino in inos if self._turns.long(ino, now_s, again=True)], asking, now_s)
         return long + [self.recall(session, tuple(mine)) for session, mine in affected.items()]
 
@@ -371,19 +373,9 @@ class LeaseTable:
     def give(self, session: int, inos: tuple[int, ...], now_s: float) -> Recall:
         """The session gives leases back with what it brings now: it owes that this is executed. Nobody else has them
         exclusively for a while, because it may look again."""
-        self._cool_down(inos, self._cool_s * READING_COOLS, now_s)
-        self._gave.update(dict.fromkeys(inos, session))
+        self._cooling.begin(inos, self._cool_s * READING_COOLS, now_s, spared=session)
         self.counts["given"] += 1
         return self.recall(session, inos)
-
-    def _cool_down(self, inos: Iterable[int], for_s: float, now_s: float) -> None:
-        """Nobody has these exclusively for so long."""
-        for ino in inos:
-            self._cool[ino] = now_s + for_s
-            self._gave.pop(ino, None)
-        if len(self._cool) > COOL_MAX:
-            self._cool = {ino: until_s for ino, until_s in self._cool.items() if until_s > now_s}
-            self._gave = {ino: session for ino, session in self._gave.items() if ino in self._cool}
 
     def given(self, session: int, number: int, inos: Collection[int]) -> None:
         """It was executed. Recalls of the same that were on their way need no other answer."""
@@ -412,7 +404,7 @@ class LeaseTable:
             if owner is not None and owner != asking:
                 affected.setdefault(owner, []).append(ino)
         seized = [ino for mine in affected.values() for ino in mine if reading or not self._turns.long(ino, now_s)]
-        self._cool_down(seized, self._cool_s * READING_COOLS if reading else self._cool_s, now_s)
+        self._cooling.begin(seized, self._cool_s * READING_COOLS if reading else self._cool_s, now_s, taker=asking)
         self.counts["seized"] += len(affected)
         return [self.recall(owner, tuple(mine)) for owner, mine in affected.items()]
 

@@ -330,8 +330,9 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """Nothing to say."""
 
 
-class AttrResult(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
+class AttrResult(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False, omit_defaults=True):
     attr: Attr
+    bare: bool = False  # as in DirEntry
 
 
 class Made(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
@@ -407,6 +408,13 @@ class VolumeStat(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False)
     bytes: int  # logical bytes that extents cover
 
 
+class Changes(msgspec.Struct, frozen=True, array_like=True, tag=15):
+    """A directory, and what those of its names mean now that were changed; 0: nothing."""
+
+    attr: Attr
+    names: tuple[tuple[bytes, int], ...]
+
+
 class Locked(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     granted: bool
 
@@ -449,6 +457,7 @@ Result = Union[
     Names,
     Extents,
     VolumeStat,
+    Changes,
     Locked,
     LockState,
 ]
@@ -532,6 +541,14 @@ class GetBlock(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
     block: bytes
 
 
+class GetChanges(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
+    """The names of a directory that were changed after its data version ``since``. Result: Changes, or Failed
+    VERSION_MISMATCH where that is more than CHANGES_TOLD_MAX changes ago, or this member does not remember them all."""
+
+    ino: int
+    since: int
+
+
 class GetLock(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     """What is in the way of a lock, and whether a ticket still waits. Result: LockState."""
 
@@ -545,4 +562,6 @@ class GetLock(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     ticket: int = 0
 
 
-Query = Union[Lookup, GetAttr, ReadDir, ReadLink, GetXattr, ListXattr, GetExtents, StatVolume, Walk, GetBlock, GetLock]
+Query = Union[
+    Lookup, GetAttr, ReadDir, ReadLink, GetXattr, ListXattr, GetExtents, StatVolume, Walk, GetBlock, GetChanges, GetLock
+]

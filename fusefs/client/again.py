@@ -12,16 +12,17 @@ from typing import NamedTuple, Optional, TypeVar
 
 from fusefs.client.facts import Record
 from metadata import api
-from node.wire.limits import READ_QUERIES_MAX, READDIR_PAGE_MAX
+from node.wire.limits import READDIR_PAGE_MAX
 
 T = TypeVar("T")
 
 SOON_S = 1.0
 WATCHED_S = 0.5
+WATCHED_FILES = 8  # that are made after a look; who has not come for these does not wait for the next
 INODES_MAX = 1024
 NAMES_MAX = 8  # who knows more of a directory does not wait for a certain one
 LISTED_MAX = 128  # names of a directory that is listed again
-LAST = 2  # names, the newest, and extended attributes
+LAST = 2  # extended attributes, the newest
 EXTENTS_MAX = 64
 GROWN_BYTES = 65_536  # a file may be longer by now
 LITTLE_BYTES = 65_536  # of a file whose name is looked up where files are read
@@ -37,7 +38,7 @@ class Again:
 
     def __init__(self) -> None:
         self._noted: OrderedDict[int, _Noted] = OrderedDict()
-        self._visited: OrderedDict[int, float] = OrderedDict()  # when others were known to look at an inode last
+        self._visited: OrderedDict[int, tuple[float, int]] = OrderedDict()  # when others looked last, files made since
         self._readers: OrderedDict[int, None] = OrderedDict()  # directories whose files are read
 
     def __len__(self) -> int:
@@ -54,34 +55,41 @@ class Again:
     def visited(self, inos: Iterable[int], now_s: float) -> None:
         """Others look at these too, as the service says."""
         for ino in inos:
-            _keep(self._visited, ino, now_s)
+            _keep(self._visited, ino, (now_s, 0))
 
     def watched(self, ino: int, now_s: float) -> bool:
-        """Whether others have looked at this lately; they may have been asked back for a change since."""
-        at_s = self._visited.get(ino)
-        return at_s is not None and now_s < at_s + WATCHED_S
+        """A file is made in this directory. Return whether others have looked at it lately; they may have been asked
+        back for a change since."""
+        if ino not in self._visited:
+            return False
+        at_s, made = self._visited[ino]
+        self._visited[ino] = at_s, made + 1
+        return now_s < at_s + WATCHED_S and made < WATCHED_FILES
 
     def reading(self, parent: int) -> None:
         """A file of this directory is read: who looks up others is likely to read them too."""
         _keep(self._readers, parent, None)
 
-    def along(self, queries: Sequence[api.Query], now_s: float, *, own: bool = False) -> tuple[api.Query, ...]:
-        """What to ask for together with ``queries``, where that is one about one inode. ``own``: others are to give up
-        what the answers speak of, so nothing about a directory's files."""
+    def along(
+        self, queries: Sequence[api.Query], now_s: float, *, own: bool = False, child: int = 0
+    ) -> tuple[api.Query, ...]:
+        """What to ask for together with ``queries``, where that is one about one inode; or about the ``child`` that its
+        name is known to mean. ``own``: others are to give up what the answers speak of, so nothing about a directory's
+        files."""
         if len(queries) != 1 or not (self._noted or self._readers):
             return ()
-        ino = _subject(queries[0])
+        ino = child or subject(queries[0])
         noted = None if ino is None else self._noted.get(ino)
         if own and (noted is None or _of_names(noted.queries)):
             return ()
         if ino is not None:
             self._noted.pop(ino, None)
-        along = list(self._content_of(queries[0]))
-        if noted is not None and now_s < noted.until_s:
-            for query in noted.queries:
-                if query != queries[0]:
-                    along += query, *self._content_of(query)
-        return tuple(along)[: READ_QUERIES_MAX - 1]
+        wanted = noted.queries if noted is not None and now_s < noted.until_s else ()
+        along = [] if any(isinstance(one, api.GetExtents) for one in wanted) else list(self._content_of(queries[0]))
+        for query in wanted:
+            if query not in (queries[0], api.GetAttr(child)):
+                along += query, *self._content_of(query)
+        return tuple(along)
 
     def _content_of(self, query: api.Query) -> tuple[api.Query, ...]:
         if isinstance(query, api.Lookup) and query.parent in self._readers and query.name not in (b".", b".."):
@@ -97,7 +105,8 @@ def _keep(known: OrderedDict[int, T], ino: int, value: T) -> None:
         known.popitem(last=False)
 
 
-def _subject(query: api.Query) -> Optional[int]:
+def subject(query: api.Query) -> Optional[int]:
+    """The inode that a question is about, where others may be asked along with it."""
     if isinstance(query, api.Lookup):
         return query.parent
     if isinstance(query, (api.GetAttr, api.ReadDir, api.GetExtents, api.GetXattr, api.ListXattr)):
@@ -110,10 +119,11 @@ def _of_names(queries: Iterable[api.Query]) -> bool:
 
 
 def _questions(ino: int, record: Record) -> list[api.Query]:
-    names = list(record.names) if len(record.names) <= NAMES_MAX else []
-    if record.missed:
-        names = [name for name in names if name != record.missed] + [record.missed]
-    found: list[api.Query] = [api.Lookup(ino, name) for name in names[-LAST:]]
+    # Only what programs have looked for: else what was asked for along once would be for ever, and taken from its maker
+    names = [record.sought] if record.sought and len(record.names) <= NAMES_MAX else []
+    if record.missed and not record.names.get(record.missed) and record.missed not in names:
+        names.append(record.missed)
+    found: list[api.Query] = [api.Lookup(ino, name) for name in names]
     if record.shown and len(record.names) <= LISTED_MAX:
         found = [api.ReadDir(ino, b"", READDIR_PAGE_MAX, True)]
     layout = record.layout

@@ -56,6 +56,10 @@ class Claims:
             return await self.name(*place)
         return self._claimed_s > trio.current_time() - SOON_S and await self._claim(ino, [ino])
 
+    def replaces(self, parent: int, name: bytes) -> bool:
+        """Whether this name means something that others have leases on."""
+        return self._shared(self._session.leases.name(parent, name, self._session.now_s()) or 0)
+
     async def name(self, parent: int, name: bytes) -> bool:
         """What this name means could not be changed here. Return whether that may be tried again: others have given up
         their leases on it."""

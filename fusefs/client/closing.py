@@ -12,14 +12,13 @@ import trio
 
 from fusefs.client.commit import in_journal
 from fusefs.client.files import File, Files
-from fusefs.client.journal import STILL_S
 from fusefs.client.leases import OWN_MARGIN_S
 from fusefs.client.local import Local, Run
 from fusefs.client.session import Session
 from fusefs.client.turns import Turns
 from fusefs.client.unwritten import Unwritten
 from metadata.api import AttrResult
-from node.wire.limits import GROUP_BYTES_MAX, LOG_DATA_ENTRY_BYTES
+from node.wire.limits import GROUP_BYTES_MAX, JOURNAL_STILL_S, LOG_DATA_ENTRY_BYTES
 
 CARRIED_BYTES_MAX = LOG_DATA_ENTRY_BYTES // 2  # of all open files: they must fit into one entry, with what is synced
 
@@ -93,7 +92,7 @@ class Closing:
 
     async def keep_pace(self, file: File) -> None:
         """Wait while it is, a second at most: what a crash loses, and what a recall waits for, must stay little."""
-        with trio.move_on_after(STILL_S):
+        with trio.move_on_after(JOURNAL_STILL_S):
             while self.ahead(file):
                 await self._journal.advanced()
 

@@ -10,7 +10,7 @@ from fusefs.client.coming import Coming
 from fusefs.client.files import Files
 from fusefs.client.session import Session
 from fusefs.client.subdirectories import Subdirectories
-from metadata.api import Attr, Entries, ReadDir
+from metadata.api import Attr, Entries, GetAttr, ReadDir
 from node.wire.errors import Code, FsError
 from node.wire.limits import READDIR_PAGE_MAX
 
@@ -131,9 +131,7 @@ class Directories:
         before = handle.before(offset)
         if offset == 0:
             self._ahead.listing(handle.ino)
-        known = self._session.leases.listing(handle.ino, before, READDIR_PAGE_MAX, self._session.now_s())
-        if known is None and await self._coming.arrives(handle.ino):
-            known = self._session.leases.listing(handle.ino, before, READDIR_PAGE_MAX, self._session.now_s())
+        known = await self._known(handle.ino, before)
         if known is not None:
             self._turn(handle, offset, [(name, self._files.overlay(attr)) for name, attr in known[0]], known[1])
             return handle.rest(offset)
@@ -152,6 +150,18 @@ class Directories:
             entries.append((entry.name, self._files.overlay(entry.attr)))
         self._turn(handle, offset, entries, page.end)
         return handle.rest(offset)
+
+    async def _known(self, ino: int, after: bytes) -> Optional[tuple[list[tuple[bytes, Attr]], bool]]:
+        """A page from memory, and whether nothing follows; what others have changed of it is asked for, where that is
+        little. None: it has to be read."""
+        leases, now_s = self._session.leases, self._session.now_s
+        known = leases.listing(ino, after, READDIR_PAGE_MAX, now_s())
+        if known is not None:
+            return known
+        await self._coming.arrives(ino)
+        if lacking := leases.lacking(ino, after, READDIR_PAGE_MAX, now_s()):
+            await self._session.read(*map(GetAttr, lacking))
+        return leases.listing(ino, after, READDIR_PAGE_MAX, now_s())
 
     async def _renewed(self, rest: list[tuple[bytes, Attr, int]]) -> list[tuple[bytes, Attr, int]]:
         """What was read for an earlier reply, as far as it goes with the attributes that open files have now. Told the

@@ -3,6 +3,10 @@
 One record holds all that is known of an inode, so a recall is the removal of one record. That something is not here
 means only that it is not known: whoever asks has to ask the service. Whether something may be put here, and whether
 what is here may be believed now, is decided by ``fusefs.client.leases``.
+
+The names of a recalled directory are *shelved*: nothing is answered from them, but once the service has said which were
+changed since, and has granted a lease with that, they are known again. A change by another mount then costs one small
+question, however large the directory is.
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ from typing import NamedTuple, Optional
 
 from msgspec.structs import replace
 
-from metadata.api import Attr, Commit, Committed, Extent, Op, PunchHole, Result, SetAttr
+from metadata.api import Attr, Changes, Commit, Committed, Extent, Op, PunchHole, Result, SetAttr
 from metadata.extents import amend, erase, meeting
 
 NO_END = 1 << 63
@@ -41,7 +45,7 @@ class Record:
 
     __slots__ = (
         "attr", "names", "complete", "shown", "missed", "layout", "target", "xattrs", "xattrs_complete", "weight",
-        "listed", "exclusive", "owned_at", "unlocked", "order",
+        "listed", "exclusive", "owned_at", "unlocked", "order", "since", "sought",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -50,6 +54,8 @@ class Record:
         self.complete = False  # a name that is not in ``names`` does not exist
         self.shown = False  # its names were read out
         self.missed = b""  # the name that was asked for last and is not there
+        self.sought = b""  # the same that is there
+        self.since = 0  # what is known of each name was true at this data version, or at a later one; 0: not known
         self.layout: Optional[Layout] = None
         self.target: Optional[bytes] = None
         self.xattrs: dict[bytes, Optional[bytes]] = {}  # None: the file has no such attribute
@@ -73,7 +79,7 @@ class Record:
 
 
 class Facts:
-    """Records by inode number."""
+    """Records by inode number; those that are shelved by its negative, so that they age and count like all others."""
 
     def __init__(self, bytes_max: int) -> None:
         self._records: OrderedDict[int, Record] = OrderedDict()
@@ -118,15 +124,20 @@ class Facts:
             self.drop(ino)
 
     def drop(self, ino: int) -> None:
-        """Forget an inode."""
-        record = self._records.pop(ino, None)
+        """Forget an inode, also what is shelved."""
+        self._pop(ino)
+        self._pop(-ino)
+
+    def _pop(self, key: int) -> Optional[Record]:
+        record = self._records.pop(key, None)
         if record is not None:
             self.bytes -= record.weight
+        return record
 
     def recall(self, ino: int) -> None:
         """Forget an inode that others want to see; but for its ctime, which what is still to be brought must keep."""
         record = self._records.get(ino)
-        self.drop(ino)
+        self.shelve(ino)
         if record is not None:
             self._promised(ino, record)
 
@@ -157,15 +168,64 @@ class Facts:
         known = tuple([time_ns for time_ns in times if time_ns is not None])
         return known if len(known) == len(ops) else ()
 
+    # --- directories that others change ---------------------------------------------------------------------------
+
+    def shelve(self, ino: int) -> None:
+        """Forget an inode, but keep the names in it to be revised, unless more are kept already."""
+        record = self._records.get(ino)
+        if record is not None and record.since and (record.names or record.complete):
+            older = self._records.get(-ino)
+            if older is None or record.complete or len(record.names) > len(older.names):
+                self.drop_xattrs(ino)
+                self._pop(-ino)
+                shelved = self._records[-ino] = Record()
+                self.bytes += shelved.weight
+                shelved.since = record.attr.data_version if record.exclusive and record.attr else record.since
+                _hand_over(record, shelved)
+        self._pop(ino)
+
+    def shelved(self, ino: int) -> int:
+        """The data version since which the changes of a directory are needed; 0: nothing of it is shelved."""
+        shelved = self._records.get(-ino)
+        return 0 if shelved is None else shelved.since
+
+    def revise(self, ino: int, since: int, changes: Result, *, leased: bool) -> None:
+        """The service has said what was changed ``since``. ``leased``: it is still so, and we are told before it is
+        not; else the names stay shelved, and fewer changes are needed next time."""
+        shelved = self._records.get(-ino)
+        if not isinstance(changes, Changes):
+            self._pop(-ino)
+        elif shelved is not None and since <= shelved.since <= changes.attr.data_version:
+            for name, child in changes.names:
+                self.put_name(-ino, name, child)
+            shelved.since = changes.attr.data_version
+            if leased:
+                self._restore(ino, shelved)
+
+    def _restore(self, ino: int, shelved: Record) -> None:
+        self._pop(-ino)
+        record = self.take(ino)
+        if not record.complete:
+            newer = list(record.names.items())
+            self._empty(record)
+            self.bytes += shelved.weight - _RECORD_BYTES
+            _hand_over(shelved, record)
+            for name, child in newer:
+                self.put_name(ino, name, child)
+            self._evict()
+
     # --- filling ------------------------------------------------------------------------------------------------
 
-    def put_attr(self, attr: Attr, *, bare: bool = False) -> None:
-        """Attributes, unless newer ones are known. ``bare``: it has no extended ones."""
+    def put_attr(self, attr: Attr, *, bare: bool = False, granted: bool = True) -> None:
+        """Attributes, unless newer ones are known. ``bare``: it has no extended ones. Not ``granted``: a recall may be
+        on its way, so they may count changes of names that are not known here."""
         record = self.take(attr.ino)
         if bare:
             record.xattrs_complete = True
         if record.attr is None or attr.version >= record.attr.version:
             record.attr = attr
+            if granted:
+                record.since = attr.data_version
             self._recalled.pop(attr.ino, None)
             if record.layout is not None and record.layout.data_version != attr.data_version:
                 self.put_layout(attr.ino, None)
@@ -308,6 +368,13 @@ class Facts:
             _, record = self._records.popitem(last=False)
             self.bytes -= record.weight
             self.evicted += 1
+
+
+def _hand_over(source: Record, target: Record) -> None:
+    """Move the names of a record that has nothing else of weight to one that has none."""
+    target.names, target.complete, target.listed = source.names, source.complete, source.listed
+    target.weight += source.weight - _RECORD_BYTES
+    source.names, source.complete, source.listed, source.weight = {}, False, None, _RECORD_BYTES
 
 
 def extents_in(extents: Sequence[Extent], offset: int, end: int, limit: int = NO_END) -> list[Extent]:

@@ -50,7 +50,7 @@ class FileIO:
         deadline = self._session.deadline()
         while True:
             exclusive = bool(flags & os.O_EXCL)
-            watched = self._session.leases.again.watched(parent, self._session.now_s())  # before they are asked back
+            watched = self._session.leases.watched(parent, self._session.now_s())  # before they are asked back
             made = await self._namespace.make(parent, name, mode, uid, gid, exclusive=exclusive, umask=umask)
             try:
                 file = await self._holds.enter(made.attr.ino)

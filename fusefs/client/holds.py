@@ -63,6 +63,15 @@ class Holds:
         """The name means something else now, or nothing."""
         self._hints.pop((parent, name), None)
 
+    @contextmanager
+    def unnaming(self, *names: tuple[int, bytes]) -> Iterator[None]:
+        """These are being taken away: until that is over, their hints tell which inodes it will change."""
+        try:
+            yield
+        finally:
+            for name in names:
+                self.drop_hint(*name)
+
     # --- removals -----------------------------------------------------------------------------------------------
 
     @contextmanager

@@ -32,7 +32,7 @@ import trio
 from fusefs.client.batching import BATCH_OPS, SAME, Data, Entry, Growth, Unit, gather
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import INO_RANGE_MAX, SUBMIT_OPS_MAX
+from node.wire.limits import INO_RANGE_MAX, JOURNAL_LAG_S, JOURNAL_STILL_S, SUBMIT_OPS_MAX
 
 if TYPE_CHECKING:
     from fusefs.client.files import File
@@ -44,8 +44,6 @@ UNIT_OPS = 128  # and what files that are open have
 LONGER_S = 5.0  # by which the deadline of who waits for data on their way is put off at a time
 HURRY_OPS = BATCH_OPS  # as many do not wait
 ENTRIES_MAX = 16_384  # beyond, operations go to the service themselves
-LAG_S = 0.2  # behind by more, it has writers wait
-STILL_S = 1.0  # but not when nothing has arrived for so long: waiting would not help
 RETRY_S = 0.2
 FULL_S = 3.0  # by then another member leads, whose disk may have room
 INOS = min(4096, INO_RANGE_MAX)
@@ -275,7 +273,8 @@ class Journal:
     def lags(self) -> bool:
         """Whether it gets on, but is behind."""
         now_s = trio.current_time()
-        return bool(self._units) and self._units[0].ended_s < now_s - LAG_S and self._advanced_s > now_s - STILL_S
+        behind = bool(self._units) and self._units[0].ended_s < now_s - JOURNAL_LAG_S
+        return behind and self._advanced_s > now_s - JOURNAL_STILL_S
 
     async def advanced(self) -> None:
         """Return when more may have arrived."""

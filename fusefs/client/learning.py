@@ -54,17 +54,44 @@ def subjects(queries: Sequence[api.Query], results: Sequence[api.Result]) -> set
     return inos
 
 
+def heard(
+    leases: Leases, ticket: Ticket, queries: Sequence[api.Query], reply: api.ReadReply, now_s: float, *, owning: bool
+) -> bool:
+    """Remember what a reply allows to; return whether it grants leases. ``owning``: exclusive ones are made use of."""
+    if not leases.granted(ticket, reply.lease_term, now_s):
+        _revise(leases, None, queries, reply.results)
+        return False
+    learn(leases, ticket, queries, reply.results)
+    if reply.shared is not None and owning:
+        fresh = [ino for ino in subjects(queries, reply.results) if leases.fresh(ticket, ino)]
+        leases.own(ticket, fresh, frozenset(reply.shared), frozenset(reply.locked), now_s)
+    return True
+
+
 def learn(leases: Leases, ticket: Ticket, queries: Sequence[api.Query], results: Sequence[api.Result]) -> None:
     """Remember granted answers to what was sent with ``ticket``, as far as nothing came between."""
+    _revise(leases, ticket, queries, results)  # first: a page may go on where what was shelved ends
     for query, result in zip(queries, results):
         teach = _TEACHERS.get(type(query))
         if teach is not None:
             teach(leases, ticket, query, result)
 
 
-def _attr(leases: Leases, ticket: Ticket, attr: api.Attr) -> None:
-    if leases.fresh(ticket, attr.ino):
-        leases.facts.put_attr(attr)
+def _revise(
+    leases: Leases, ticket: Optional[Ticket], queries: Sequence[api.Query], results: Sequence[api.Result]
+) -> None:
+    """Bring shelved directories up to date. Without a ``ticket`` nothing was granted."""
+    for query, result in zip(queries, results):
+        if isinstance(query, api.GetChanges):
+            leased = ticket is not None and leases.fresh(ticket, query.ino)
+            leases.facts.revise(query.ino, query.since, result, leased=leased)
+            if leased and isinstance(result, api.Changes):
+                leases.facts.put_attr(result.attr)
+
+
+def _attr(leases: Leases, ticket: Ticket, result: api.AttrResult) -> None:
+    if leases.fresh(ticket, result.attr.ino):
+        leases.facts.put_attr(result.attr, bare=result.bare)
 
 
 def _names(leases: Leases, ticket: Ticket, parent: int, names: Iterable[tuple[bytes, int]]) -> bool:
@@ -82,7 +109,7 @@ def _names(leases: Leases, ticket: Ticket, parent: int, names: Iterable[tuple[by
 
 def _lookup(leases: Leases, ticket: Ticket, query: api.Lookup, result: api.Result) -> None:
     if isinstance(result, api.AttrResult):
-        _attr(leases, ticket, result.attr)
+        _attr(leases, ticket, result)
         ino = result.attr.ino
     elif isinstance(result, api.Failed) and result.code == Code.NOT_FOUND:
         ino = ABSENT
@@ -94,7 +121,7 @@ def _lookup(leases: Leases, ticket: Ticket, query: api.Lookup, result: api.Resul
 
 def _getattr(leases: Leases, ticket: Ticket, query: api.GetAttr, result: api.Result) -> None:
     if isinstance(result, api.AttrResult):
-        _attr(leases, ticket, result.attr)
+        _attr(leases, ticket, result)
 
 
 def _readdir(leases: Leases, ticket: Ticket, query: api.ReadDir, result: api.Result) -> None:
@@ -301,7 +328,7 @@ class Lesson:
 
     def _attr(self, attr: Optional[api.Attr]) -> None:
         if attr is not None and attr.ino in self._newest and (self._granted or attr.ino in self._facts):
-            self._facts.put_attr(attr)
+            self._facts.put_attr(attr, granted=self._granted)
 
     def _name(self, parent: int, name: bytes, ino: int) -> None:
         if parent in self._newest and parent in self._facts:

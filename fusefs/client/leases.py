@@ -24,9 +24,9 @@ from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple, Optional, TypeVar
 
-from fusefs.client.again import Again
+from fusefs.client.again import Again, subject
 from fusefs.client.facts import ABSENT, Facts, Layout, Record, extents_in
-from metadata.api import Attr, Extent
+from metadata.api import Attr, Extent, GetChanges, Lookup, Query
 
 BARRED_MAX = 8192
 HERE_MAX = 65_536
@@ -185,6 +185,22 @@ class Leases:
         """Whether one of the inodes was recalled after a request was sent."""
         return any(self._recalled.since(ticket, ino) for ino in inos)
 
+    def along(self, queries: Sequence[Query], now_s: float, *, own: bool) -> tuple[Query, ...]:
+        """What to ask for together with one question, of the inodes that it is about and that were recalled: as
+        ``Again.along``, and the changes of those that are shelved."""
+        query = queries[0]
+        ino = subject(query) if len(queries) == 1 else None
+        if ino is None:
+            return ()
+        child = (self.name(ino, query.name, now_s) or 0) if isinstance(query, Lookup) else 0
+        changes = [GetChanges(one, since) for one in (ino, child) if (since := self.facts.shelved(one))]
+        return *changes, *self.again.along(queries, now_s, own=own, child=child)
+
+    def watched(self, parent: int, now_s: float) -> bool:
+        """A file is made in this directory. Return whether others are likely to come for it."""
+        record = self.facts.peek(parent)
+        return self.again.watched(parent, now_s) or (record is not None and not record.exclusive)
+
     # --- answers ------------------------------------------------------------------------------------------------
 
     def fresh(self, ticket: Ticket, ino: int) -> bool:
@@ -340,11 +356,14 @@ class Leases:
         record = self._record(ino, now_s)
         return record.order if record is not None and record.complete else None
 
-    def missed(self, parent: int, name: bytes) -> None:
-        """Somebody was answered that there is no such name."""
-        self.hits += 1
+    def sought(self, parent: int, name: bytes, *, found: bool) -> None:
+        """Somebody has looked for this name, and may do so again."""
         record = self.facts.peek(parent)
-        if record is not None:
+        if record is None:
+            return
+        if found:
+            record.sought = name
+        else:
             record.missed = name
 
     def read_out(self, ino: int) -> None:
@@ -412,6 +431,16 @@ class Leases:
             page.append((name, child.attr))
         return self._count_hit((page, at + limit >= len(ordered)))
 
+    def lacking(self, ino: int, after: bytes, limit: int, now_s: float) -> list[int] | None:
+        """The inodes without whose attributes there is no such ``listing``; None: more than half of it is unknown."""
+        record = self._record(ino, now_s)
+        if record is None or not record.complete:
+            return None
+        at = bisect_right(record.ordered(), after)
+        page = [record.names[name] for name in record.ordered()[at : at + limit]]
+        lacking = [one for one in page if (child := self.facts.peek(one)) is None or child.attr is None]
+        return lacking if 2 * len(lacking) <= len(page) else None
+
     def _record(self, ino: int, now_s: float) -> Record | None:
         if not self.held(now_s) or ino in self._changing:
             return None
@@ -467,7 +496,7 @@ class Leases:
             if trusted and ino in change.inos and self.fresh(change.ticket, ino):
                 newest.add(ino)
             else:
-                self.facts.drop(ino)
+                self.facts.shelve(ino)
         self._barred.note(inos, self._count)
         return newest
 

@@ -54,10 +54,12 @@ class Namespace:
         self._prefetch = prefetch
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
+        leases = self._session.leases
         known = self._remembered(parent, name)
         if known is None and await self._coming.arrives(parent):
             known = self._remembered(parent, name)
         if known is not None:
+            leases.sought(parent, name, found=True)
             self._prefetch.found(parent, known)
             return known
         try:
@@ -65,9 +67,11 @@ class Namespace:
         except FsError as error:
             if error.code is Code.NOT_FOUND:
                 self._holds.drop_hint(parent, name)
+                leases.sought(parent, name, found=False)
                 self._prefetch.missed(parent, name, absent=True)
             raise
         self._holds.hint(parent, name, result.attr.ino)
+        leases.sought(parent, name, found=True)
         self._prefetch.missed(parent, name)
         return self._files.overlay(result.attr)
 
@@ -85,7 +89,8 @@ class Namespace:
         now_s = self._session.now_s()
         ino = leases.name(parent, name, now_s)
         if ino == ABSENT:
-            leases.missed(parent, name)
+            leases.hits += 1
+            leases.sought(parent, name, found=False)
             self._holds.drop_hint(parent, name)
             raise FsError(Code.NOT_FOUND, "no such name")
         attr = None if ino is None else leases.attr(ino, now_s)
@@ -166,8 +171,7 @@ class Namespace:
         ino = self._meant(parent, name)
         await self._changed(ino)
         last = self._session.leases.attr(ino, self._session.now_s())
-        self._holds.drop_hint(parent, name)
-        with self._holds.removing(ino) as not_held:
+        with self._holds.unnaming((parent, name)), self._holds.removing(ino) as not_held:
             removed = await self._session.change(
                 api.Remove(parent, name, directory, not_held), api.Removed, under=under
             )
@@ -183,7 +187,9 @@ class Namespace:
         if whiteout is None:
             if self._rename_here(parent, name, new_parent, new_name, flags):
                 return
-            if await self._claims.name(parent, name) and self._rename_here(parent, name, new_parent, new_name, flags):
+            # Who replaces files by new ones, as sed -i does, goes through the names that are replaced
+            place = (new_parent, new_name) if self._claims.replaces(new_parent, new_name) else (parent, name)
+            if await self._claims.name(*place) and self._rename_here(parent, name, new_parent, new_name, flags):
                 return
         await self._flush_source(parent, name)
         if flags & api.RENAME_EXCHANGE:
@@ -192,9 +198,8 @@ class Namespace:
         moved = self._meant(parent, name)
         await self._changed(victim)
         last = self._session.leases.attr(victim, self._session.now_s())
-        self._holds.drop_hint(parent, name)
-        self._holds.drop_hint(new_parent, new_name)
-        with self._holds.removing(victim if victim != moved else 0) as not_held:
+        names = (parent, name), (new_parent, new_name)
+        with self._holds.unnaming(*names), self._holds.removing(victim if victim != moved else 0) as not_held:
             op = api.Rename(parent, name, new_parent, new_name, flags, not_held)
             ops = [op] if whiteout is None else [op, api.Make(parent, name, stat.S_IFCHR, *whiteout)]  # device 0, 0
             results = await self._session.submit(*ops, stop_on_error=True, under=under)
@@ -205,7 +210,7 @@ class Namespace:
                 last = last if renamed.replaced == victim else None
                 self._holds.removed(renamed.replaced, renamed.replaced_nlink, renamed.held, last)
         if whiteout is not None:
-            await self._learn_names((parent, name), (new_parent, new_name))
+            await self._learn_names(*names)
         await self._learn_anew(moved, victim)
 
     async def _learn_anew(self, *inos: int) -> None:

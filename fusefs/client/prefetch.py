@@ -17,9 +17,9 @@ import trio
 
 from fusefs.client.coming import Coming
 from fusefs.client.session import Session
-from metadata.api import Attr, Entries, ReadDir
+from metadata.api import Attr, Entries, GetAttr, ReadDir
 from node.wire.errors import FsError
-from node.wire.limits import READDIR_PAGE_MAX
+from node.wire.limits import READ_QUERIES_MAX, READDIR_PAGE_MAX
 
 MISSES = 3  # names that had to be asked for, in one directory
 MISSES_MAX = 96  # where what was read was not looked at, or could not be remembered because others change it
@@ -122,12 +122,15 @@ class Prefetch:
         """A name in this directory had to be asked for; ``absent``: there is none, as for who adds files."""
         if not self._session.leases.on or ino in self._fetching:
             return
-        if absent and self._large(ino):
+        leases = self._session.leases
+        if absent and (self._large(ino) or leases.names(ino, self._session.now_s()) is not None):
             return  # what is around it is not looked up next
         watch = self._missed.pop(ino, None) or _Watch()
         self._missed[ino] = watch
         if len(self._missed) > WATCHED_MAX:
             self._missed.popitem(last=False)
+        if name == watch.name or leases.facts.shelved(ino):
+            return  # others change it, or the directory, all the time
         now_s = trio.current_time()
         watch.large = watch.large or self._large(ino)
         if now_s - watch.since_s > WITHIN_S or (watch.large and name <= watch.name):
@@ -146,6 +149,8 @@ class Prefetch:
 
     async def _fetch(self, ino: int, watch: _Watch) -> None:
         try:
+            if await self._amend(ino, watch):
+                return
             _, end = await self._pages(ino, b"", PAGES_MAX)
             watch.large = not end
             kept = self._session.leases.names(ino, self._session.now_s()) is not None
@@ -156,6 +161,18 @@ class Prefetch:
             pass  # whoever needs a name asks for it
         finally:
             self._fetching.discard(ino)
+
+    async def _amend(self, ino: int, watch: _Watch) -> bool:
+        """Where all names are known, and most of what they mean, ask for the rest only; return whether it is so."""
+        lacking = self._session.leases.lacking(ino, b"", PAGES_MAX * READDIR_PAGE_MAX, self._session.now_s())
+        if lacking is None:
+            return False
+        if len(lacking) < MISSES:  # names are looked up as others make them
+            watch.needed = min(2 * watch.needed, MISSES_MAX)
+        else:
+            watch.needed = MISSES
+            await self._session.read(*map(GetAttr, lacking[:READ_QUERIES_MAX]))
+        return True
 
     async def _fetch_ahead(self, ino: int, watch: _Watch) -> None:
         """Who has come to the end of what was read ahead gets more at once; who has not is waited for longer."""

@@ -24,7 +24,7 @@ from fusefs.client.dead import end_dead_sessions
 from fusefs.client.exclusive import Exclusive
 from fusefs.client.journal import Journal
 from fusefs.client.leader import PAUSE_S_MAX, PAUSE_S_MIN, Leader
-from fusefs.client.learning import Lesson, learn, locking, named, only_names_and_attributes, resolved, subjects, touched
+from fusefs.client.learning import Lesson, heard, locking, named, only_names_and_attributes, resolved, subjects, touched
 from fusefs.client.leases import Leases, Ticket
 from fusefs.client.merging import merging, older
 from fusefs.client.mutation import Mutation
@@ -286,7 +286,7 @@ class Session:
         if journal:
             answer = await self._leader.call(api.Read(self.id, queries, journal=True), deadline)
             return self._whole(answer.body, queries)
-        along = () if teach else self.leases.again.along(queries, self.now_s(), own=own)
+        along = () if teach else self.leases.along(queries, self.now_s(), own=own)
         if along:
             with trio.move_on_after(ALONG_S):
                 results = await self._read(queries + along, deadline, held, own)
@@ -341,12 +341,7 @@ class Session:
     def _learn(self, ticket: Ticket, queries: tuple[api.Query, ...], reply: api.ReadReply, held: bool) -> bool:
         """Remember what may be. False: a recall met the answer, which may be of a state that others must not see yet;
         whoever asks again is answered when all have acknowledged. What is ``held`` stays mapped: it takes a lease."""
-        if self.leases.granted(ticket, reply.lease_term, self.now_s()):
-            learn(self.leases, ticket, queries, reply.results)
-            if reply.shared is not None and self.journal.enabled:
-                inos = subjects(queries, reply.results)
-                fresh = [ino for ino in inos if self.leases.fresh(ticket, ino)]
-                self.leases.own(ticket, fresh, frozenset(reply.shared), frozenset(reply.locked), self.now_s())
+        if heard(self.leases, ticket, queries, reply, self.now_s(), owning=self.journal.enabled):
             return True
         return not held and not self.leases.recalled_since(ticket, subjects(queries, reply.results))
 
@@ -472,6 +467,7 @@ class Session:
             lease=self.leases.on,
             lease_term=self.leases.term,
             settled=mutation.settled,
+            foreseen=tuple(mutation.change.inos) if mutation.change and mutation.change.names else (),
         )
 
     # --- the journal ----------------------------------------------------------------------------------------------

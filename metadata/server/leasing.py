@@ -6,7 +6,7 @@ member leads and is settled.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple, Optional
 
@@ -130,6 +130,12 @@ class Leasing:
             table.ended(session)
             self._peers.pop(session, None)
 
+    def unforeseen(self, session: int, inos: Iterable[int]) -> None:
+        """A session has changed these without knowing: recall them from it as from anybody."""
+        held = tuple([ino for ino in inos if self.table.holds(session, ino)])
+        if held:
+            self._send(*self.table.recall(session, held))
+
     def _send(self, session: int, number: int, inos: tuple[int, ...]) -> None:
         peer = self._peers.get(session)
         # One that cannot be reached loses its leases by time.
@@ -162,6 +168,25 @@ class Leasing:
         if surplus:
             self._send(*table.recall(session, surplus))
         return Grant(table.term, shared, locked)
+
+    def submitted(
+        self, request: api.Submit, results: tuple[api.Result, ...], touched: tuple[int, ...], *, late: bool
+    ) -> api.SubmitReply:
+        """The answer to a mutation that is sent now, with leases on all that it shows or on nothing. ``late``: it has
+        waited since it was applied, and others may have changed the same, of which not everybody is told."""
+        session, made = request.session, results[0]
+        if not request.journal and isinstance(made, api.Made) and made.parent is not None:
+            free = self.table.free(session, (made.parent.ino,), self._node.running_s)
+            if not free or (late and not self._current(made.parent)):  # he needs the file more than its directory
+                results = api.Made(made.attr, made.existed), *results[1:]
+        shown = {attr.ino: attr for result in results for attr in api.told(result) if attr.ino not in request.gives}
+        outdated = late and not all(map(self._current, shown.values()))
+        grant = NOTHING if outdated else self.grant(session, list(shown), journal=request.journal)
+        return api.SubmitReply(results, grant.term, touched, grant.shared, grant.locked)
+
+    def _current(self, attr: api.Attr) -> bool:
+        (now,) = self._machine.query((api.GetAttr(attr.ino),))
+        return isinstance(now, api.AttrResult) and now.attr == attr
 
     def given(self, call: Call, then: Then) -> Then:
         """A journal gives leases back along with what it brings. Returns what is to be called with what became of it,

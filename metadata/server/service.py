@@ -126,6 +126,8 @@ class Service:
         def applied(call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
             if table.term == term:
                 table.unpend(request.session, about.inos)
+                if outcome is not None and request.foreseen:
+                    self.leasing.unforeseen(request.session, set(outcome.touched).difference(request.foreseen))
             self._submitted(call, outcome, error)
 
         try:
@@ -150,9 +152,7 @@ class Service:
             if not request.lease or (late and not told):
                 call.reply(reply)
                 return
-            shown = [ino for ino in api.shown(reply.results) if ino not in request.gives]
-            grant = self.leasing.grant(request.session, shown, journal=request.journal)
-            call.reply(api.SubmitReply(reply.results, grant.term, outcome.touched, grant.shared, grant.locked))
+            call.reply(self.leasing.submitted(request, reply.results, outcome.touched, late=late))
 
         if request.journal:
             settled(call)  # it concerns nobody else

@@ -25,6 +25,7 @@ from metadata.state import keys
 from metadata.state.attributes import Attributes
 from metadata.state.data import Data
 from metadata.state.inodes import Inodes, touch, touch_names
+from metadata.state.recent import Recent
 from metadata.state.records import Inode, attr_of
 from metadata.state.sessions import Sessions
 from metadata.state.tables import Tables
@@ -48,6 +49,7 @@ class Names:
         self._inodes = inodes
         self._data = data
         self._sessions = sessions
+        self.recent = Recent()
 
     # --- looking ----------------------------------------------------------------------------------------------
 
@@ -111,7 +113,7 @@ class Names:
             self._data.carry_out(change, turn)
         self._enter(parent, op.name, inode)
         parent.nlink += is_directory
-        touch_names(parent, turn.time_ns)
+        self._touch(parent, turn, op.name)
         return Made(attr_of(inode), False, attr_of(parent))
 
     def _new_inode(self, op: Make, parent: Inode, turn: Turn) -> Inode:
@@ -165,7 +167,7 @@ class Names:
         touch(inode, turn.time_ns)
         self._inodes.save(inode)
         self._enter(parent, op.name, inode)
-        touch_names(parent, turn.time_ns)
+        self._touch(parent, turn, op.name)
         return AttrResult(attr_of(inode))
 
     # --- remove -----------------------------------------------------------------------------------------------
@@ -184,7 +186,7 @@ class Names:
             raise FsError(Code.NOT_EMPTY, repr(op.name))
         self._leave(parent, op.name)
         parent.nlink -= op.directory
-        touch_names(parent, turn.time_ns)
+        self._touch(parent, turn, op.name)
         held = self._unname(inode, parent.ino, op.name, turn, ino in op.not_held)
         return Removed(ino, inode.nlink, held, attr_of(parent))
 
@@ -266,7 +268,7 @@ class Names:
         target.nlink += is_directory
         self._enter(target, op.new_name, inode)
         self._renamed(inode, source.ino, op.name, target.ino, op.new_name, turn)
-        self._touch_both(source, target, turn)
+        self._touch_both(op, source, target, turn)
         if replaced is None:
             return Renamed(ino)
         held = self._unname(replaced, target.ino, op.new_name, turn, replaced.ino in op.not_held)
@@ -281,7 +283,7 @@ class Names:
         self._tables.put(keys.dentry(target.ino, op.new_name), keys.DENTRY_VALUE.pack(ino, inode.mode >> 12))
         self._renamed(inode, source.ino, op.name, target.ino, op.new_name, turn)
         self._renamed(counterpart, target.ino, op.new_name, source.ino, op.name, turn)
-        self._touch_both(source, target, turn)
+        self._touch_both(op, source, target, turn)
         return Renamed(ino)
 
     def _renamed(
@@ -296,12 +298,18 @@ class Names:
         touch(inode, turn.time_ns)
         self._inodes.save(inode)
 
-    def _touch_both(self, source: Inode, target: Inode, turn: Turn) -> None:
-        touch_names(source, turn.time_ns)
+    def _touch_both(self, op: Rename, source: Inode, target: Inode, turn: Turn) -> None:
+        if target is source:
+            self._touch(source, turn, op.name, op.new_name)
+        else:
+            self._touch(source, turn, op.name)
+            self._touch(target, turn, op.new_name)
         self._inodes.save(source)
-        if target is not source:
-            touch_names(target, turn.time_ns)
-            self._inodes.save(target)
+        self._inodes.save(target)
+
+    def _touch(self, directory: Inode, turn: Turn, *names: bytes) -> None:
+        touch_names(directory, turn.time_ns)
+        self.recent.note(directory.ino, names)
 
     # --- entries ----------------------------------------------------------------------------------------------
 

@@ -11,12 +11,14 @@ import msgspec
 from metadata.api import (
     FOUND,
     AttrResult,
+    Changes,
     DirEntry,
     Entries,
     Extents,
     Failed,
     GetAttr,
     GetBlock,
+    GetChanges,
     GetExtents,
     GetLock,
     GetXattr,
@@ -41,12 +43,15 @@ from metadata.state.validate import check_name
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
     BODY_BYTES_MAX,
+    CHANGES_KEPT_MAX,
+    CHANGES_TOLD_MAX,
     EXTENT_PAGE_MAX,
     FILE_BYTES_MAX,
     KIB,
     LOG_DATA_COMMIT_BYTES,
     LOG_DATA_PAGE_BYTES,
     LOOKUP_PATH_DEPTH_MAX,
+    NAME_BYTES_MAX,
     READ_QUERIES_MAX,
     READDIR_PAGE_BYTES_MAX,
     READDIR_PAGE_MAX,
@@ -63,6 +68,7 @@ _RESULT_BYTES = _ATTR_BYTES + 64
 
 _REPLY_BYTES_MAX = BODY_BYTES_MAX - 512 * KIB  # the largest single result may begin just below this
 assert READ_QUERIES_MAX * (_RESULT_BYTES + 256) < 512 * KIB
+assert 2 * CHANGES_TOLD_MAX * (NAME_BYTES_MAX + _ENTRY_BYTES) < 512 * KIB
 assert EXTENT_PAGE_MAX * _EXTENT_BYTES + LOG_DATA_PAGE_BYTES + LOG_DATA_COMMIT_BYTES < 512 * KIB
 
 
@@ -85,6 +91,7 @@ class Queries:
             StatVolume: self.stat_volume,
             Walk: self.walk,
             GetBlock: self.get_block,
+            GetChanges: self.get_changes,
             GetLock: shard.locks.get,
         }
 
@@ -132,7 +139,7 @@ class Queries:
         inode = self._step(self._shard.inodes.load(query.parent), query.name)
         if stat.S_ISREG(inode.mode):
             self._found = inode.ino
-        return AttrResult(attr_of(inode))
+        return AttrResult(attr_of(inode), not inode.xattr_count)
 
     def walk(self, query: Walk) -> AttrResult:
         if len(query.names) > LOOKUP_PATH_DEPTH_MAX:
@@ -145,7 +152,8 @@ class Queries:
         return AttrResult(attr_of(inode))
 
     def get_attr(self, query: GetAttr) -> AttrResult:
-        return AttrResult(attr_of(self._shard.inodes.load(query.ino)))
+        inode = self._shard.inodes.load(query.ino)
+        return AttrResult(attr_of(inode), not inode.xattr_count)
 
     def read_dir(self, query: ReadDir) -> Entries:
         directory = self._shard.names.directory(query.ino)
@@ -177,6 +185,19 @@ class Queries:
             return DirEntry(name, ino, kind << 12)
         inode = self._shard.inodes.load(ino)
         return DirEntry(name, ino, inode.mode, attr_of(inode), not inode.xattr_count, inode.target)
+
+    def get_changes(self, query: GetChanges) -> Changes:
+        names = self._shard.names
+        directory = names.directory(query.ino)
+        self._check_budget()
+        self._spend(CHANGES_KEPT_MAX)  # looking for them takes time
+        count = directory.data_version - query.since
+        changed = names.recent.last(query.ino, count) if 0 <= count <= CHANGES_TOLD_MAX else None
+        if changed is None:
+            raise FsError(Code.VERSION_MISMATCH, f"what has changed since version {query.since} is not known")
+        self._spend(sum([len(name) + _ENTRY_BYTES for name in changed]))
+        entries = [(name, names.entry(query.ino, name)) for name in sorted(changed)]
+        return Changes(attr_of(directory), tuple([(name, entry[0] if entry else 0) for name, entry in entries]))
 
     def read_link(self, query: ReadLink) -> Target:
         inode = self._shard.inodes.load(query.ino)

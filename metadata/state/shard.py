@@ -105,6 +105,7 @@ class Shard:
     def reload(self) -> None:
         """Forget everything in memory: the tables were replaced."""
         self.inodes.reload()
+        self.names.recent.clear()
         self.locks.reload()
         self.logged.reload()
 

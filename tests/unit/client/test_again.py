@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from fusefs.client.again import INODES_MAX, LAST, LISTED_MAX, LITTLE_BYTES, NAMES_MAX, SOON_S, WATCHED_S, Again
+from fusefs.client.again import INODES_MAX, LISTED_MAX, LITTLE_BYTES, NAMES_MAX, SOON_S, WATCHED_FILES, WATCHED_S, Again
 from fusefs.client.facts import NO_END, Layout, Record
 from fusefs.client.handles import Handle
 from fusefs.client.learning import named, resolved
@@ -26,21 +26,23 @@ from .test_leases import Truth, with_two_mounts
 INO = 7
 
 
-def known(*names: bytes) -> Record:
+def known(*names: bytes, missed: bytes = b"") -> Record:
+    """Programs have looked for the last of these names, and for ``missed``."""
     record = Record()
-    record.names = dict.fromkeys(names, 0)
+    record.names = dict.fromkeys(names, INO + 9)
+    record.sought, record.missed = names[-1] if names else b"", missed
     return record
 
 
 def test_what_was_known_is_asked_for_along_once_and_soon() -> None:
     again = Again()
-    again.recalled(INO, known(b"a", b"b", b"c"), 1.0)
+    again.recalled(INO, known(b"a", b"b", missed=b"c"), 1.0)
     assert again.along([api.GetAttr(INO + 1)], 1.0) == ()
     assert again.along([api.GetAttr(INO), api.GetAttr(INO + 1)], 1.0) == (), "who asks for much knows what he wants"
     wanted = tuple(api.Lookup(INO, name) for name in (b"b", b"c"))
-    assert len(wanted) == LAST and again.along([api.GetAttr(INO)], 1.0) == wanted
+    assert again.along([api.GetAttr(INO)], 1.0) == wanted
     assert again.along([api.GetAttr(INO)], 1.0) == ()
-    again.recalled(INO, known(b"a", b"b", b"c"), 1.0)
+    again.recalled(INO, known(b"a", b"b", missed=b"c"), 1.0)
     assert again.along([api.Lookup(INO, b"b")], 1.0) == wanted[1:], "nothing is asked for twice"
     again.recalled(INO, known(b"a"), 1.0)
     assert again.along([api.GetAttr(INO)], 1.0 + SOON_S) == ()
@@ -70,7 +72,7 @@ def test_where_files_are_read_the_content_of_a_name_is_asked_for_along() -> None
     assert again.along([api.Lookup(INO, b"a")], 0.0) == (content,)
     assert again.along([api.Lookup(INO + 1, b"a")], 0.0) == again.along([api.Lookup(INO, b"..")], 0.0) == ()
     assert again.along([api.Lookup(INO, b"a"), api.Lookup(INO, b"b")], 0.0) == ()
-    again.recalled(INO, known(b"a", b"b"), 0.0)
+    again.recalled(INO, known(b"a", missed=b"b"), 0.0)
     along = again.along([api.GetAttr(INO)], 0.0)
     assert along == (api.Lookup(INO, b"a"), content, api.Lookup(INO, b"b"), content), "each behind its name"
     for ino in range(INODES_MAX + 5):
@@ -88,6 +90,8 @@ def test_what_others_look_at_is_watched_for_a_moment() -> None:
     again.recalled(INO + 2, known(), 1.0)
     assert [again.watched(INO + more, 1.0) for more in range(4)] == [True, True, True, False]
     assert not again.watched(INO, 1.0 + WATCHED_S)
+    again.visited((INO,), 2.0)
+    assert sum(again.watched(INO, 2.0) for _ in range(100)) == WATCHED_FILES, "nobody has come for these"
     again.visited(range(2 * INODES_MAX), 2.0)
     assert len(again._visited) == INODES_MAX
 

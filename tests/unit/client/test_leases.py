@@ -35,11 +35,13 @@ from metadata.server.leasing import Leasing
 from metadata.server.service import Service
 from metadata.state.command import CommandKind, FenceSession, encode_command
 from metadata.state.machine import Outcome
+from metadata.state.recent import Recent
 from node.wire.codec import Codec
 from node.wire.errors import Code, FsError
 from node.wire.limits import LEASES_PER_SESSION_MAX, RECLAIM_AFTER_S, SESSION_LEASE_S
 from node.wire.types import ROOT_INO
 from tests.harness import LONG
+from tests.seeded import run_seeded
 
 from .world import Reply, World, _reply_of, _roundtrip
 
@@ -442,11 +444,7 @@ async def play(seed: int, *, elections: int = 0, loss: float = 0.0, local: bool 
 
 
 def run(seed: int, **options: Any) -> dict[str, int]:
-    """The order of tasks is the seed's too: what one sees the next run sees."""
-    runner = trio._core._run  # type: ignore[attr-defined]
-    with mock.patch.object(runner, "_ALLOW_DETERMINISTIC_SCHEDULING", True):
-        runner._r.seed(seed)
-        return trio.run(lambda: play(seed, **options), clock=trio.testing.MockClock(autojump_threshold=0))
+    return run_seeded(seed, lambda: play(seed, **options))
 
 
 def fails(seed: int, **options: Any) -> bool:
@@ -492,6 +490,7 @@ WEAKENINGS = {
     "wait before proposing": lambda patch: patch.setattr(LeaseTable, "unsaid", lambda *_: set()),
     "late answers": lambda patch: patch.setattr(Leases, "fresh", lambda self, ticket, ino: True),
     "recalls": lambda patch: patch.setattr(Leases, "recall", lambda *_: None),
+    "what was changed since": lambda patch: patch.setattr(Recent, "last", lambda *_: set()),
     "own changes": lambda patch: patch.setattr(Leases, "end", end_without_bars),
 }
 

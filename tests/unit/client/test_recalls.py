@@ -308,3 +308,46 @@ def test_no_two_recalls_of_different_leaders_have_one_number(table: LeaseTable) 
     other = LeaseTable(10.0, 0.5, 100)  # a leader that has just been started
     other.begin(6, [], 0.0)
     assert other.recall(A, (INO,))[1] not in numbers
+
+
+def test_an_answer_that_has_waited_grants_no_lease_on_what_was_changed_meanwhile() -> None:
+    """Nobody has a lease on a directory that is changed in turns, so nobody hears of the next change. That may be over
+    when the answer is sent."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        table = truth.leasing.table
+        table._cool_s = 1000.0
+        own = await first.mknod(ROOT_INO, b"own", 0o100644, 0, 0, 0)
+        await second.mknod(ROOT_INO, b"other", 0o100644, 0, 0, 0)
+        await trio.sleep(1.0)
+        await second.getattr(ROOT_INO)
+        assert first.known(own.ino) and not first.known(ROOT_INO) and second.known(ROOT_INO)
+        table._turns._contended[ROOT_INO] = trio.current_time() + 1000.0
+        truth.lose_recall = lambda: True  # what the first one does has to wait for the second
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(first.mknod, ROOT_INO, b"a", 0o100644, 0, 0, 0)
+            await trio.sleep(0.5)
+            nursery.start_soon(second.mknod, ROOT_INO, b"b", 0o100644, 0, 0, 0)
+            await trio.sleep(0.5)
+            assert len(truth.names_now()) == 4
+            table._turns.clear()
+            truth.lose_recall = lambda: False
+        assert (await first.getattr(ROOT_INO)).size == 4
+
+    with_two_mounts(scene)
+
+
+def test_who_gives_up_a_removal_hears_of_a_file_that_he_did_not_know_it_to_be_about() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        attr = await first.mknod(ROOT_INO, b"a", 0o100644, 0, 0, 0)
+        await first.link(attr.ino, ROOT_INO, b"b")
+        assert (await second.lookup(ROOT_INO, b"a")).nlink == 2
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(second.unlink, ROOT_INO, b"b")
+            while b"b" in truth.names_now():
+                await trio.sleep(0.0001)
+            nursery.cancel_scope.cancel()
+        await trio.sleep(1.0)
+        assert (await second.getattr(attr.ino)).nlink == 1
+
+    with_two_mounts(scene)

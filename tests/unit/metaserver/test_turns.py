@@ -111,3 +111,22 @@ def test_a_directory_is_leased_to_who_asks_and_asks(table: LeaseTable) -> None:
     table.contend([INO], B, LONG_S)
     table.contend([INO], A, LONG_S)
     assert not table.grant(B, [INO], LONG_S)
+
+
+def test_one_request_counts_once_however_often_it_names_an_inode(table: LeaseTable) -> None:
+    assert owns(table, A)
+    seize(table, B)
+    table.come([INO] * LONG, B, 0.0)
+    assert not owns(table, B)
+
+
+def test_who_is_the_first_to_take_an_inode_may_claim_it(table: LeaseTable) -> None:
+    assert owns(table, A)
+    seize(table, B)
+    claim(table, C)
+    assert not owns(table, C)
+    claim(table, B)
+    assert owns(table, B)
+    seize(table, A)
+    claim(table, A)
+    assert not owns(table, A), "now it goes to and fro"

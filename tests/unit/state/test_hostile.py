@@ -127,6 +127,7 @@ class Fuzz:
             lambda: api.GetExtents(small(), number(), number()),
             lambda: api.Walk(small(), tuple(self.name() for _ in range(self.random.randrange(4)))),
             lambda: api.GetBlock(self.random.choice(NAMES)),
+            lambda: api.GetChanges(small(), number()),
             lambda: api.GetLock(number(), small(), small(), number() > 4, *self.pair(), number() > 4, small()),
         ]
         return self.random.choice(choices)()

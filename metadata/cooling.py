@@ -1,0 +1,56 @@
+"""Inodes that two sessions want are nobody's alone for a while. Pure; only speed depends on it.
+
+To take an inode from its owner once is no quarrel yet: one mount has unpacked a tree, and another removes it. So who
+was the first to do that lately may claim it, and has it then. When it is taken again it is nobody's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+COOL_MAX = 65_536  # inodes that are remembered
+LATELY_S = 1.0
+
+
+class _Cool(NamedTuple):
+    until_s: float
+    spared: int = 0  # this session may have it all the same
+    heir: int = 0  # and this one, where it claims it
+
+
+class Cooling:
+    """Which inodes are cool, until when, and for whom."""
+
+    def __init__(self) -> None:
+        self._cool: dict[int, _Cool] = {}  # the oldest first
+
+    def clear(self) -> None:
+        """Forget all."""
+        self._cool.clear()
+
+    def begin(self, inos: Iterable[int], for_s: float, now_s: float, *, spared: int = 0, taker: int = 0) -> None:
+        """Nobody has these exclusively for so long, but for who is ``spared``. ``taker``: for whom they are taken from
+        their owner."""
+        first, again = _Cool(now_s + for_s, spared, taker), _Cool(now_s + for_s, spared)
+        for ino in inos:
+            before = self._cool.pop(ino, None)
+            self._cool[ino] = first if before is None or before.until_s + LATELY_S < now_s else again
+        if len(self._cool) > COOL_MAX:
+            self._cool = dict(list(self._cool.items())[-COOL_MAX // 2 :])
+
+    def end(self, ino: int) -> None:
+        """Anybody may have it again."""
+        self._cool.pop(ino, None)
+
+    def claim(self, inos: Iterable[int], session: int) -> None:
+        """A session is about to change these."""
+        for ino in inos:
+            cool = self._cool.get(ino)
+            if cool is not None and cool.heir == session:
+                self._cool[ino] = _Cool(cool.until_s, spared=session)
+
+    def bars(self, ino: int, session: int, now_s: float) -> bool:
+        """Whether a session must not have this inode exclusively now."""
+        cool = self._cool.get(ino)
+        return cool is not None and now_s < cool.until_s and cool.spared != session
