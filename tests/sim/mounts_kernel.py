@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import stat
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Optional
 
 import trio
@@ -98,6 +99,7 @@ class Kernel:
         self._sizes: dict[int, int] = {}  # and its size with it
         self._names: dict[tuple[int, bytes], tuple[int, float]] = {}
         self._mapped: dict[int, int] = {}  # file -> atime, believed until it is forgotten
+        self._changing: set[int] = set()
         self._versions: dict[int, int] = {}  # file -> data version, told last
         self._pages: dict[int, tuple[int, int]] = {}  # file -> data version told when they were read, what is in it
         self._writes = 0
@@ -149,16 +151,23 @@ class Kernel:
         self._attrs[attr.ino] = attr.atime_ns, trio.current_time() + (left_s if new else 0.0)
         self._sizes[attr.ino] = attr.size if stat.S_ISREG(attr.mode) else 0
         self._versions[attr.ino] = attr.data_version
-        if left_s > 0:
+        if left_s > 0 and attr.ino not in self._changing:
             self._mapped[attr.ino] = attr.atime_ns
 
     def named(self, parent: int, name: bytes, ino: int) -> None:
         """It answers what a name means."""
         self._names[parent, name] = ino, trio.current_time() + self._volume.name_left_s(parent, name, ino)
 
-    def changes(self, ino: int) -> None:
-        """A program changes a file: what it had mapped is changed with it."""
+    @contextmanager
+    def changing(self, ino: int) -> Iterator[None]:
+        """A program changes a file, under its lock: what is mapped here is changed with it, also what others map
+        meanwhile."""
         self._mapped.pop(ino, None)
+        self._changing.add(ino)
+        try:
+            yield
+        finally:
+            self._changing.remove(ino)
 
     def data(self, ino: int) -> Optional[int]:
         """What is in a file, where its attributes are believed or were told just now."""

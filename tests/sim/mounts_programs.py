@@ -226,8 +226,8 @@ class Mount:
         floor = self.sea.history.floor(ino)
         await self.wire.running()
         async with self._locks[ino]:
-            self.kernel.changes(ino)
-            attr = await self.volume.setattr(ino, atime_ns=self.sea.next_value())
+            with self.kernel.changing(ino):
+                attr = await self.volume.setattr(ino, atime_ns=self.sea.next_value())
             self.kernel.told(attr, new=False)
             self.sea.history.saw(ino, floor, attr.atime_ns, self._at("setting"))
 
@@ -242,9 +242,9 @@ class Mount:
         await self.wire.running()
         async with self._locks[ino]:
             sea.begun[size] = sea.history.newest(key)
-            self.kernel.changes(ino)
             self.kernel.writes(ino)
-            attr = await self.volume.setattr(ino, size=size)
+            with self.kernel.changing(ino):
+                attr = await self.volume.setattr(ino, size=size)
             self.kernel.writes(ino)
             self.kernel.told(attr, new=False)
             sea.history.saw(key, floor, attr.size, self._at("resizing"))
