@@ -130,7 +130,8 @@ class Cluster:
         self.mounts.clear()
 
     def mount(self, path: Path, *options: str) -> Path:
-        path.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(FileExistsError):  # without a look at it: a dead mount may be there
+            path.mkdir(parents=True)
         run(FUSEFS, "mount", self.config, path, *options)
         if path not in self.mounts:
             self.mounts.append(path)

@@ -48,7 +48,7 @@ def end(path: str) -> None:
     mount = LocalMount(path, find_state(table.cluster_of(entry.source), path))
     if table.is_dead(path):
         detach(mount)
-        raise Failure(f"{path} was dead: its process had been killed; it is cleared away, what was not synced is lost")
+        raise Failure(f"{path} was dead: its process had ended; it is cleared away, what was not synced is lost")
     unmount(mount)
 
 

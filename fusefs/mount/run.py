@@ -44,6 +44,7 @@ from fusefs.mount.options import MountOptions, kernel_options
 from fusefs.mount.plan import Plan
 from fusefs.mount.profile import MountProfile, flat
 from fusefs.mount.pruning import Pruner
+from fusefs.mount.replacing import mount_at
 from fusefs.mount.requests import KernelRequests
 from fusefs.mount.state import MountState, claim
 from fusefs.mount.wakeup import Wakeup
@@ -203,7 +204,10 @@ class _Kernel:
         self._began_s = trio.current_time()
 
     async def serve(self, serving: Callable[[], None], socket_path: Path) -> None:
-        """Mount, call ``serving`` when the first request was answered, return when the mount is gone."""
+        """Mount, call ``serving`` when the first request was answered, return when the mount is gone.
+
+        Where it fails while programs count on it, it stays as a dead mount: they must not find the directory below."""
+        replaced, stays = table.is_dead(self._plan.mount), False
         self._mount()
         if self._loop_of_ours is not None:
             self._loop_of_ours.install(self._operations)
@@ -220,9 +224,12 @@ class _Kernel:
                 await trio.to_thread.run_sync(utab.note, table.source_of(self._plan.cluster_path), self._plan.mount)
                 serving()
                 nursery.start_soon(self._unmount_on_stop)
+        except Exception:
+            stays = not self._life.stopping.is_set() and (self._life.served or replaced)
+            raise
         finally:
             # After the loop nobody answers the kernel, so what is still mounted must go, then its descriptor.
-            if self._is_ours():
+            if self._is_ours() and not stays:
                 table.unmount(self._plan.mount, lazy=True)
             utab.forget(self._plan.mount)  # now: while this one flushes, another mount may be made there
             if self._guard is not None:
@@ -235,23 +242,25 @@ class _Kernel:
                 self._loop_of_ours.restore()
             self._operations.unmounted()
 
-    def _mount(self) -> None:
+    def _connect(self, place: str) -> None:
         words = kernel_options(
             self._plan.options, source=table.source_of(self._plan.cluster_path), privileged=os.geteuid() == 0
         )
-        check_fuse()
-        table.check_mount_point(self._plan.mount, replace=True)
         try:
-            if extension is not None:
-                extension.take_locks(not self._plan.options.local_locks)
-                extension.set_handler(self._too_early)  # before the session is made, else nothing is added to it
             with hearing() as said:
-                pyfuse3.init(self._operations, self._plan.mount, words)
+                pyfuse3.init(self._operations, place, words)
         except RuntimeError as error:
             reason = said.reason or str(error)
             if os.geteuid() == 0 and os.strerror(errno.EPERM) in reason:
                 reason += "; a container needs the capability SYS_ADMIN to mount"
             raise FsError(Code.PERMISSION, f"cannot mount on {self._plan.mount}: {reason}") from None
+
+    def _mount(self) -> None:
+        check_fuse()
+        if extension is not None:
+            extension.take_locks(not self._plan.options.local_locks)
+            extension.set_handler(self._too_early)  # before the session is made, else nothing is added to it
+        mount_at(self._plan.mount, self._connect)
         descriptor = fuse_descriptor()
         if self._loop_of_ours is not None and descriptor is not None:
             os.set_blocking(descriptor, False)  # a request goes away when who asks is killed

@@ -23,7 +23,6 @@ from node.wire.errors import Code, FsError
 log = get_logger(__name__)
 
 FUSE_TYPE = "fuse.fusefs"
-DEAD_LAYERS_MAX = 16  # dead mounts stacked on one mount point that are cleared
 LINKS_MAX = 40  # as the kernel follows
 
 _MNT_DETACH = 2
@@ -243,21 +242,16 @@ def absolute(path: str | os.PathLike[str]) -> str:
     return full
 
 
-def check_mount_point(path: str, *, replace: bool = False) -> None:
-    """Make sure that ``path`` can be mounted on. A dead mount of an earlier process is as good as none; ``replace``
-    takes it away: only when the next one is at hand, or programs would write into the directory below meanwhile.
+def check_mount_point(path: str) -> None:
+    """Make sure that ``path`` can be mounted on. A dead mount of an earlier process is as good as none, and stays.
 
     Raises FsError INVALID or BUSY whose detail says what is wrong and what to do.
     """
     shown = os.fsencode(path).decode(errors="replace")
     if shown != path:  # the service is told the mount point, and so is who looks at the mount
         raise FsError(Code.INVALID, f"mount point {shown} has a name that is not UTF-8; mount on another directory")
-    for _ in range(DEAD_LAYERS_MAX):
-        if not is_dead(path):
-            break
-        if not replace:
-            return
-        unmount(path, lazy=True)
+    if is_dead(path):
+        return
     mount = mounted_at(path)
     if mount is not None and mount.type != "autofs":  # before anything is asked of it
         raise FsError(Code.BUSY, f"mount point {path} is in use: {mount.source} ({mount.type}) is mounted there")

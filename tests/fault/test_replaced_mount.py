@@ -1,0 +1,109 @@
+"""From the death of a mount until the next one serves, programs get errors: never the directory below."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from fusefs.mount import replacing, table
+from node.host.libc import LIBC, checked
+from tests.harness import Cluster, cluster, need_fuse, run, write_synced
+
+# Ends with 0 when it has found the file, and with a traceback when it is told that there is none.
+INSISTING = """
+import errno, os, sys
+print(flush=True)
+while True:
+    try:
+        os.close(os.open(sys.argv[1], os.O_RDWR))
+        break
+    except OSError as error:
+        if error.errno not in (errno.ENOTCONN, errno.ECONNABORTED):
+            raise
+"""
+# A mount with a bug, which SIGUSR1 brings out.
+FAULTY = """
+from fusefs.mount import __main__, run
+run._Kernel._statistics = lambda self: 1 / 0
+raise SystemExit(__main__.main())
+"""
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    need_fuse()
+    with cluster(tmp_path_factory.mktemp("replaced")) as running:
+        yield running
+
+
+def layers(path: Path) -> list[str]:
+    return [mount.type for mount in table.read_table() if mount.path == str(path)]
+
+
+def test_who_insists_never_meets_the_directory_below(made: Cluster, tmp_path: Path) -> None:
+    if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 5):
+        pytest.skip("needs Linux 6.5")
+    mount = made.mount(tmp_path / "mnt")
+    write_synced(mount / "file", "kept")
+    for _ in range(3):
+        made.kill(made.mount_pid(mount))
+        with subprocess.Popen([sys.executable, "-c", INSISTING, mount / "file"], stdout=subprocess.PIPE) as program:
+            try:
+                assert program.stdout is not None and program.stdout.readline()
+                made.mount(mount, "-o", "noexec")
+                assert program.wait(30) == 0
+            finally:
+                program.kill()
+        assert [one.path for one in table.mounts_of(made.config)] == [str(mount)]
+    assert os.statvfs(mount).f_flag & os.ST_NOEXEC
+    made.umount(mount)
+    assert not layers(mount)
+
+
+def test_a_mount_that_crashes_stays_like_one_that_was_killed(made: Cluster, tmp_path: Path) -> None:
+    made.mounts.append(tmp_path)
+    command = [sys.executable, "-c", FAULTY, "--cluster", str(made.config), "--mount", str(tmp_path)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stderr is not None and any("mount serves" in line for line in process.stderr)
+            process.send_signal(signal.SIGUSR1)
+            assert "ZeroDivisionError" in process.communicate(timeout=30)[1] and process.returncode
+        finally:
+            process.kill()
+    with pytest.raises(OSError, match="not connected"):
+        (tmp_path / "below").touch()
+    made.umount(made.mount(tmp_path))
+    assert not layers(tmp_path)
+
+
+@pytest.mark.parametrize("kernel", ["new", "old", "refusing"])
+@pytest.mark.parametrize("dead", [1, 2])
+def test_nothing_dead_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kernel: str, dead: int) -> None:
+    """Two are there when a mount was killed while it took the place of another."""
+    need_fuse()
+    if kernel != "new":
+        monkeypatch.setattr(replacing, "_can_mount_beneath", lambda: kernel == "refusing")
+        monkeypatch.setattr(replacing, "_MOVE_MOUNT_BENEATH", 1 << 30)
+    places: list[str] = []
+
+    def mount(place: str) -> None:
+        places.append(place)
+        run("mount", "-t", "tmpfs", "new", place)
+
+    try:
+        for _ in range(dead):
+            with open("/dev/fuse", "r+b", buffering=0) as device:
+                options = b"fd=%d,rootmode=40000,user_id=0,group_id=0" % device.fileno()
+                checked(LIBC.mount(b"dead", bytes(tmp_path), b"fuse", 0, options))
+        replacing.mount_at(str(tmp_path), mount)
+        assert layers(tmp_path) == ["tmpfs"]
+        assert places == [str(tmp_path)] or not os.path.exists(places[0])
+    finally:
+        for _ in layers(tmp_path):
+            table.unmount(str(tmp_path), lazy=True)
