@@ -282,6 +282,7 @@ class Mount:
         self.kernel.renames(key)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
         handle, attr = await self.volume.create(parent, name, 0o600, flags, 0, 0)
+        self.kernel.renames(key)  # also where another program was told meanwhile that there is none
         if self.volume.alone(parent):
             self.kernel.told(attr)
             self.kernel.named(*key, attr.ino)
