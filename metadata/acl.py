@@ -7,6 +7,7 @@ where there is no mask) and of others, and both always say the same. A list of o
 
 from __future__ import annotations
 
+import stat
 from collections.abc import Sequence
 from struct import Struct, error
 from typing import NamedTuple
@@ -18,6 +19,7 @@ DEFAULT = b"system.posix_acl_default"
 
 HAS_ACCESS = 1  # in Inode.acl and Attr.flags
 HAS_DEFAULT = 2
+FLAGS = {ACCESS: HAS_ACCESS, DEFAULT: HAS_DEFAULT}
 
 USER_OBJ, USER, GROUP_OBJ, GROUP, MASK, OTHER = 0x01, 0x02, 0x04, 0x08, 0x10, 0x20
 _ORDER = (USER_OBJ, USER, GROUP_OBJ, GROUP, MASK, OTHER)
@@ -89,3 +91,35 @@ def inherited(default: Sequence[Entry], mode: int) -> tuple[Entry, ...]:
     group = MASK if any(entry.tag == MASK for entry in default) else GROUP_OBJ
     most = {USER_OBJ: mode >> 6 & 7, group: mode >> 3 & 7, OTHER: mode & 7}
     return tuple(entry._replace(perm=entry.perm & most.get(entry.tag, 7)) for entry in default)
+
+
+# --- what operations make of them: the same at the service and in a mount that changes things by itself ----------
+
+
+def after_chmod(value: bytes, mode: int) -> bytes:
+    """The value of an access list when its inode is given this mode."""
+    return encode(with_bits(decode(value), mode))
+
+
+def after_set(name: bytes, value: bytes, mode: int, *, drop_setgid: bool) -> tuple[int, bool]:
+    """The mode of an inode that is given a list, and whether the list is kept: not where it is empty, nor an access
+    list where the mode says it all. Raises INVALID, ACCESS, NOT_SUPPORTED."""
+    entries = decode(value)
+    if name == DEFAULT:
+        if not stat.S_ISDIR(mode):
+            raise FsError(Code.ACCESS, "what is no directory hands down nothing")
+        return mode, bool(entries)
+    if stat.S_ISLNK(mode):
+        raise FsError(Code.NOT_SUPPORTED, "an access control list of a symlink")
+    if drop_setgid:
+        mode &= ~stat.S_ISGID
+    return (mode & ~0o777 | bits_of(entries), not is_mode(entries)) if entries else (mode, False)
+
+
+def handed_down(default: bytes, mode: int) -> tuple[int, dict[bytes, bytes]]:
+    """The mode and the lists of what is made with ``mode`` in a directory with this default list. Not for symlinks."""
+    access = inherited(decode(default), mode)
+    lists = {} if is_mode(access) else {ACCESS: encode(access)}
+    if stat.S_ISDIR(mode):
+        lists[DEFAULT] = default
+    return mode & ~0o777 | bits_of(access), lists

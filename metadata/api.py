@@ -73,6 +73,7 @@ from metadata.operations import (
     Value,
     VolumeStat,
     Walk,
+    Xattrs,
 )
 from metadata.placement import STRATEGIES
 from metadata.results import changed, shown, told
@@ -88,13 +89,14 @@ __all__ = [  # what the outside may use
     "GetChanges", "GetExtents", "GetLock", "GetXattr", "Held", "InoRange", "Link", "ListXattr", "Lock", "Locked",
     "LockRow", "LockState", "Lookup", "Made", "Make", "Names", "Op", "PunchHole", "PutLocks", "Query", "ReadDir",
     "ReadLink", "Release", "Remove", "RemoveXattr", "Removed", "Rename", "Renamed", "Result", "SetAttr", "SetXattr",
-    "StatVolume", "Target", "Unlock", "Value", "VolumeStat", "Walk", "acl", "lockset", "FORMAT_VERSION", "Submit",
-    "SubmitReply", "Read", "ReadReply", "OpenSession", "OpenSessionReply", "RenewSession", "RenewSessionReply",
-    "Recall", "Recalled", "RecalledReply", "LocksGranted", "Elected", "CloseSession", "CloseSessionReply",
-    "ServerRecord", "TableRow", "GetClusterMap", "ClusterMap", "GetStatus", "MemberStatus", "SessionStatus",
-    "StatusReply", "ChangeMembers", "ChangeMembersReply", "ChangeServer", "CollectGarbage", "FindReferences",
-    "ListReferences", "References", "GetHealing", "HealingReply", "ServerHealing", "SetStrategy", "StartScrub",
-    "GarbageReply", "CATALOGUE", "Heartbeat", "HeartbeatReply", "MemberAddress", "changed", "shown", "told",
+    "StatVolume", "Target", "Unlock", "Value", "VolumeStat", "Walk", "Xattrs", "acl", "lockset", "FORMAT_VERSION",
+    "Submit", "SubmitReply", "Read", "ReadReply", "OpenSession", "OpenSessionReply", "RenewSession",
+    "RenewSessionReply", "Recall", "Recalled", "RecalledReply", "LocksGranted", "Elected", "CloseSession",
+    "CloseSessionReply", "ServerRecord", "TableRow", "GetClusterMap", "ClusterMap", "GetStatus", "MemberStatus",
+    "SessionStatus", "StatusReply", "ChangeMembers", "ChangeMembersReply", "ChangeServer", "CollectGarbage",
+    "FindReferences", "ListReferences", "References", "GetHealing", "HealingReply", "ServerHealing", "SetStrategy",
+    "StartScrub", "GarbageReply", "CATALOGUE", "Heartbeat", "HeartbeatReply", "MemberAddress", "changed", "shown",
+    "told",
 ]  # fmt: skip
 
 

@@ -330,9 +330,13 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """Nothing to say."""
 
 
-class AttrResult(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False, omit_defaults=True):
+Xattrs = tuple[tuple[bytes, bytes], ...]  # names and values
+
+
+class AttrResult(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     attr: Attr
     bare: bool = False  # as in DirEntry
+    xattrs: Xattrs = ()  # the same
 
 
 class Made(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
@@ -438,8 +442,9 @@ class DirEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ino: int
     mode: int  # at least the file type
     attr: Optional[Attr] = None
-    bare: bool = False  # it has no extended attributes; false: nothing is said of them
+    bare: bool = False  # it has no extended attributes; false: it has, or that is not said
     target: bytes = b""  # of a symbolic link; empty: not said
+    xattrs: Xattrs = ()  # all extended attributes, where they are small; empty: not said
 
 
 Result = Union[

@@ -22,7 +22,6 @@ WATCHED_FILES = 8  # that are made after a look; who has not come for these does
 INODES_MAX = 1024
 NAMES_MAX = 8  # who knows more of a directory does not wait for a certain one
 LISTED_MAX = 128  # names of a directory that is listed again
-LAST = 2  # extended attributes, the newest
 EXTENTS_MAX = 64
 GROWN_BYTES = 65_536  # a file may be longer by now
 LITTLE_BYTES = 65_536  # of a file whose name is looked up where files are read
@@ -130,7 +129,6 @@ def _questions(ino: int, record: Record) -> list[api.Query]:
     if layout is not None and not layout.start and len(layout.extents) <= EXTENTS_MAX:
         size = max((extent.offset + extent.length for extent in layout.extents), default=0)
         found.append(api.GetExtents(ino, 0, 2 * size + GROWN_BYTES))
-    found += [api.GetXattr(ino, name) for name in list(record.xattrs)[-LAST:]]
     if found and record.attr is not None:
         found.append(api.GetAttr(ino))
     return found

@@ -18,7 +18,7 @@ from typing import NamedTuple, Optional
 
 from msgspec.structs import replace
 
-from metadata.api import Attr, Changes, Commit, Committed, Extent, Op, PunchHole, Result, SetAttr
+from metadata.api import Attr, Changes, Commit, Committed, Extent, Op, PunchHole, Result, SetAttr, Xattrs
 from metadata.extents import amend, erase, meeting
 
 NO_END = 1 << 63
@@ -216,14 +216,16 @@ class Facts:
 
     # --- filling ------------------------------------------------------------------------------------------------
 
-    def put_attr(self, attr: Attr, *, bare: bool = False, granted: bool = True) -> None:
-        """Attributes, unless newer ones are known. ``bare``: it has no extended ones. Not ``granted``: a recall may be
-        on its way, so they may count changes of names that are not known here."""
+    def put_attr(self, attr: Attr, *, bare: bool = False, xattrs: Xattrs = (), granted: bool = True) -> None:
+        """Attributes, unless newer ones are known. ``bare``, ``xattrs``: as in DirEntry. Not ``granted``: a recall may
+        be on its way, so they may count changes of names that are not known here."""
         record = self.take(attr.ino)
-        if bare:
-            record.xattrs_complete = True
         if record.attr is None or attr.version >= record.attr.version:
             record.attr = attr
+            if (bare or xattrs) and not record.xattrs_complete:
+                record.xattrs_complete = True
+                for name, value in xattrs:
+                    self.put_xattr(attr.ino, name, value)
             if granted:
                 record.since = attr.data_version
             self._recalled.pop(attr.ino, None)

@@ -91,7 +91,7 @@ def _revise(
 
 def _attr(leases: Leases, ticket: Ticket, result: api.AttrResult) -> None:
     if leases.fresh(ticket, result.attr.ino):
-        leases.facts.put_attr(result.attr, bare=result.bare)
+        leases.facts.put_attr(result.attr, bare=result.bare, xattrs=result.xattrs)
 
 
 def _names(leases: Leases, ticket: Ticket, parent: int, names: Iterable[tuple[bytes, int]]) -> bool:
@@ -130,7 +130,7 @@ def _readdir(leases: Leases, ticket: Ticket, query: api.ReadDir, result: api.Res
     facts = leases.facts
     for entry in result.entries:
         if entry.attr is not None and leases.fresh(ticket, entry.ino):
-            facts.put_attr(entry.attr, bare=entry.bare)
+            facts.put_attr(entry.attr, bare=entry.bare, xattrs=entry.xattrs)
             if entry.target:
                 facts.put_target(entry.ino, entry.target)
     if _names(leases, ticket, query.ino, [(entry.name, entry.ino) for entry in result.entries]):

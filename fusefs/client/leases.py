@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, Optional, TypeVar
 
 from fusefs.client.again import Again, subject
 from fusefs.client.facts import ABSENT, Facts, Layout, Record, extents_in
-from metadata.api import Attr, Extent, GetChanges, Lookup, Query
+from metadata.api import Attr, Extent, GetAttr, GetChanges, GetXattr, ListXattr, Lookup, Query
 
 BARRED_MAX = 8192
 HERE_MAX = 65_536
@@ -187,14 +187,17 @@ class Leases:
 
     def along(self, queries: Sequence[Query], now_s: float, *, own: bool) -> tuple[Query, ...]:
         """What to ask for together with one question, of the inodes that it is about and that were recalled: as
-        ``Again.along``, and the changes of those that are shelved."""
+        ``Again.along``, and the changes of those that are shelved. Who wants one extended attribute gets all."""
         query = queries[0]
         ino = subject(query) if len(queries) == 1 else None
         if ino is None:
             return ()
         child = (self.name(ino, query.name, now_s) or 0) if isinstance(query, Lookup) else 0
         changes = [GetChanges(one, since) for one in (ino, child) if (since := self.facts.shelved(one))]
-        return *changes, *self.again.along(queries, now_s, own=own, child=child)
+        again = self.again.along(queries, now_s, own=own, child=child)
+        if self.on and isinstance(query, (GetXattr, ListXattr)) and GetAttr(ino) not in again:
+            again += (GetAttr(ino),)
+        return *changes, *again
 
     def watched(self, parent: int, now_s: float) -> bool:
         """A file is made in this directory. Return whether others are likely to come for it."""

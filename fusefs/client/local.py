@@ -20,7 +20,7 @@ from fusefs.client.facts import ABSENT, NO_END, Layout, Record, extents_in
 from fusefs.client.journal import Journal
 from fusefs.client.leases import Leases
 from metadata import api
-from metadata.api import Attr, Extent
+from metadata.api import Attr, Extent, acl
 from metadata.extents import CHUNK, clip, covered, erase
 from node.wire.errors import Code, FsError
 from node.wire.limits import LINKS_MAX, NAME_BYTES_MAX, XATTR_NAME_BYTES_MAX, XATTRS_BYTES_MAX
@@ -29,7 +29,6 @@ Run = tuple[int, int]  # bytes of a file: from, to
 
 _TIME_MAX = (1 << 63) - 1
 _PERMISSIONS = 0o7777
-_ACLS = (api.acl.ACCESS, api.acl.DEFAULT)  # which the mode goes with
 CLONED_MAX = 64  # extents; as many of each operation of a batch are not too much for the service
 XATTR_BYTES_MAX = 4096  # as long may a symbolic link be; larger values would make large entries of the log
 ERASED_MAX = 48  # extents in the chunks that a cut or a hole meets; the service can always erase so many in one batch
@@ -84,15 +83,20 @@ class Local:
         assert parent.attr is not None
         if known != ABSENT:
             return self._existing(op, parent.attr, known)
-        if parent.attr.flags & api.ATTR_DEFAULT_ACL:
-            return None  # which hands down more than is known here
+        mode = op.mode & ~(op.umask & 0o777)
+        lists: dict[bytes, bytes] = {}
+        if parent.attr.flags & api.ATTR_DEFAULT_ACL and not stat.S_ISLNK(mode):
+            default = parent.xattrs.get(acl.DEFAULT)
+            if default is None or len(default) > XATTR_BYTES_MAX:
+                return None
+            mode, lists = acl.handed_down(default, op.mode)
         ino = self._journal.take_ino()
         if not ino:
             return None
         now = self._now_ns()
-        attr = _fresh(op, ino, parent.attr, now)
+        attr = _fresh(op, ino, mode, sum(map(acl.FLAGS.__getitem__, lists)), parent.attr, now)
         self._name(parent, op.parent, op.name, ino, subdirectories=int(stat.S_ISDIR(op.mode)), entries=1, now=now)
-        self._facts.put_attr(attr)
+        self._facts.put_attr(attr, xattrs=tuple(lists.items()))
         record = self._facts.take(ino)
         record.exclusive = record.unlocked = record.xattrs_complete = True
         if stat.S_ISDIR(attr.mode):
@@ -214,7 +218,8 @@ class Local:
         if op == api.SetAttr(op.ino):
             return api.AttrResult(record.attr)
         attr, now = record.attr, self._now_ns()
-        if op.mode is not None and attr.flags & api.ATTR_ACCESS_ACL:
+        access = record.xattrs.get(acl.ACCESS)
+        if op.mode is not None and attr.flags & api.ATTR_ACCESS_ACL and access is None:
             return None  # the list changes with it
         if op.size is not None and not stat.S_ISREG(attr.mode):
             return None
@@ -241,6 +246,8 @@ class Local:
         changes.setdefault("version", attr.version + 1)
         growth = Growth(stored_bytes=changes.get("stored", attr.stored) - attr.stored)
         record.attr = attr = replace(attr, ctime_ns=ctime_ns, **changes)
+        if op.mode is not None and access is not None:
+            self._facts.put_xattr(op.ino, acl.ACCESS, acl.after_chmod(access, op.mode))
         if resized is not None and op.size is not None:
             self._facts.put_layout(op.ino, resized[0])
             self._facts.erase(op.ino, op.size, NO_END)
@@ -266,35 +273,41 @@ class Local:
         return api.AttrResult(attr)
 
     def set_xattr(self, op: api.SetXattr) -> Optional[api.AttrResult]:
-        """Set a small extended attribute that is no access list, where all are known. Raises EXISTS, NO_ATTRIBUTE."""
+        """Set a small extended attribute. Raises EXISTS, NO_ATTRIBUTE, and as ``acl.after_set``."""
         record = self.owned(op.ino)
-        if record is None or not record.xattrs_complete or not _plain_xattr(op.name) or len(op.value) > XATTR_BYTES_MAX:
+        if record is None or record.attr is None or not _plain_xattr(op.name) or len(op.value) > XATTR_BYTES_MAX:
+            return None
+        if op.name in acl.FLAGS:
+            return None if op.flags else self._set_acl(op, record, record.attr)
+        if op.flags not in (0, api.XATTR_CREATE, api.XATTR_REPLACE) or not _has_room(record):
             return None
         old = record.xattrs.get(op.name)
         if op.flags == api.XATTR_CREATE and old is not None:
             raise FsError(Code.EXISTS, repr(op.name))
         if op.flags == api.XATTR_REPLACE and old is None:
             raise FsError(Code.NO_ATTRIBUTE, repr(op.name))
-        others = sum(len(name) + len(value) for name, value in record.xattrs.items() if value is not None)
-        if op.flags not in (0, api.XATTR_CREATE, api.XATTR_REPLACE) or others > XATTRS_BYTES_MAX - 2 * XATTR_BYTES_MAX:
+        return self._put_xattr(op, record, op.value)
+
+    def _set_acl(self, op: api.SetXattr, record: Record, attr: Attr) -> Optional[api.AttrResult]:
+        mode, kept = acl.after_set(op.name, op.value, attr.mode, drop_setgid=op.drop_setgid)
+        if kept and not _has_room(record):
             return None
-        self._facts.put_xattr(op.ino, op.name, op.value)
-        return self._with_xattrs(op, op.ino, record)
+        stored = kept or bool(attr.flags & acl.FLAGS[op.name])  # which the service counts as a change of its own
+        record.attr = replace(attr, mode=mode, version=attr.version + stored)
+        return self._put_xattr(op, record, op.value if kept else None)
 
     def remove_xattr(self, op: api.RemoveXattr) -> Optional[api.AttrResult]:
-        """The same to take one away. Raises NO_ATTRIBUTE."""
+        """Take one away that is known to be there."""
         record = self.owned(op.ino)
-        if record is None or not record.xattrs_complete or not _plain_xattr(op.name):
-            return None
-        if record.xattrs.get(op.name) is None:
-            raise FsError(Code.NO_ATTRIBUTE, repr(op.name))
-        self._facts.put_xattr(op.ino, op.name, None)
-        return self._with_xattrs(op, op.ino, record)
+        return None if record is None or record.xattrs.get(op.name) is None else self._put_xattr(op, record, None)
 
-    def _with_xattrs(self, op: api.Op, ino: int, record: Record) -> api.AttrResult:
-        now = self._now_ns()
-        attr = self._touch(record, now)
-        self._record(op, now, ino)
+    def _put_xattr(self, op: api.SetXattr | api.RemoveXattr, record: Record, value: Optional[bytes]) -> api.AttrResult:
+        assert record.attr is not None
+        now, flag = self._now_ns(), acl.FLAGS.get(op.name, 0)
+        if value is not None or op.name in record.xattrs:
+            self._facts.put_xattr(op.ino, op.name, value)
+        attr = self._touch(record, now, flags=record.attr.flags & ~flag | (0 if value is None else flag))
+        self._record(op, now, op.ino)
         return api.AttrResult(attr)
 
     def data(self, ino: int, runs: Sequence[Run], mtime_ns: int) -> Optional[tuple[int, Optional[Growth]]]:
@@ -462,12 +475,18 @@ def _plain(name: bytes) -> bool:
 
 
 def _plain_xattr(name: bytes) -> bool:
-    return 0 < len(name) <= XATTR_NAME_BYTES_MAX and b"\0" not in name and name not in _ACLS
+    return 0 < len(name) <= XATTR_NAME_BYTES_MAX and b"\0" not in name
 
 
-def _fresh(op: api.Make, ino: int, parent: Attr, now: int) -> Attr:
+def _has_room(record: Record) -> bool:
+    """Whether all extended attributes are known, and the service certainly takes one more."""
+    taken = sum(len(name) + len(value) for name, value in record.xattrs.items() if value is not None)
+    return record.xattrs_complete and taken <= XATTRS_BYTES_MAX - 2 * XATTR_BYTES_MAX
+
+
+def _fresh(op: api.Make, ino: int, mode: int, flags: int, parent: Attr, now: int) -> Attr:
     """The attributes of a new inode; a directory with the setgid bit hands down its group."""
-    mode, gid = op.mode & ~(op.umask & 0o777), op.gid
+    gid = op.gid
     is_directory = stat.S_ISDIR(mode)
     if parent.mode & stat.S_ISGID:
         gid = parent.gid
@@ -488,6 +507,7 @@ def _fresh(op: api.Make, ino: int, parent: Attr, now: int) -> Attr:
         btime_ns=now,
         version=1,
         data_version=1,
+        flags=flags,
     )
 
 

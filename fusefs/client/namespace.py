@@ -25,8 +25,6 @@ from metadata.api import Attr
 from node.wire.errors import Code, FsError
 from node.wire.limits import READDIR_PAGE_MAX
 
-_ACLS = {api.acl.ACCESS: api.ATTR_ACCESS_ACL, api.acl.DEFAULT: api.ATTR_DEFAULT_ACL}
-
 
 class Namespace:
     """See Volume for the contracts."""
@@ -138,11 +136,19 @@ class Namespace:
         if attr is not None and not attr.flags & api.ATTR_DEFAULT_ACL:
             mode, umask = mode & ~(umask & 0o777), 0  # else the service knows whether the umask counts
         op = api.Make(parent, name, mode, uid, gid, rdev=rdev, target=target, exclusive=exclusive, umask=umask)
-        made = self._local.make(op)
-        if made is None:
-            made = await self._session.change(op, api.Made)
+        made = self._local.make(op) or await self._make_asking(op)
         self._holds.hint(parent, name, made.attr.ino)
         return made
+
+    async def _make_asking(self, op: api.Make) -> api.Made:
+        """Have the service make a name; but where it is only unknown what the directory hands down, ask for that."""
+        under, parent = self._session.standing, self._local.owned(op.parent)
+        if parent and parent.attr and parent.attr.flags & api.ATTR_DEFAULT_ACL and api.acl.DEFAULT not in parent.xattrs:
+            await self._session.read(api.GetXattr(op.parent, api.acl.DEFAULT))
+            self._session.believe(under)
+            if made := self._local.make(op):
+                return made
+        return await self._session.change(op, api.Made, under=under)
 
     async def mkdir(self, parent: int, name: bytes, mode: int, uid: int, gid: int, umask: int) -> Attr:
         return (await self.make(parent, name, stat.S_IFDIR | stat.S_IMODE(mode), uid, gid, umask=umask)).attr
@@ -345,16 +351,14 @@ class Namespace:
     def _xattr(self, ino: int, name: bytes) -> Optional[bytes]:
         """The value of an extended attribute; None: ask. Raises NO_ATTRIBUTE where it is known not to be set."""
         leases, now_s = self._session.leases, self._session.now_s()
-        attr = leases.attr(ino, now_s) if name in _ACLS else None
-        lacks = attr is not None and not attr.flags & _ACLS[name]
+        attr = leases.attr(ino, now_s) if name in api.acl.FLAGS else None
+        lacks = attr is not None and not attr.flags & api.acl.FLAGS[name]
         known = (None,) if lacks or self._holds.last(ino) else leases.xattr(ino, name, now_s)
         if known == (None,):
             raise FsError(Code.NO_ATTRIBUTE, name.decode(errors="replace"))
         return None if known is None else known[0]
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, drop_setgid: bool) -> None:
-        if name == api.acl.ACCESS and not flags and self._set_bits_here(ino, value, drop_setgid):
-            return
         op = api.SetXattr(ino, name, value, flags, drop_setgid)
         await self._change_xattr(op, lambda: self._local.set_xattr(op))
 
@@ -367,19 +371,6 @@ class Namespace:
             await self._session.change(op, api.AttrResult)
         elif file is not None:
             file.note(result.attr)
-
-    def _set_bits_here(self, ino: int, value: bytes, drop_setgid: bool) -> bool:
-        """An access list that says no more than a mode is one: cp -a sets it for each file."""
-        entries = api.acl.decode(value)
-        attr = self._session.leases.attr(ino, self._session.now_s())
-        if not api.acl.is_mode(entries) or attr is None or stat.S_ISLNK(attr.mode):
-            return False
-        mode = stat.S_IMODE(attr.mode) & ~(0o777 | drop_setgid * stat.S_ISGID) | api.acl.bits_of(entries)
-        file = self._files.get(ino)
-        result = self._set_here(api.SetAttr(ino, mode=mode), file)
-        if result is not None and file is not None:
-            file.note(result.attr)
-        return result is not None
 
     async def listxattr(self, ino: int) -> list[bytes]:
         known = [] if self._holds.last(ino) else self._session.leases.xattrs(ino, self._session.now_s())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import stat
 
 from metadata import acl
-from metadata.api import TIME_NOW, XATTR_CREATE, XATTR_REPLACE, AttrResult, RemoveXattr, SetAttr, SetXattr
+from metadata.api import TIME_NOW, XATTR_CREATE, XATTR_REPLACE, AttrResult, RemoveXattr, SetAttr, SetXattr, Xattrs
 from metadata.state import keys
 from metadata.state.files import Files
 from metadata.state.inodes import Inodes, touch
@@ -15,8 +15,6 @@ from metadata.state.turn import Turn
 from metadata.state.validate import PERMISSIONS, check_owner, check_size, clamp_time
 from node.wire.errors import Code, FsError
 from node.wire.limits import XATTR_NAME_BYTES_MAX, XATTR_VALUE_BYTES_MAX, XATTRS_BYTES_MAX
-
-_ACLS = {acl.ACCESS: acl.HAS_ACCESS, acl.DEFAULT: acl.HAS_DEFAULT}
 
 
 class Attributes:
@@ -42,7 +40,7 @@ class Attributes:
             key = keys.xattr(inode.ino, acl.ACCESS)
             value = self._tables.get(key)
             assert value is not None, "an inode is said to have an access control list"
-            self._tables.put(key, acl.encode(acl.with_bits(acl.decode(value), op.mode)))
+            self._tables.put(key, acl.after_chmod(value, op.mode))
         if op == SetAttr(op.ino):
             return AttrResult(attr_of(inode))
         ctime_ns = inode.ctime_ns
@@ -83,31 +81,19 @@ class Attributes:
             raise FsError(Code.TOO_BIG, f"a value of {len(op.value)} bytes")
         if op.flags not in (0, XATTR_CREATE, XATTR_REPLACE):
             raise FsError(Code.INVALID, f"xattr flags {op.flags:#x}")
-        if op.name in _ACLS:
+        if op.name in acl.FLAGS:
             return self._set_acl(inode, op, turn)
         return self._put_xattr(inode, op, turn)
 
     def _set_acl(self, inode: Inode, op: SetXattr, turn: Turn) -> AttrResult:
-        """An access list sets the mode's bits; where they say it all, and where it is empty, no list is kept."""
-        entries = acl.decode(op.value)
-        kept = bool(entries)
-        if op.name == acl.DEFAULT:
-            if not stat.S_ISDIR(inode.mode):
-                raise FsError(Code.ACCESS, f"inode {op.ino} is no directory, and hands down nothing")
-        elif stat.S_ISLNK(inode.mode):
-            raise FsError(Code.NOT_SUPPORTED, "an access control list of a symlink")
-        else:
-            kept = kept and not acl.is_mode(entries)
-        had = bool(inode.acl & _ACLS[op.name])
+        mode, kept = acl.after_set(op.name, op.value, inode.mode, drop_setgid=op.drop_setgid)
+        had = bool(inode.acl & acl.FLAGS[op.name])
         if kept:
             self._put_xattr(inode, op, turn)
-            inode.acl |= _ACLS[op.name]
+            inode.acl |= acl.FLAGS[op.name]
         elif had:
             self._drop_xattr(inode, op.name, turn)
-        if entries and op.name == acl.ACCESS:
-            inode.mode = inode.mode & ~0o777 | acl.bits_of(entries)
-        if op.drop_setgid and op.name == acl.ACCESS:
-            inode.mode &= ~stat.S_ISGID
+        inode.mode = mode
         touch(inode, turn.time_ns)
         self._inodes.save(inode)
         return AttrResult(attr_of(inode))
@@ -143,7 +129,7 @@ class Attributes:
         self._tables.delete(key)
         inode.xattr_bytes -= len(name) + len(old)
         inode.xattr_count -= 1
-        inode.acl &= ~_ACLS.get(name, 0)
+        inode.acl &= ~acl.FLAGS.get(name, 0)
         touch(inode, turn.time_ns)
         self._inodes.save(inode)
 
@@ -152,11 +138,7 @@ class Attributes:
         its lists."""
         value = self._tables.get(keys.xattr(parent.ino, acl.DEFAULT))
         assert value is not None, "an inode is said to have a default access control list"
-        access = acl.inherited(acl.decode(value), mode)
-        lists = {} if acl.is_mode(access) else {acl.ACCESS: acl.encode(access)}
-        if stat.S_ISDIR(mode):
-            lists[acl.DEFAULT] = value
-        return mode & ~0o777 | acl.bits_of(access), lists
+        return acl.handed_down(value, mode)
 
     def hand_down(self, inode: Inode, lists: dict[bytes, bytes]) -> None:
         """Give a new inode, which has its number by now, its lists."""
@@ -164,7 +146,7 @@ class Attributes:
             self._tables.put(keys.xattr(inode.ino, name), value)
             inode.xattr_count += 1
             inode.xattr_bytes += len(name) + len(value)
-            inode.acl |= _ACLS[name]
+            inode.acl |= acl.FLAGS[name]
 
     def get_xattr(self, ino: int, name: bytes) -> bytes:
         """Return a value. STALE or NO_ATTRIBUTE."""
@@ -177,9 +159,12 @@ class Attributes:
 
     def list_xattr(self, ino: int) -> tuple[bytes, ...]:
         """Return the names, in order. STALE."""
-        if not self._inodes.load(ino).xattr_count:
-            return ()
-        return tuple([key[keys.NUMBERED_NAME_AT:] for key, _ in self._tables.range(*keys.xattrs(ino))])
+        return tuple([name for name, _ in self.xattrs(self._inodes.load(ino))])
+
+    def xattrs(self, inode: Inode) -> Xattrs:
+        """Return all names with their values, in order."""
+        rows = self._tables.range(*keys.xattrs(inode.ino)) if inode.xattr_count else ()
+        return tuple([(key[keys.NUMBERED_NAME_AT:], value) for key, value in rows])
 
 
 def _time(asked_ns: int, turn: Turn) -> int:

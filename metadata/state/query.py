@@ -34,6 +34,7 @@ from metadata.api import (
     Value,
     VolumeStat,
     Walk,
+    Xattrs,
 )
 from metadata.state import keys
 from metadata.state.records import Inode, attr_of
@@ -55,6 +56,7 @@ from node.wire.limits import (
     READ_QUERIES_MAX,
     READDIR_PAGE_BYTES_MAX,
     READDIR_PAGE_MAX,
+    XATTRS_TOLD_BYTES,
 )
 from node.wire.types import BLOCK_ID_BYTES
 
@@ -70,6 +72,10 @@ _REPLY_BYTES_MAX = BODY_BYTES_MAX - 512 * KIB  # the largest single result may b
 assert READ_QUERIES_MAX * (_RESULT_BYTES + 256) < 512 * KIB
 assert 2 * CHANGES_TOLD_MAX * (NAME_BYTES_MAX + _ENTRY_BYTES) < 512 * KIB
 assert EXTENT_PAGE_MAX * _EXTENT_BYTES + LOG_DATA_PAGE_BYTES + LOG_DATA_COMMIT_BYTES < 512 * KIB
+
+
+def _xattrs_bytes(inode: Inode) -> int:
+    return inode.xattr_bytes + inode.xattr_count * _NAME_BYTES
 
 
 class Queries:
@@ -139,7 +145,18 @@ class Queries:
         inode = self._step(self._shard.inodes.load(query.parent), query.name)
         if stat.S_ISREG(inode.mode):
             self._found = inode.ino
-        return AttrResult(attr_of(inode), not inode.xattr_count)
+        return self._described(inode)
+
+    def _described(self, inode: Inode) -> AttrResult:
+        xattrs = self._xattrs(inode)
+        self._spend(_xattrs_bytes(inode) if xattrs else 0)
+        return AttrResult(attr_of(inode), not inode.xattr_count, xattrs)
+
+    def _xattrs(self, inode: Inode) -> Xattrs:
+        """Those that come unasked: the kernel wants the lists of each file that it checks, ls and tar want all."""
+        if not inode.xattr_count or _xattrs_bytes(inode) > min(XATTRS_TOLD_BYTES, self._budget):
+            return ()
+        return self._shard.attributes.xattrs(inode)
 
     def walk(self, query: Walk) -> AttrResult:
         if len(query.names) > LOOKUP_PATH_DEPTH_MAX:
@@ -152,8 +169,7 @@ class Queries:
         return AttrResult(attr_of(inode))
 
     def get_attr(self, query: GetAttr) -> AttrResult:
-        inode = self._shard.inodes.load(query.ino)
-        return AttrResult(attr_of(inode), not inode.xattr_count)
+        return self._described(self._shard.inodes.load(query.ino))
 
     def read_dir(self, query: ReadDir) -> Entries:
         directory = self._shard.names.directory(query.ino)
@@ -173,7 +189,7 @@ class Queries:
             if entries and size > room:
                 break
             entry = self._entry(name, value, query.plus)
-            size += len(entry.target)
+            size += len(entry.target) + (_xattrs_bytes(self._shard.inodes.load(entry.ino)) if entry.xattrs else 0)
             room -= size
             self._spend(size)
             entries.append(entry)
@@ -184,7 +200,7 @@ class Queries:
         if not plus:
             return DirEntry(name, ino, kind << 12)
         inode = self._shard.inodes.load(ino)
-        return DirEntry(name, ino, inode.mode, attr_of(inode), not inode.xattr_count, inode.target)
+        return DirEntry(name, ino, inode.mode, attr_of(inode), not inode.xattr_count, inode.target, self._xattrs(inode))
 
     def get_changes(self, query: GetChanges) -> Changes:
         names = self._shard.names

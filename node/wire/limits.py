@@ -14,6 +14,7 @@ LINKS_MAX = 65_000
 XATTR_NAME_BYTES_MAX = 255
 XATTR_VALUE_BYTES_MAX = 64 * KIB
 XATTRS_BYTES_MAX = 64 * KIB  # names and values of one inode together
+XATTRS_TOLD_BYTES = KIB  # where they take no more in an answer, they come with the attributes
 
 # Blocks
 BLOCK_BYTES_MAX = 1 * MIB  # plaintext of a block, and the size of a file chunk

@@ -48,17 +48,15 @@ def test_what_was_known_is_asked_for_along_once_and_soon() -> None:
     assert again.along([api.GetAttr(INO)], 1.0 + SOON_S) == ()
 
 
-def test_extents_and_extended_attributes_are_asked_for_along() -> None:
+def test_extents_are_asked_for_along() -> None:
     record = known()
     record.layout = Layout(1, 0, NO_END, (api.Extent(0, 10, b"b" * 32, 0, 10),))
-    record.xattrs = {b"user.a": b"1", b"user.b": None}
     again = Again()
     again.recalled(INO, record, 0.0)
-    extents, *xattrs = again.along([api.GetAttr(INO)], 0.0)
+    (extents,) = again.along([api.GetAttr(INO)], 0.0)
     assert isinstance(extents, api.GetExtents) and extents.length > 10, "it may have grown"
-    assert xattrs == [api.GetXattr(INO, name) for name in record.xattrs], "also what was not there"
     again.recalled(INO, record, 0.0)
-    assert again.along([api.GetAttr(INO)], 0.0, own=True) == (extents, *xattrs)
+    assert again.along([api.GetAttr(INO)], 0.0, own=True) == (extents,)
     again.recalled(INO, known(b"a"), 0.0)
     assert again.along([api.GetAttr(INO)], 0.0, own=True) == (), "others keep the files of a directory"
     assert again.along([api.GetAttr(INO)], 0.0)

@@ -29,6 +29,7 @@ from node.wire.limits import MIB
 from node.wire.types import ROOT_INO
 from tests.harness import LONG
 
+from .test_acls import some_acl
 from .world import Gate, World, always, contents, once, own_directory, submits
 
 NAMES = [b"a", b"b", b"c", b"d"]
@@ -38,7 +39,7 @@ steps = st.tuples(
     st.sampled_from(
         "make make make mkdir mkdir symlink link unlink unlink rmdir rename rename rename exchange chmod chown utimes "
         "truncate write write append copy copy allocate read close open fsync sync list lookup drop pause stat xattr "
-        "xattr".split()
+        "xattr acl acl acl".split()
     ),
     st.integers(0, 1 << 30),
 )
@@ -69,7 +70,7 @@ class Life:
     def seen(self, attr: api.Attr) -> tuple[object, ...]:
         kind = stat.S_IFMT(attr.mode)
         stored = attr.stored if kind != stat.S_IFREG else 0  # counted when a file is closed or its data has arrived
-        return self.number(attr.ino), attr.mode, attr.nlink, attr.uid, attr.gid, attr.size, stored
+        return self.number(attr.ino), attr.mode, attr.nlink, attr.uid, attr.gid, attr.size, stored, attr.flags
 
     async def directory(self, die: random.Random) -> int:
         ino = ROOT_INO
@@ -96,8 +97,8 @@ class Life:
 
     async def mkdir(self, die: random.Random) -> Any:
         mode = 0o755 | (stat.S_ISGID if die.random() < 0.3 else 0)
-        gid = die.randint(1, 3)
-        return self.seen(await self.volume.mkdir(await self.directory(die), die.choice(NAMES), mode, 5, gid))
+        gid, parent, name = die.randint(1, 3), await self.directory(die), die.choice(NAMES)
+        return self.seen(await self.volume.mkdir(parent, name, mode, 5, gid, umask=die.choice([0, 0o027])))
 
     async def symlink(self, die: random.Random) -> Any:
         attr = await self.volume.symlink(await self.directory(die), die.choice(NAMES), b"t%d" % die.randint(0, 9), 5, 6)
@@ -178,6 +179,19 @@ class Life:
         else:
             value = die.choice([b"", b"v", b"value", b"x" * 5000, b"x" * 40_000])
             await self.volume.setxattr(ino, name, value, die.choice([0, 0, 0, api.XATTR_CREATE, api.XATTR_REPLACE]))
+        return await self.xattrs(ino)
+
+    async def acl(self, die: random.Random) -> Any:
+        ino = await die.choice([self.file, self.directory])(die)
+        name, before = die.choice(list(api.acl.FLAGS)), await self.xattrs(ino) if die.random() < 0.5 else None
+        if die.random() < 0.2:
+            await self.volume.removexattr(ino, name)
+        else:
+            flags = die.choice([0] * 8 + [api.XATTR_CREATE, api.XATTR_REPLACE])
+            await self.volume.setxattr(ino, name, some_acl(die), flags, drop_setgid=die.random() < 0.3)
+        return before, self.seen(await self.volume.getattr(ino))
+
+    async def xattrs(self, ino: int) -> Any:
         values = [await self.volume.getxattr(ino, name) for name in await self.volume.listxattr(ino)]
         return sorted(await self.volume.listxattr(ino)), sorted(values), self.seen(await self.volume.getattr(ino))
 
@@ -304,7 +318,7 @@ def test_like_the_service(plan: list[tuple[str, int]], log_data: bool) -> None:
 
 MIXED = (
     "make mkdir symlink link unlink rmdir rename exchange chmod utimes write write append copy truncate truncate "
-    "allocate read close open fsync sync drop list pause stat stat xattr xattr xattr"
+    "allocate read close open fsync sync drop list pause stat stat xattr xattr xattr acl acl acl"
 ).split()
 DATA = [
     *"make make mkdir read stat stat append fsync sync close open epoch".split(),

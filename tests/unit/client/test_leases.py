@@ -931,7 +931,7 @@ async def test_a_listing_says_who_has_no_extended_attributes() -> None:
         assert error.value.code is Code.NO_ATTRIBUTE and await volume.listxattr(bare) == []
         assert volume.lacks_s(bare) > 0 and not world.member.requests
         assert await volume.getxattr(marked, b"user.x") == b"1" and await volume.listxattr(marked) == [b"user.x"]
-        assert not volume.lacks_s(marked) and world.member.requests
+        assert not volume.lacks_s(marked) and not world.member.requests
         await volume.setxattr(bare, b"user.y", b"2")
         assert not volume.lacks_s(bare) and await volume.listxattr(bare) == [b"user.y"]
     world.check()

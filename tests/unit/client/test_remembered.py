@@ -28,12 +28,14 @@ from node.wire.types import ROOT_INO
 from tests.harness import LONG
 from tests.seeded import run_seeded
 
+from .test_acls import some_acl
 from .test_leases import Link, Truth
 
 ROUNDS = 15
 XATTR = b"user.a"
 OF_BYTES = "write append punch copy read".split()
-ACTS = "make make mkdir unlink rmdir rename link look list chmod setxattr getxattr cut".split() + OF_BYTES
+OF_XATTRS = "setxattr getxattr setacl handdown".split()
+ACTS = "make make mkdir unlink rmdir rename link look list chmod cut".split() + OF_XATTRS + OF_BYTES
 
 
 class Programs:
@@ -72,6 +74,8 @@ class Programs:
                 await getattr(volume, act)(*place)
             case "rename":
                 await volume.rename(*place, *self._place(), self._rng.choice((0, 0, api.RENAME_EXCHANGE)))
+            case "handdown":
+                await volume.setxattr(place[0], api.acl.DEFAULT, some_acl(self._rng), 0)
             case "list":
                 await volume.readdir(volume.opendir(place[0]), 0)
             case _ if act in OF_BYTES:
@@ -87,6 +91,8 @@ class Programs:
                 await volume.setattr(attr.ino, mode=self._rng.randrange(0o1000))
             case "setxattr":
                 await volume.setxattr(attr.ino, XATTR, self._rng.randbytes(4), 0)
+            case "setacl":
+                await volume.setxattr(attr.ino, api.acl.ACCESS, some_acl(self._rng), 0)
             case "getxattr":
                 await volume.getxattr(attr.ino, XATTR)
             case "cut" if stat.S_ISREG(attr.mode):
@@ -133,15 +139,16 @@ def compare(truth: Truth, volume: Volume) -> None:
 
 def compare_record(truth: Truth, ino: int, record: Record) -> None:
     results: Any = truth.world.machine.query(
-        [api.GetAttr(ino), api.GetXattr(ino, XATTR), api.ReadDir(ino, b"", 100), api.GetExtents(ino, 0, 1 << 20)]
+        [api.GetAttr(ino), api.ReadDir(ino, b"", 100), api.GetExtents(ino, 0, 1 << 20)]
     )
-    found, xattr, page, data = results
+    found, page, data = results
     if isinstance(found, api.Failed):
         assert record.attr is None or not record.attr.nlink, f"{ino} is gone"
         return
     assert record.attr in (None, found.attr), (record.attr, found.attr)
-    if record.xattrs_complete or XATTR in record.xattrs:
-        assert record.xattrs.get(XATTR) == getattr(xattr, "value", None), ino
+    for name in (XATTR, *api.acl.FLAGS) if record.xattrs_complete else record.xattrs:
+        (xattr,) = truth.world.machine.query([api.GetXattr(ino, name)])
+        assert record.xattrs.get(name) == getattr(xattr, "value", None), (ino, name)
     names = {entry.name: entry.ino for entry in getattr(page, "entries", ())}
     for name in [*record.names, *(names if record.complete else ())]:
         assert record.names.get(name, 0) == names.get(name, 0), (ino, name)
