@@ -29,7 +29,7 @@ SMALL_BLOCK_BYTES = 64 * KIB  # at most: always fetched whole, and several in on
 BATCH_BLOCKS_MAX = 64
 BATCH_BYTES_MAX = 2 * MIB  # of plaintext, in one request that nobody waits for yet
 ENTRY_COST = 300  # bytes of bookkeeping for a cached block
-FETCHES_AHEAD_MAX = 256  # whole blocks under way; beyond, nothing is fetched on suspicion
+FETCHES_AHEAD_MAX, AHEAD_BYTES_MAX = 4096, 256 * MIB  # whole blocks under way; beyond, nothing is fetched on suspicion
 PARTS_MAX = 4  # pieces of one block; then it comes whole: sparse readers lose 4 %, dense ones gain 40 % (measured)
 PARTS_HERE_MAX = 8  # where it lies on this host, because the next piece costs less there
 WATCHED_MAX = 1024  # blocks whose pieces are counted
@@ -113,7 +113,7 @@ class Blocks:
         brings several.
         """
         missing = [one for one in dict(blocks).items() if one[0] not in self.cache and one[0] not in self._fetches]
-        if not missing or len(self._fetches) >= FETCHES_AHEAD_MAX:
+        if not missing:
             return
         if 2 * len(missing) < len(blocks) and missing[0] != blocks[0] and missing[-1] == blocks[-1]:
             return
@@ -122,14 +122,13 @@ class Blocks:
     def bring(self, blocks: Sequence[tuple[bytes, int]]) -> None:
         """Fetch whole blocks (name, length) of several files, as far as not too many are under way."""
         missing = [one for one in dict(blocks).items() if one[0] not in self.cache and one[0] not in self._fetches]
-        if len(self._fetches) < FETCHES_AHEAD_MAX:
-            self._batches(self._affordable(missing))
+        self._batches(self._affordable(missing))
 
     def _affordable(self, blocks: Sequence[tuple[bytes, int]]) -> Sequence[tuple[bytes, int]]:
         """The first of these, as many as may be under way: what somebody waits for should not wait for them."""
-        blocks, room_bytes = blocks[: FETCHES_AHEAD_MAX - len(self._fetches)], self._fetcher.pace.bytes_max
-        if room_bytes == BYTES_MAX or not blocks or self.short.knows(blocks[0][0]):
-            return blocks
+        blocks, room_bytes = blocks[: max(FETCHES_AHEAD_MAX - len(self._fetches), 0)], self._fetcher.pace.bytes_max
+        if room_bytes == BYTES_MAX or (blocks and self.short.knows(blocks[0][0])):
+            room_bytes = AHEAD_BYTES_MAX
         room_bytes -= sum([fetch.length for fetch in self._fetches.values()])
         until = 0
         while until < len(blocks) and blocks[until][1] <= room_bytes:
@@ -232,7 +231,7 @@ class Blocks:
         """Where many pieces of a block are read, have the whole of it come."""
         count = self._parts.pop(block, 0) + 1
         if count >= (PARTS_HERE_MAX if self.short.knows(block) else PARTS_MAX):
-            if len(self._fetches) < FETCHES_AHEAD_MAX:
+            if self._affordable([(block, block_length)]):
                 self._start(block, block_length)
             return
         self._parts[block] = count

@@ -104,6 +104,24 @@ async def test_the_window_grows_while_files_are_read_in_order(autojump_clock: ob
         assert walk.misses == 0 and not walk.earlier
 
 
+async def test_many_readers_each_get_their_windows(autojump_clock: object) -> None:
+    """Together they have more under way than one large file ever has."""
+    world, files = LeasingWorld(), 300
+    names = [b"d%d" % number for number in range(4)]
+    directories = [await fill(world, files, name) for name in names]
+    world.store.before.append(lambda request: trio.sleep(0.01))
+
+    async def read_all(directory: int, name: bytes) -> None:
+        for number, ino in enumerate((await list_all(volume, directory)).values()):
+            await read_listed(volume, ino, number, name)
+
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        gets = len(world.store.gets)
+        for directory, name in zip(directories, names):
+            nursery.start_soon(read_all, directory, name)
+    assert len(world.store.gets) - gets < len(names) * files // 20
+
+
 async def test_files_that_were_listed_and_not_looked_up(autojump_clock: object) -> None:
     world = LeasingWorld()
     directory = await fill(world)
