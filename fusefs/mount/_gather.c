@@ -92,6 +92,11 @@ static bool soon(int fd)
     return asked.revents == POLLIN;
 }
 
+bool gather_expects(int fd)
+{
+    return taker && soon(fd);
+}
+
 static void gather_end(void);
 
 ssize_t gather_read(int fd, void *buffer, size_t size)

@@ -10,6 +10,7 @@
 
 #include <Python.h>
 
+#include <stdbool.h>
 #include <stdint.h>
 #include <sys/types.h>
 
@@ -20,6 +21,9 @@ void gather_begin(void);
 
 /* As read(2) without waiting, the next request that is not such a write. EINTR: there is none. */
 ssize_t gather_read(int fd, void *buffer, size_t size);
+
+/* Whether the serving loop is our own, and a request comes within a moment. */
+bool gather_expects(int fd);
 
 /* How many were taken. */
 uint64_t gather_count(void);

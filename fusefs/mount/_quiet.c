@@ -79,6 +79,33 @@ void quiet_begin(void)
     flushed = refused = 0;
 }
 
+/* Each of these questions is followed by another at once: what it was asked for, or the last close. So the next request
+ * is read here, which spares a round of pyfuse3's loop. Loaded for all to see, this is the function that it calls; it has
+ * no more use for the buffer, and meets again whatever goes wrong with reading.
+ */
+#define IN_A_ROW_MAX 8
+
+static uint64_t all_answered(void)
+{
+    return flushed + refused + listings_ended() + shown_count() + shown_missed();
+}
+
+__attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse_session *session,
+                                                                     const struct fuse_buf *request)
+{
+    static void (*real)(struct fuse_session *, const struct fuse_buf *);
+    uint64_t before;
+    int left = IN_A_ROW_MAX;
+
+    if (!real)
+        *(void **)&real = in_libfuse("fuse_session_process_buf");
+    do {
+        before = all_answered();
+        real(session, request);
+    } while (all_answered() != before && --left && gather_expects(fuse_session_fd(session)) &&
+             fuse_session_receive_buf(session, (struct fuse_buf *)request) > 0);
+}
+
 /* --- for Python --------------------------------------------------------------------------------------------------- */
 
 PyObject *quiet_counts(PyObject *module, PyObject *nothing)

@@ -93,9 +93,10 @@ uint64_t shown_missed(void)
 
 /* --- for Python --------------------------------------------------------------------------------------------------- */
 
-static bool number_of(PyObject *attr, const char *name, long long *number)
+/* The name is made once, and kept in key: a new one each time is not found in the cache of the type. */
+static bool number_of(PyObject *attr, const char *name, PyObject **key, long long *number)
 {
-    PyObject *value = PyObject_GetAttrString(attr, name);
+    PyObject *value = *key || (*key = PyUnicode_InternFromString(name)) ? PyObject_GetAttr(attr, *key) : NULL;
     if (!value)
         return false;
     *number = PyLong_AsLongLong(value);
@@ -118,6 +119,7 @@ PyObject *show(PyObject *module, PyObject *const *arguments, Py_ssize_t count)
     static const char *const names[] = {"ino", "mode", "nlink", "uid", "gid", "rdev", "size", "stored",
                                         "atime_ns", "mtime_ns", "ctime_ns"};
     enum { INO, MODE, NLINK, UID, GID, RDEV, SIZE, STORED, ATIME, MTIME, CTIME, FIELDS };
+    static PyObject *keys[FIELDS];
     long long fields[FIELDS];
     (void)module;
     if (count != 4 || (arguments[3] != Py_None && !PyDict_Check(arguments[3]))) {
@@ -129,7 +131,7 @@ PyObject *show(PyObject *module, PyObject *const *arguments, Py_ssize_t count)
     if (PyErr_Occurred())
         return NULL;
     for (int i = 0; i < FIELDS; i++)
-        if (!number_of(arguments[0], names[i], &fields[i]))
+        if (!number_of(arguments[0], names[i], &keys[i], &fields[i]))
             return NULL;
     uint64_t now = clock_ns();
     struct place *place = &places[(fuse_ino_t)fields[INO] % PLACES];

@@ -5,39 +5,41 @@ lock, wait until the descriptor of /dev/fuse is readable, release the lock, read
 trio's own lock each release hands over to another worker, and each wait is a turn of the loop, though most handlers
 answer from memory and the next request is there already. Here
 
-* whoever releases the lock does not hand it over: having answered, it takes it again. Only when a handler really
-  suspends (``noticing``) another worker is woken to read on;
+* whoever releases the lock does not hand it over: having answered, it takes it again. Only when it suspends in a
+  handler (``noticing``) another worker is woken to read on;
 * the descriptor is polled before it is waited for, and while no handler waits for anything, for a moment longer: a
   program that was answered is likely to ask again, and a turn of the loop takes longer than that;
 * after ``BUDGET`` requests without a pause, or ``TURN_S``, the loop gets its turn, for the tasks that talk to the
   servers;
 * requests may be answered that nobody here has been told of (``gather``): that is made good before anything else runs.
 
+The kernel takes a request back when who asks is killed before it was read. Read(2) would then wait for the next one,
+and the whole process with it, so the descriptor does not let it wait. But pyfuse3 ends all workers at EAGAIN, whatever
+they are answering. Here only the one begins anew that met it: it had nothing in hand.
+
 Everything here is public trio API.
 """
 
 from __future__ import annotations
 
-import functools
 import os
 import select
 import time
 import types
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
-from typing import Any, TypeVar
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Optional, TypeVar
 
 import pyfuse3
 import trio
-
-from fusefs.mount.profile import OPERATIONS
-from fusefs.mount.workers import open_workers
 
 BUDGET = 48  # requests
 TURN_S = 0.001  # a turn costs as much as a request or two
 SPIN_S = 0.00005  # after an answer, for the next request
 
 R = TypeVar("R")
+Work = Callable[..., Coroutine[Any, Any, None]]
 
 
 def _nothing() -> None:
@@ -45,16 +47,18 @@ def _nothing() -> None:
 
 
 class _Lock:
-    """Held by the worker that waits for a request. Not handed over.
-
-    ``hand_over`` is called before anything but the loop can run. What was gathered until then nobody may miss.
-    """
+    """Held by the worker that waits for a request. Not handed over."""
 
     def __init__(self) -> None:
-        self.hand_over: Callable[[], None] = _nothing
+        self.workers = 0
         self._held = False
         self._parked: deque[trio.lowlevel.Task] = deque()
         self.closing = False
+
+    @property
+    def answering(self) -> bool:
+        """Whether a worker other than the one that holds it has something to do."""
+        return self.workers > len(self._parked) + 1
 
     async def __aenter__(self) -> None:
         while self._held:
@@ -92,7 +96,6 @@ class _LowLevel:
         self._lock = lock
         self._budget = budget
         self._served = 0
-        self.suspended = 0  # handlers that wait for something
         self.idle_s = 0.0  # when there was no request last, by the monotonic clock
         self._looked_s = self._began_s = 0.0  # when one was looked for last, and at first in this turn
         self._polled = -1
@@ -104,17 +107,15 @@ class _LowLevel:
             self._poll.register(fd, select.POLLIN)
             self._polled = fd
         while not self._ready():
-            if self._served and not self.suspended and self._soon():
+            if self._served and not self._lock.answering and self._soon():
                 break
             self._served = 0
-            self._lock.hand_over()
             await trio.lowlevel.wait_readable(fd)
         if not self._served:
             self._began_s = self._looked_s
         self._served += 1
         if self._served >= self._budget or self._looked_s > self._began_s + TURN_S:
             self._served = 0
-            self._lock.hand_over()
             await trio.lowlevel.checkpoint()
 
     def pause(self) -> None:
@@ -147,15 +148,15 @@ class _LowLevel:
 
 
 class Loop:
-    """Stands in for the module trio in pyfuse3, until ``restore``."""
+    """Stands in for the module trio in pyfuse3, until ``restore``; and for the nursery of its workers."""
 
     ClosedResourceError = trio.ClosedResourceError
 
     def __init__(self, budget: int = BUDGET) -> None:
         self._lock = _Lock()
+        self._hand_over: Callable[[], None] = _nothing
+        self._nursery: trio.Nursery
         self.lowlevel = _LowLevel(self._lock, budget)
-        # Who has read the end, where a request had been seen, is the only one to know of it.
-        self.open_nursery = functools.partial(open_workers, self._lock.kick)
 
     def idle_s(self) -> float:
         """When no request was there last, by the monotonic clock."""
@@ -165,53 +166,59 @@ class Loop:
         """The one lock that pyfuse3 makes."""
         return self._lock
 
-    def gather(self, hand_over: Callable[[], None]) -> None:
-        """Requests are answered that nobody has been told of; ``hand_over`` tells."""
-        self._lock.hand_over = hand_over
+    @asynccontextmanager
+    async def open_nursery(self) -> AsyncIterator[Loop]:
+        """The one that pyfuse3 opens."""
+        async with trio.open_nursery() as self._nursery:
+            yield self
 
-    def install(self, operations: pyfuse3.Operations) -> None:
+    def start_soon(self, work: Work, *args: Any, name: Optional[str] = None) -> None:
+        """Begin a worker."""
+        self._lock.workers += 1
+        self._nursery.start_soon(self._work_on, work, args, name=name)
+
+    async def _work_on(self, work: Work, args: tuple[Any, ...]) -> None:
+        try:
+            while True:
+                with suppress(BlockingIOError):  # of read(2): handlers let none through
+                    return await noticing(self._leaves, work(*args))
+                await trio.lowlevel.checkpoint()
+        finally:
+            self._lock.workers -= 1
+
+    def _leaves(self) -> None:
+        """A worker suspends or ends. Where it has read the end, it is the only one to know of that."""
+        self._hand_over()
+        self._lock.kick()
+
+    def gather(self, hand_over: Callable[[], None]) -> None:
+        """Requests are answered that nobody has been told of; ``hand_over`` tells, before anything else can run."""
+        self._hand_over = hand_over
+
+    def install(self) -> None:
         """Serve this mount. Before pyfuse3.main."""
-        for name in OPERATIONS:
-            setattr(operations, name, self.noticed(getattr(operations, name)))
         pyfuse3.trio = self  # type: ignore[attr-defined]
 
     def restore(self) -> None:
         """The mount is gone."""
         pyfuse3.trio = trio  # type: ignore[attr-defined]
 
-    def noticed(self, handler: Callable[..., Coroutine[Any, Any, R]]) -> Callable[..., Any]:
-        """A handler that has another worker read on when it suspends, and none spin while it waits."""
-        return functools.partial(noticing, self._suspends, self._ended, handler)
-
-    def _suspends(self) -> None:
-        self.lowlevel.suspended += 1
-        self._lock.kick()
-
-    def _ended(self) -> None:
-        self.lowlevel.suspended -= 1
-        self._lock.hand_over()  # its worker may end now; those that have not waited go on
-
 
 @types.coroutine
-def noticing(
-    suspends: Callable[[], None], ended: Callable[[], None], handler: Callable[..., Coroutine[Any, Any, R]], *args: Any
-) -> Generator[Any, Any, R]:
-    """Await a handler; ``suspends`` is called when it suspends for the first time, not when it never does, and
-    ``ended`` when such a one has ended, in whatever way."""
-    coroutine = handler(*args)
+def noticing(leaves: Callable[[], None], coroutine: Coroutine[Any, Any, R]) -> Generator[Any, Any, R]:
+    """Await a coroutine; ``leaves`` is called each time that it suspends, and when it has ended in whatever way."""
     try:
         wish = coroutine.send(None)
-        suspends()
-        try:
-            while True:
-                try:
-                    answer = yield wish
-                except BaseException as error:  # noqa: ASYNC103  the handler's to raise, also when this is closed
-                    wish = coroutine.throw(error)
-                else:
-                    wish = coroutine.send(answer)
-        finally:
-            ended()
+        while True:
+            leaves()
+            try:
+                answer = yield wish
+            except BaseException as error:  # noqa: ASYNC103  the coroutine's to raise, also when this is closed
+                wish = coroutine.throw(error)
+            else:
+                wish = coroutine.send(answer)
     except StopIteration as end:
         result: R = end.value
         return result
+    finally:
+        leaves()

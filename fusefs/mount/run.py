@@ -210,7 +210,7 @@ class _Kernel:
         replaced, stays = table.is_dead(self._plan.mount), False
         self._mount()
         if self._loop_of_ours is not None:
-            self._loop_of_ours.install(self._operations)
+            self._loop_of_ours.install()
         try:
             async with trio.open_nursery() as nursery:
                 self._take_requests(nursery)

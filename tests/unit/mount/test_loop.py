@@ -55,15 +55,15 @@ class Session:
             if not request:
                 self.exited = True
                 return
-            if not self._waiting and len(self._nursery.child_tasks) < WORKERS:
-                self._nursery.start_soon(self.worker)
-            await self.loop.noticed(self._handler)(request[0])
+            if not self._waiting and self.loop.Lock().workers < WORKERS:
+                self.loop.start_soon(self.worker)
+            await self._handler(request[0])
 
     async def run(self) -> None:
         with self.ours, self.theirs:
-            async with trio.open_nursery() as self._nursery:
+            async with self.loop.open_nursery() as workers:
                 for _ in range(WORKERS):
-                    self._nursery.start_soon(self.worker)
+                    workers.start_soon(self.worker)
 
 
 @pytest.fixture
@@ -209,6 +209,30 @@ async def test_the_loop_ends_when_told(loop: Loop) -> None:
             loop.lowlevel.notify_closing(session.ours.fileno())
 
 
+async def test_it_spins_only_while_no_handler_waits(loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
+    spins: list[int] = []
+    served: list[int] = []
+    gate = trio.Event()
+    monkeypatch.setattr(loop.lowlevel, "_soon", lambda: spins.append(served[-1]))
+
+    async def handler(request: int) -> None:
+        served.append(request)
+        if request == 2:
+            await gate.wait()
+
+    session = Session(loop, handler)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(session.run)
+        for request in (1, 2, 3, 4):
+            if request == 4:
+                gate.set()
+            await trio.testing.wait_all_tasks_blocked()
+            session.theirs.send(bytes([request]))
+            await until(lambda sent=request: sent in served)  # type: ignore[misc]
+        nursery.cancel_scope.cancel()
+    assert spins == [1, 4]
+
+
 async def test_noticing_passes_everything_through() -> None:
     seen: list[str] = []
 
@@ -228,24 +252,22 @@ async def test_noticing_passes_everything_through() -> None:
         await trio.lowlevel.checkpoint()
         raise ValueError("as it was")
 
-    ended: list[str] = []
-
     def watched(coroutine: Coroutine[Any, Any, Any], name: str) -> Any:
-        return noticing(lambda: seen.append(name), lambda: ended.append(name), lambda: coroutine)
+        return noticing(lambda: seen.append(name), coroutine)
 
-    assert await watched(quick(), "quick") == 3 and not seen and not ended
-    assert await watched(slow(), "slow") == 4 and seen == ended == ["slow"]
+    assert await watched(quick(), "quick") == 3 and seen == ["quick"]
+    assert await watched(slow(), "slow") == 4 and seen.count("slow") == 3
     with pytest.raises(ValueError, match="as it was"):
         await watched(wrong(), "wrong")
     with trio.move_on_after(0.001) as scope:
         await watched(forever(), "forever")
     assert scope.cancelled_caught
-    assert seen == ended == ["slow", "wrong", "forever"]
+    assert seen[4:] == ["wrong", "wrong", "forever", "forever"]
     left = watched(forever(), "left")
     left.send(None)
     left.close()
     left.close()
-    assert ended[3:] == ["left"], "once"
+    assert seen[8:] == ["left", "left"], "it suspends once, and ends once"
 
 
 def test_every_handler_is_wrapped() -> None:
