@@ -76,7 +76,7 @@ from metadata.operations import (
     Xattrs,
 )
 from metadata.placement import STRATEGIES
-from metadata.results import changed, shown, told
+from metadata.results import changed, named, shown, told
 from node.wire.catalogue import Catalogue, Method
 from storage.api import Heartbeat, HeartbeatReply, MemberAddress
 
@@ -95,8 +95,8 @@ __all__ = [  # what the outside may use
     "CloseSessionReply", "ServerRecord", "TableRow", "GetClusterMap", "ClusterMap", "GetStatus", "MemberStatus",
     "SessionStatus", "StatusReply", "ChangeMembers", "ChangeMembersReply", "ChangeServer", "CollectGarbage",
     "FindReferences", "ListReferences", "References", "GetHealing", "HealingReply", "ServerHealing", "SetStrategy",
-    "StartScrub", "GarbageReply", "CATALOGUE", "Heartbeat", "HeartbeatReply", "MemberAddress", "changed", "shown",
-    "told",
+    "StartScrub", "GarbageReply", "CATALOGUE", "Heartbeat", "HeartbeatReply", "MemberAddress", "changed", "named",
+    "shown", "told",
 ]  # fmt: skip
 
 

@@ -2,33 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from metadata.operations import (
-    Attr, AttrResult, CloneRange, Committed, Made, Op, Release, Removed, Renamed, Result,
+    AllocateInos, Attr, AttrResult, CloneRange, Committed, Link, Made, Make, Op, Release, Remove, Removed, Rename,
+    Renamed, Result,
 )
 
 
-def changed(op: Op, result: Result) -> Iterator[int]:
-    """The inodes that an operation has changed, or would have where it failed."""
-    for field in ("ino", "parent", "new_parent"):
-        ino = getattr(op, field, 0)
-        if ino:
-            yield ino
+def named(op: Op) -> tuple[int, ...]:
+    """The inodes that an operation names as what it changes."""
+    if isinstance(op, (Make, Link)):
+        return (op.ino, op.parent) if op.ino else (op.parent,)
+    if isinstance(op, Remove):
+        return (op.parent,)
+    if isinstance(op, Rename):
+        return op.parent, op.new_parent
     if isinstance(op, CloneRange):
-        yield op.target
-    elif isinstance(op, Release):
-        yield from op.inos
-    if isinstance(result, (Removed, Renamed)):
-        yield result.ino
-    if isinstance(result, Renamed) and result.replaced:
-        yield result.replaced
+        return (op.target,)
+    if isinstance(op, Release):
+        return op.inos
+    return () if isinstance(op, AllocateInos) else (op.ino,)
+
+
+def changed(op: Op, result: Result) -> tuple[int, ...]:
+    """The inodes that an operation has changed, or would have where it failed."""
+    if type(result) is Removed or (type(result) is Renamed and not result.replaced):
+        return *named(op), result.ino
+    return (*named(op), result.ino, result.replaced) if type(result) is Renamed else named(op)
 
 
 def told(result: Result) -> tuple[Attr, ...]:
     """The attributes that a result carries."""
-    own = (result.attr,) if isinstance(result, (Made, AttrResult, Committed)) else ()
-    return own + (result.parent,) if isinstance(result, (Made, Removed)) and result.parent is not None else own
+    if type(result) is Made:
+        return (result.attr,) if result.parent is None else (result.attr, result.parent)
+    if type(result) is AttrResult or type(result) is Committed:
+        return (result.attr,)
+    return (result.parent,) if type(result) is Removed and result.parent is not None else ()
 
 
 def shown(results: Iterable[Result]) -> list[int]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
 
+from msgspec import Struct
+
 from metadata import api
 from node.wire.limits import LOG_DATA_ENTRY_BYTES, SUBMIT_EXTENTS_MAX
 
@@ -17,7 +19,7 @@ BATCH_OPS = 256  # more only where a unit has more that must not be cut
 _OF_DATA = frozenset({api.Make, api.Commit, api.PunchHole, api.CloneRange})
 
 
-class Growth(NamedTuple):
+class Growth(Struct, frozen=True, gc=False):
     """What the volume has more with a change."""
 
     files: int = 0
@@ -27,23 +29,18 @@ class Growth(NamedTuple):
 SAME = Growth()
 
 
-class Entry:
+class Entry(Struct, eq=False):
     """One operation, or (``file``) the data of a file up to a generation."""
 
-    __slots__ = ("number", "op", "time_ns", "inos", "growth", "file", "generation", "group", "carry")
-
-    def __init__(
-        self, number: int, op: Optional[api.Op], time_ns: int, inos: tuple[int, ...], growth: Optional[Growth]
-    ) -> None:
-        self.number = number
-        self.op = op
-        self.time_ns = time_ns
-        self.inos = inos
-        self.growth = growth
-        self.file: Optional[File] = None
-        self.generation = 0
-        self.group: Optional[Group] = None  # on its way to the chunk servers, to be committed in a batch
-        self.carry = False  # little data may travel with its commit: somebody waits for it
+    op: Optional[api.Op]
+    time_ns: int
+    inos: tuple[int, ...]
+    growth: Optional[Growth]
+    file: Optional[File] = None
+    generation: int = 0
+    carry: bool = False  # little data may travel with its commit: somebody waits for it
+    group: Optional[Group] = None  # on its way to the chunk servers, to be committed in a batch
+    number: int = 0
 
 
 class Unit(NamedTuple):
@@ -78,8 +75,8 @@ class Data(Protocol):
         """The journal waits for what is reserved; with ``carry`` somebody waits for the journal."""
         ...
 
-    def message(self, file: File, put: Group) -> Optional[api.Commit]:
-        """The commit of a finished put; None where it does not fit into a batch."""
+    def message(self, file: File, put: Group) -> api.Commit:
+        """The commit of a finished put, none of whose chunks is crowded."""
         ...
 
     def landed(self, file: File, put: Group, committed: api.Committed) -> None: ...
@@ -136,12 +133,11 @@ async def gather(
                     break
                 data.hasten(carry=awaited())
                 await put.fitted.wait()
-            commit = None if put.error is not None else data.message(file, put)
-            if commit is None or (not data.follows(file, put) and may_end):
+            if put.error is not None or put.crowded or (not data.follows(file, put) and may_end):
                 break
             made.discard(file.ino)
             room_bytes -= put.carried_bytes
-            room_extents -= len(commit.extents)
+            room_extents -= len(put.runs)
             if room_bytes < 0 or room_extents < 0:
                 break
         elif isinstance(entry.op, api.Make):

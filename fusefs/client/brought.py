@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from msgspec.structs import replace
+
 from fusefs.client.leases import Leases
 from metadata import api
 from node.wire.errors import Code
+
+_OF_DATA = frozenset({api.Commit, api.PunchHole, api.SetAttr})
 
 
 class Brought:
@@ -28,26 +32,28 @@ class Brought:
     def take(self, ops: Sequence[api.Op], results: Sequence[api.Result], *, foretold: bool) -> None:
         """A part of the journal was executed. ``foretold`` false: by a file's own task, and how many commits that makes
         was not known before."""
-        facts = self._leases.facts
+        facts, newest = self._leases.facts, self._newest
+        inos: list[int] = []
         for op, result in zip(ops, results):
-            if isinstance(result, api.Failed) and result.code == Code.OVERLOADED:
+            if type(result) is api.Failed and result.code == Code.OVERLOADED:
                 break  # it comes again with the next part
-            if isinstance(op, api.PutLocks):
+            if type(op) is api.PutLocks:
                 continue
-            inos = list(api.changed(op, result))
-            if foretold:  # so programs are shown the same as before, until ``differs``
-                self._leases.arrived(*inos)
-            else:
-                self._inexact.update(inos)
-                self._leases.changed(*inos)
-            for ino in inos:
-                self._newest.pop(ino, None)
+            for ino in api.changed(op, result):
+                inos.append(ino)
+                newest.pop(ino, None)
             for attr in api.told(result):
-                self._newest[attr.ino] = attr
+                newest[attr.ino] = attr
                 self._stored[attr.ino] = attr.stored
-            facts.brought(op, result, foretold=foretold)
-            if isinstance(result, api.Failed):
+            if type(op) in _OF_DATA:
+                facts.brought(op, result, foretold=foretold)
+            if type(result) is api.Failed:
                 break  # the others were not executed
+        if foretold:  # so programs are shown the same as before, until ``differs``
+            self._leases.arrived(dict.fromkeys(inos))
+        else:
+            self._inexact.update(inos)
+            self._leases.changed(inos)
 
     def settled(self, ino: int) -> None:
         """The service knows everything of this inode: what it says is what was foretold, or better."""
@@ -65,8 +71,8 @@ class Brought:
             elif stored is not None:
                 self._leases.facts.put_stored(ino, stored)
             return
-        foretold, record.attr = record.attr, attr
-        if record.layout is not None and record.layout.data_version == foretold.data_version:
-            record.layout = record.layout._replace(data_version=attr.data_version)
-        if attr != foretold:
+        if attr != record.attr:
+            foretold, record.attr = record.attr, attr
+            if record.layout is not None and record.layout.data_version == foretold.data_version:
+                record.layout = replace(record.layout, data_version=attr.data_version)
             self._differs(ino)

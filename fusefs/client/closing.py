@@ -80,11 +80,13 @@ class Closing:
     def written(self, file: File, count: int) -> None:
         """So many bytes come that are not in the journal: what was done before, and no more, is before them. When they
         become too many, those of before go there first, or what was done in between would arrive without them."""
-        if file.unsealed + count > GROUP_BYTES_MAX and file.since < self._journal.newest and self._sealable(file):
+        unsealed = file.unsealed
+        if unsealed + count > GROUP_BYTES_MAX and file.since < self._journal.newest and self._sealable(file):
             self.seal(file)
-        if not file.unsealed:
+            unsealed = file.unsealed
+        if not unsealed:
             file.since = self._journal.newest
-        file.written = file.unsealed + count
+        file.written = unsealed + count
 
     def ahead(self, file: File) -> bool:
         """Whether a file is written faster than the journal brings it."""
@@ -153,7 +155,7 @@ class Closing:
         written to it comes before what is done later."""
         if not (file.private and self._journal.open):
             return None
-        self._session.leases.changed(file.ino)  # what was asked before may be answered without it
+        self._session.leases.changed((file.ino,))  # what was asked before may be answered without it
         return self._written_ns(file)
 
     def _written_ns(self, file: File) -> int:

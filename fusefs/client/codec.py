@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Optional
 
 import trio
+from msgspec import Struct
 
 from node.wire.errors import FsError
 from node.wire.limits import KIB
@@ -19,8 +19,7 @@ INLINE_BYTES_MAX = 512 * KIB
 THREADS = 2
 
 
-@dataclass(slots=True)
-class Encoded:
+class Encoded(Struct, gc=False):
     """A block as it travels."""
 
     block: bytes
@@ -28,8 +27,7 @@ class Encoded:
     frame: Buffer
 
 
-@dataclass(slots=True)
-class Coded:
+class Coded(Struct, gc=False):
     """A whole block that came, not yet looked at."""
 
     block: bytes

@@ -144,7 +144,7 @@ class Committer:
             file.ino, start, start + BLOCK_BYTES_MAX, deadline, journal=True
         )
         end = max(runs[-1].end, min(attr.size, start + BLOCK_BYTES_MAX))
-        pieces = [Piece(run.start, b"".join(run.parts), 0) for run in runs]
+        pieces = [Piece(run.start, b"".join(run.parts), 0, 0) for run in runs]
         return attr, Run(start, end, await self._reader.assemble(pieces, extents, start, end, deadline))
 
     async def _store(self, group: Group, deadline: float) -> None:

@@ -17,6 +17,8 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import Optional
 
+from msgspec import Struct
+
 from node.wire.limits import BLOCK_BYTES_MAX
 from node.wire.types import Buffer
 
@@ -26,16 +28,13 @@ SLAB_WRITE_BYTES_MAX = 16 * 1024  # larger writes keep their own object
 PIECE_COST = 200  # bytes of bookkeeping for each piece, counted against the dirty bound
 
 
-class Piece:
+class Piece(Struct, eq=False, gc=False):
     """Dirty bytes at ``offset``. ``data`` never changes its content (a slab only grows behind it)."""
 
-    __slots__ = ("offset", "data", "generation", "since")
-
-    def __init__(self, offset: int, data: Buffer, generation: int, since: Optional[int] = None) -> None:
-        self.offset = offset
-        self.data = data
-        self.generation = generation
-        self.since = generation if since is None else since  # the oldest generation of what it has replaced
+    offset: int
+    data: Buffer
+    generation: int
+    since: int  # the oldest generation of what it has replaced, or its own
 
     @property
     def end(self) -> int:
@@ -44,6 +43,8 @@ class Piece:
 
 class Dirty:
     """The dirty bytes of one file."""
+
+    __slots__ = ("_starts", "_pieces", "_generation", "_slab", "_slab_used", "_slab_piece", "_next", "bytes")
 
     def __init__(self) -> None:
         self._starts: list[int] = []
@@ -130,7 +131,7 @@ class Dirty:
 
     def spans(self) -> list[tuple[int, int]]:
         """Return where the dirty bytes are: from, to, in order."""
-        if self.bytes and self.end - self.start == self.bytes:
+        if len(self._pieces) > 1 and self.end - self.start == self.bytes:
             return [(self.start, self.end)]
         return [(piece.offset, piece.offset + len(piece.data)) for piece in self._pieces]
 
@@ -193,11 +194,13 @@ class Dirty:
             since = min(since, piece.since)
             if piece is self._slab_piece:
                 self._slab_piece = None
+            removed += len(piece.data)
             if piece.offset < start:
                 kept.append(_trim(piece, piece.offset, start))
+                removed -= start - piece.offset
             if piece.end > end:
                 kept.append(_trim(piece, end, piece.end))
-            removed += min(piece.end, end) - max(piece.offset, start)
+                removed -= piece.end - end
         if last > first:
             self._pieces[first:last] = kept
             self._starts[first:last] = [piece.offset for piece in kept]

@@ -13,9 +13,10 @@ from __future__ import annotations
 
 import stat
 from collections import OrderedDict, deque
-from collections.abc import Sequence
-from typing import NamedTuple, Optional
+from collections.abc import Mapping, Sequence
+from typing import Optional
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from metadata.api import Attr, Changes, Commit, Committed, Extent, Op, PunchHole, Result, SetAttr, Xattrs
@@ -31,7 +32,7 @@ RECALLED_MAX = 1024  # inodes
 OVERLAID_MAX = 16_384  # extents of a file; with more it costs less to ask where its data is
 
 
-class Layout(NamedTuple):
+class Layout(Struct, frozen=True, gc=False):
     """All extents of a file that meet [start, end), of one version of its data."""
 
     data_version: int
@@ -40,42 +41,32 @@ class Layout(NamedTuple):
     extents: tuple[Extent, ...]
 
 
-class Record:
+class Record(Struct, eq=False, gc=False):
     """What is known of one inode. None: not known."""
 
-    __slots__ = (
-        "attr", "names", "complete", "shown", "missed", "layout", "target", "xattrs", "xattrs_complete", "weight",
-        "listed", "exclusive", "owned_at", "unlocked", "order", "since", "sought",
-    )  # fmt: skip
-
-    def __init__(self) -> None:
-        self.attr: Optional[Attr] = None
-        self.names: dict[bytes, int] = {}  # of a directory; ABSENT where there is no such name
-        self.complete = False  # a name that is not in ``names`` does not exist
-        self.shown = False  # its names were read out
-        self.missed = b""  # the name that was asked for last and is not there
-        self.sought = b""  # the same that is there
-        self.since = 0  # what is known of each name was true at this data version, or at a later one; 0: not known
-        self.layout: Optional[Layout] = None
-        self.target: Optional[bytes] = None
-        self.xattrs: dict[bytes, Optional[bytes]] = {}  # None: the file has no such attribute
-        self.xattrs_complete = False
-        self.weight = _RECORD_BYTES
-        self.listed: Optional[bytes] = None  # all names up to this one are in ``names``, or absent
-        self.exclusive = False  # nobody else sees or changes the inode before we are asked
-        self.owned_at = 0  # since when, in the order of what happens here; names that were changed here since are known
-        self.unlocked = False  # nobody had a lock on it when it was leased exclusively, so we decide about its locks
-        self.order: Optional[list[bytes]] = None  # of ``ordered``, since the names changed last
+    attr: Optional[Attr] = None
+    names: dict[bytes, int] = {}  # of a directory; ABSENT where there is no such name
+    complete: bool = False  # a name that is not in ``names`` does not exist
+    shown: bool = False  # its names were read out
+    missed: bytes = b""  # the name that was asked for last and is not there
+    sought: bytes = b""  # the same that is there
+    since: int = 0  # what is known of each name was true at this data version, or at a later one; 0: not known
+    layout: Optional[Layout] = None
+    target: Optional[bytes] = None
+    xattrs: dict[bytes, Optional[bytes]] = {}  # None: the file has no such attribute
+    xattrs_complete: bool = False
+    weight: int = _RECORD_BYTES
+    listed: Optional[bytes] = None  # all names up to this one are in ``names``, or absent
+    exclusive: bool = False  # nobody else sees or changes the inode before we are asked
+    owned_at: int = 0  # since when, in the order of what happens here; names that were changed here since are known
+    unlocked: bool = False  # nobody had a lock on it when it was leased exclusively, so we decide about its locks
+    order: Optional[list[bytes]] = None  # of ``ordered``, since the names changed last
 
     def ordered(self) -> list[bytes]:
         """The names that exist, in order."""
         if self.order is None:
             self.order = sorted(name for name, ino in self.names.items() if ino)
         return self.order
-
-    def reorder(self) -> None:
-        """The names changed."""
-        self.order = None
 
 
 class Facts:
@@ -110,11 +101,15 @@ class Facts:
         """The record of an inode, a new one where there is none."""
         record = self._records.get(ino)
         if record is None:
-            record = self._records[ino] = Record()
-            self.bytes += record.weight
+            return self._add(ino, Record())
+        self._records.move_to_end(ino)
+        return record
+
+    def _add(self, ino: int, record: Record) -> Record:
+        self._records[ino] = record
+        self.bytes += record.weight
+        if self.bytes > self._max:
             self._evict()
-        else:
-            self._records.move_to_end(ino)
         return record
 
     def relieve(self, ino: int) -> None:
@@ -234,26 +229,39 @@ class Facts:
             if not attr.size and not record.complete and attr.nlink and stat.S_ISDIR(attr.mode):
                 self._empty(record)
 
+    def made(self, attr: Attr, target: bytes, xattrs: Mapping[bytes, bytes]) -> None:
+        """An inode was made here: all is known of it, and nobody else knows it."""
+        record = self._add(attr.ino, Record(attr, since=attr.data_version))
+        record.exclusive = record.unlocked = record.xattrs_complete = True
+        if stat.S_ISREG(attr.mode):
+            record.layout = Layout(attr.data_version, 0, NO_END, ())
+        elif stat.S_ISDIR(attr.mode):
+            record.complete = True
+        elif target:
+            self.put_target(attr.ino, target)
+        for name in xattrs:
+            self.put_xattr(attr.ino, name, xattrs[name])
+
     def _empty(self, record: Record) -> None:
         """A directory of size 0 has no names; the size is of the same lease and the same version as they."""
         self._weigh(record, -sum(_NAME_BYTES + len(name) for name in record.names))
         record.names.clear()
         record.complete = True
         record.listed = None
-        record.reorder()
+        record.order = None
 
     def put_name(self, parent: int, name: bytes, ino: int) -> None:
         """What a name means; ABSENT: nothing."""
         record = self.take(parent)
         if not ino and record.complete:  # what is not there does not exist
             if record.names.pop(name, None) is not None:
-                record.reorder()
+                record.order = None
                 self._weigh(record, -_NAME_BYTES - len(name))
             return
         if name not in record.names:
             self._weigh(record, _NAME_BYTES + len(name))
         record.names[name] = ino
-        record.reorder()
+        record.order = None
 
     def put_stored(self, ino: int, stored: int) -> None:
         """How much of a file is stored, which could not be foretold."""
@@ -268,7 +276,7 @@ class Facts:
             return
         record.complete = False
         record.listed = None
-        record.reorder()
+        record.order = None
         if record.names.pop(name, None) is not None:
             self._weigh(record, -_NAME_BYTES - len(name))
 
@@ -282,12 +290,13 @@ class Facts:
     def put_layout(self, ino: int, layout: Optional[Layout]) -> None:
         """Where the data of a file is; None: not known. What takes more than there is for all is not kept."""
         record = self.take(ino)
-        if layout is not None and _EXTENT_BYTES * len(layout.extents) > self._max:
-            layout = None
         old = 0 if record.layout is None else _EXTENT_BYTES * len(record.layout.extents)
         new = 0 if layout is None else _EXTENT_BYTES * len(layout.extents)
+        if new > self._max:
+            layout, new = None, 0
         record.layout = layout
-        self._weigh(record, new - old)
+        if new != old:
+            self._weigh(record, new - old)
 
     def erase(self, ino: int, low: int, high: int) -> None:
         """The journal has an operation that makes a hole in a file, or cuts it: of what is committed before that,
@@ -327,7 +336,7 @@ class Facts:
         if record is None or record.layout is None or not extents:
             return
         layout, old = record.layout, record.layout.extents
-        first, last = meeting(old, extents[0].offset, extents[-1].offset + extents[-1].length)
+        first, last = meeting(old, extents[0].offset, extents[-1].offset + extents[-1].length) if old else (0, 0)
         if moved or (first < len(old) and len(old) > OVERLAID_MAX):
             self.put_layout(ino, None)
             return
@@ -361,7 +370,7 @@ class Facts:
     def _weigh(self, record: Record, change: int) -> None:
         record.weight += change
         self.bytes += change
-        if change > 0:
+        if self.bytes > self._max and change > 0:
             self._evict()
 
     def _evict(self) -> None:

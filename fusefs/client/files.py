@@ -7,8 +7,9 @@ from collections import OrderedDict, deque
 from collections.abc import Iterator
 from typing import Optional
 
-import msgspec
 import trio
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from fusefs.client.dirty import Dirty
 from fusefs.client.ledger import Ledger
@@ -40,57 +41,49 @@ class Flush:
         self.error: Optional[FsError] = None
 
 
-class File:
+class File(Struct, eq=False):
     """One inode. Everything here changes only between awaits of the tasks named in NOTES.md."""
 
-    __slots__ = (
-        "ino", "incarnation", "handles", "removed", "dead", "dirty", "ledger", "mtime_ns", "known", "append_base",
-        "end_known", "moved", "extents", "exclusive", "late", "wishes", "changing", "recalls", "through", "paging",
-        "late_writes", "shown", "written", "since", "journaled", "reserved", "taken", "watched", "fresh", "cost",
-        "dirtied_at", "retry_at", "moving_until", "stuck", "patience", "running", "behind", "position", "requests",
-    )  # fmt: skip
-
-    def __init__(self, ino: int, incarnation: int) -> None:
-        self.ino = ino
-        self.incarnation = incarnation  # of the session that it is open under
-        self.handles = 0
-        self.removed = False  # its last name is gone; release it after the last handle
-        self.dead: Optional[FsError] = None  # the session has ended: every use raises this
-        self.dirty = Dirty()
-        self.ledger = Ledger()
-        self.mtime_ns = 0  # of the last write
-        self.known: Optional[Attr] = None  # newest attributes that a commit of ours returned
-        self.append_base: Optional[int] = None  # set: all that is dirty continues the end of the file, believed here
-        self.end_known = False  # not only believed: a lease has told, and nobody else can have moved it since
-        self.moved = 0  # by how much the last append landed elsewhere than believed
-        self.extents: dict[int, int] = {}  # chunk -> at most so many extents in it
-        self.exclusive = False  # bytes were written under an exclusive lease that nobody has asked back since
-        self.late = False  # or came from mapped pages when all leases were gone: no others may stay because of them
-        self.wishes = 0  # that wait for the journal, or are made
-        self.changing = 0  # of these, those that change the file: what is told of it after them is not known before
-        self.recalls = 0  # of that lease under way: new bytes wait until it has been given back
-        self.through = 0  # writes that are being committed before they return: not seen before that
-        self.paging = 0  # writes of mapped pages that are being committed, and have returned
-        self.late_writes = 0  # those that are brought without waiting for others, who may still see what was before
-        self.shown = 0  # up to which of these nobody does any more
-        self.written = 0  # bytes that were, since the last ones went into the journal
-        self.since = 0  # the newest entry there when the first of them was
-        self.journaled = 0  # entries in the journal that are about the data
-        self.reserved = 0  # of these, those whose bytes are taken already: up to generation ``taken``
-        self.taken = 0
-        self.watched = False  # made here in a directory that others look at
-        self.fresh = False  # created or emptied here: a chunk that is not in ``extents`` has none
-        # Write-back's own
-        self.cost = 0  # as counted against the dirty bound
-        self.dirtied_at = 0.0
-        self.retry_at = 0.0
-        self.moving_until = 0.0  # deadline of the newest step of write-back
-        self.stuck = False  # the last attempt ended in silence
-        self.patience = math.inf  # until when the one under way may last
-        self.running = False
-        self.behind = False  # written below what is under way
-        self.position = 0  # up to where background write-back has taken bytes
-        self.requests: deque[Flush] = deque()
+    ino: int
+    incarnation: int  # of the session that it is open under
+    handles: int = 0
+    removed: bool = False  # its last name is gone; release it after the last handle
+    dead: Optional[FsError] = None  # the session has ended: every use raises this
+    dirty: Dirty = field(default_factory=Dirty)
+    ledger: Ledger = field(default_factory=Ledger)
+    mtime_ns: int = 0  # of the last write
+    known: Optional[Attr] = None  # newest attributes that a commit of ours returned
+    append_base: Optional[int] = None  # set: all that is dirty continues the end of the file, believed here
+    end_known: bool = False  # not only believed: a lease has told, and nobody else can have moved it since
+    moved: int = 0  # by how much the last append landed elsewhere than believed
+    extents: dict[int, int] = {}  # chunk -> at most so many extents in it
+    exclusive: bool = False  # bytes were written under an exclusive lease that nobody has asked back since
+    late: bool = False  # or came from mapped pages when all leases were gone: no others may stay because of them
+    wishes: int = 0  # that wait for the journal, or are made
+    changing: int = 0  # of these, those that change the file: what is told of it after them is not known before
+    recalls: int = 0  # of that lease under way: new bytes wait until it has been given back
+    through: int = 0  # writes that are being committed before they return: not seen before that
+    paging: int = 0  # writes of mapped pages that are being committed, and have returned
+    late_writes: int = 0  # those that are brought without waiting for others, who may still see what was before
+    shown: int = 0  # up to which of these nobody does any more
+    written: int = 0  # bytes that were, since the last ones went into the journal
+    since: int = 0  # the newest entry there when the first of them was
+    journaled: int = 0  # entries in the journal that are about the data
+    reserved: int = 0  # of these, those whose bytes are taken already: up to generation ``taken``
+    taken: int = 0
+    watched: bool = False  # made here in a directory that others look at
+    fresh: bool = False  # created or emptied here: a chunk that is not in ``extents`` has none
+    # Write-back's own
+    cost: int = 0  # as counted against the dirty bound
+    dirtied_at: float = 0.0
+    retry_at: float = 0.0
+    moving_until: float = 0.0  # deadline of the newest step of write-back
+    stuck: bool = False  # the last attempt ended in silence
+    patience: float = math.inf  # until when the one under way may last
+    running: bool = False
+    behind: bool = False  # written below what is under way
+    position: int = 0  # up to where background write-back has taken bytes
+    requests: deque[Flush] = field(default_factory=deque)
 
     def check(self) -> None:
         """Raise what every use of a dead file raises."""
@@ -105,7 +98,7 @@ class File:
     @property
     def unsealed(self) -> int:
         """How many dirty bytes are not in the journal, at most: the file's own task may have committed some of them."""
-        return min(self.written, self.dirty.bytes)
+        return self.written and min(self.written, self.dirty.bytes)
 
     @property
     def private(self) -> bool:
@@ -122,11 +115,6 @@ class File:
     def idle_data(self) -> bool:
         """Whether there is nothing to write back, and nobody about to."""
         return not self.dirty.bytes and not self.running and not self.requests and not self.wishes
-
-    @property
-    def idle(self) -> bool:
-        """Whether nothing needs this object any more."""
-        return not self.handles and self.idle_data
 
     def reserve(self, generation: int) -> None:
         """The journal has taken what is dirty up to a generation."""
@@ -193,7 +181,7 @@ class Files:
 
     def settle(self, file: File) -> None:
         """Forget the file if nothing needs it any more."""
-        if file.idle and self._files.get(file.ino) is file:
+        if not file.handles and file.idle_data and self._files.get(file.ino) is file:
             del self._files[file.ino]
             if file.known is not None:
                 self._newest[file.ino] = file.known
@@ -234,4 +222,4 @@ class Files:
         stored = max(attr.stored, min(attr.stored + file.dirty.bytes, size))  # as if it were new, which it mostly is
         mtime_ns = max(attr.mtime_ns + 1, file.mtime_ns)
         ctime_ns = max(attr.ctime_ns, mtime_ns)
-        return msgspec.structs.replace(attr, size=size, stored=stored, mtime_ns=mtime_ns, ctime_ns=ctime_ns)
+        return replace(attr, size=size, stored=stored, mtime_ns=mtime_ns, ctime_ns=ctime_ns)

@@ -9,6 +9,7 @@ from itertools import groupby
 from typing import Optional
 
 import trio
+from msgspec import Struct
 
 from fusefs.client import chunking
 from fusefs.client.codec import Encoded
@@ -21,16 +22,15 @@ from node.wire.types import Buffer
 
 log = logging.getLogger(__name__)
 
+_UNTOUCHED = Touched(0, 0)
 
-class Run:
+
+class Run(Struct, eq=False):
     """Dirty bytes without a gap inside one chunk: they become one block."""
 
-    __slots__ = ("start", "end", "parts")
-
-    def __init__(self, start: int, end: int, parts: list[Buffer]) -> None:
-        self.start = start
-        self.end = end
-        self.parts = parts
+    start: int
+    end: int
+    parts: list[Buffer]
 
     @property
     def fills_chunk(self) -> bool:
@@ -44,7 +44,7 @@ class Group:
         self.runs = runs
         self.generation = generation
         self.encoded: list[Encoded] = []
-        self.touched = Touched(0, 0)
+        self.touched = _UNTOUCHED
         self.data: list[bytes] = []  # of each block, where they travel with the commit
         self.unsure: Optional[list[int]] = None  # chunks where the bound of extents does not settle it
         self.crowded: set[int] = set()  # chunks that would have too many extents
@@ -109,14 +109,21 @@ def runs_of(pieces: Iterable[Piece]) -> Iterator[Run]:
         yield run
 
 
-def groups_of(pieces: Iterable[Piece], generation: int) -> Iterator[Group]:
-    """Pack runs in order into groups of at most GROUP_BYTES_MAX."""
-    return _packed(runs_of(pieces), generation)
+def one_group(pieces: Sequence[Piece], generation: int) -> Optional[Group]:
+    """All pieces in one group; None where there are none, or too many."""
+    if len(pieces) == 1:  # as of most small files
+        (piece,) = pieces
+        if piece.offset % BLOCK_BYTES_MAX + len(piece.data) <= BLOCK_BYTES_MAX:
+            return Group([Run(piece.offset, piece.end, [piece.data])], generation)
+    if not 0 < sum([len(piece.data) for piece in pieces]) <= GROUP_BYTES_MAX:
+        return None
+    first = next(_packed(runs_of(pieces), generation))
+    return first if first.end == pieces[-1].end else None
 
 
 def sparing_groups_of(pieces: Iterable[Piece], generation: int) -> Iterator[Group]:
-    """The same; but a chunk in more runs than it can ever have is a group that is crowded from the beginning, and of
-    which nothing is put but the whole chunk."""
+    """Pack runs in order into groups of at most GROUP_BYTES_MAX. A chunk in more runs than it can ever have is a group
+    that is crowded from the beginning, and of which nothing is put but the whole chunk."""
     for dense, chunks in groupby(by_chunk(runs_of(pieces)), lambda one: len(one[1]) > CHUNK_EXTENTS_MAX):
         if not dense:
             yield from _packed((run for _, runs in chunks for run in runs), generation)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
+from msgspec import Struct
+
 from node.wire.limits import BLOCK_BYTES_MAX, PIECE_BYTES
 
 if TYPE_CHECKING:
@@ -13,7 +15,7 @@ if TYPE_CHECKING:
 FADING = 0.75  # with each read
 
 
-class Stream:
+class Stream(Struct, eq=False, gc=False):
     """Whether someone reads in order, and so how far ahead to fetch. Pure.
 
     The window doubles while reads continue one another; the kernel's own read-ahead may send them a little out of
@@ -21,13 +23,11 @@ class Stream:
     may only want to know what the file is: that alone is no order yet.
     """
 
-    __slots__ = ("_next", "_window", "_total_bytes", "_own_bytes", "_all_bytes")
-
-    def __init__(self) -> None:
-        self._next = 0
-        self._window = 0
-        self._total_bytes = 0  # that all had read in order when this one did last
-        self._own_bytes = self._all_bytes = 0.0  # read lately
+    _next: int = 0
+    _window: int = 0
+    _total_bytes: int = 0  # that all had read in order when this one did last
+    _own_bytes: float = 0.0  # read lately
+    _all_bytes: float = 0.0
 
     def reading(self, offset: int, length: int, window_max: int) -> int:
         """Note a read and return how many chunks beyond it to fetch; 0: a random read."""

@@ -124,7 +124,13 @@ class Holds:
 
     async def enter(self, ino: int) -> File:
         """Return the file with one handle more. STALE where this mount has let go of the inode."""
-        deadline = self._session.deadline()
+        if not self._session.standing or ino in self._removing:
+            await self._may_enter(ino, self._session.deadline())
+        if ino in self._released:
+            raise FsError(Code.STALE, f"inode {ino} was removed")
+        return self._files.take(ino, self._session.incarnation)
+
+    async def _may_enter(self, ino: int, deadline: float) -> None:
         await self._session.ready(deadline)  # what is opened while there is no session would belong to the last one
         while (event := self._removing.get(ino)) is not None:
             with trio.move_on_at(deadline) as scope:
@@ -132,9 +138,6 @@ class Holds:
             if scope.cancelled_caught:
                 raise FsError(Code.TIMEOUT, f"inode {ino} is being removed, without an answer in time")
             await self._session.ready(deadline)
-        if ino in self._released:
-            raise FsError(Code.STALE, f"inode {ino} was removed")
-        return self._files.take(ino, self._session.incarnation)
 
     def leave(self, file: File) -> None:
         """One handle less."""

@@ -143,7 +143,7 @@ class Journal:
 
     def add(self, op: api.Op, time_ns: int, inos: tuple[int, ...], growth: Growth = SAME) -> None:
         """An operation was executed on the facts."""
-        self._append(Entry(0, op, time_ns, inos, growth))
+        self._append(Entry(op, time_ns, inos, growth))
 
     def moved(self) -> None:
         """What was added last gave a directory another name: it concerns all that is below."""
@@ -152,10 +152,7 @@ class Journal:
     def add_data(self, file: File, time_ns: int, *, carry: bool = False, growth: Optional[Growth] = None) -> None:
         """The dirty bytes of a file shall be committed, as of now. ``carry``: somebody waits for that, so where they
         are few they may travel with the commit. ``growth``: where it is known."""
-        entry = Entry(0, None, time_ns, (file.ino,), growth)
-        entry.file = file
-        entry.generation = file.dirty.seal()
-        entry.carry = carry
+        entry = Entry(None, time_ns, (file.ino,), growth, file, file.dirty.seal(), carry)
         file.written = 0
         file.journaled += 1
         if file.reserved == file.journaled - 1:  # else an earlier entry has still to take its bytes
@@ -171,15 +168,15 @@ class Journal:
 
     def _append(self, entry: Entry) -> None:
         self._channel.changed_here()
-        self._number += 1
-        entry.number = self._number
+        entry.number = number = self._number = self._number + 1
+        if not self._entries:
+            self._work.set()
         self._entries.append(entry)
         for ino in entry.inos:
-            self._concerned[ino] = self._number
-        self._work.set()
+            self._concerned[ino] = number
         if len(self._entries) >= HURRY_OPS:
             self._hurry.set()
-        if self._number - self._unit_end >= UNIT_OPS and not self._ending:
+        if number - self._unit_end >= UNIT_OPS and not self._ending:
             self._end_unit()
 
     def _end_unit(self, but: Optional[File] = None, *, hurried: bool = False) -> None:
@@ -420,9 +417,7 @@ class Journal:
         if entry.op is not None:
             return entry.op
         assert entry.file is not None and entry.group is not None
-        message = self.data.message(entry.file, entry.group)
-        assert message is not None
-        return message
+        return self.data.message(entry.file, entry.group)
 
     async def _bring_data(self, entry: Entry) -> None:
         """Write a file back outside a batch: much data, an append, or one that failed."""
@@ -495,18 +490,12 @@ class Journal:
         versions = self._versions
         if not versions:
             return
-        told: dict[int, int] = {}
-        for attr in (getattr(result, "attr", None), getattr(result, "parent", None)):
-            if attr is not None:
-                told[attr.ino] = attr.data_version
-        for field in ("parent", "new_parent", "ino"):
-            ino = getattr(op, field, 0)
-            if ino not in versions:
-                continue
-            if ino in told:
-                versions[ino] = told[ino]
-            else:
+        for ino in api.named(op):
+            if ino in versions:
                 del versions[ino]
+                for attr in api.told(result):
+                    if attr.ino == ino:
+                        versions[ino] = attr.data_version
         if isinstance(result, api.Removed):
             versions.pop(result.ino, None)
         elif isinstance(result, api.Renamed):

@@ -22,7 +22,9 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, NamedTuple, Optional, TypeVar
+from typing import Any, Optional, TypeVar
+
+from msgspec import Struct
 
 from fusefs.client.again import Again, subject
 from fusefs.client.facts import ABSENT, Facts, Layout, Record, extents_in
@@ -37,7 +39,7 @@ Name = tuple[int, bytes]
 T = TypeVar("T")
 
 
-class Ticket(NamedTuple):
+class Ticket(Struct, frozen=True, gc=False):
     """When a request was sent: its place in the order of what happens here, and the time."""
 
     at: int
@@ -118,9 +120,12 @@ class Leases:
 
     def held(self, now_s: float) -> bool:
         """Whether there are leases; those that have run out are dropped first."""
-        if self.until_s and now_s >= self.until_s:
-            self.drop_all()
-        return self.until_s != 0
+        if not self.until_s:
+            return False
+        if now_s < self.until_s:
+            return True
+        self.drop_all()
+        return False
 
     def left_s(self, now_s: float) -> float:
         """How long what is remembered stays true at least."""
@@ -310,15 +315,14 @@ class Leases:
 
     # --- changes made here --------------------------------------------------------------------------------------
 
-    def changed(self, *inos: int) -> None:
+    def changed(self, inos: Sequence[int]) -> None:
         """These were changed by right of exclusive leases."""
-        self.arrived(*inos)
+        self.arrived(inos)
         self.on_changed(inos)
 
-    def arrived(self, *inos: int) -> None:
+    def arrived(self, inos: Iterable[int]) -> None:
         """The service knows of such changes since now: what was asked before may be answered without them."""
-        self._count += 1
-        self._here_last = self._count
+        self._here_last = self._count = self._count + 1
         self._here.note(inos, self._count)
 
     def changed_since(self, ticket: Ticket) -> bool:
@@ -339,7 +343,10 @@ class Leases:
     def attr(self, ino: int, now_s: float) -> Attr | None:
         """Attributes of an inode; None: ask."""
         record = self._record(ino, now_s)
-        return self._count_hit(None if record is None else record.attr)
+        if record is None or record.attr is None:
+            return self._count_hit(None)
+        self.hits += 1
+        return record.attr
 
     def name(self, parent: int, name: bytes, now_s: float) -> int | None:
         """What a name means; ABSENT: nothing; None: ask."""
@@ -445,9 +452,7 @@ class Leases:
         return lacking if 2 * len(lacking) <= len(page) else None
 
     def _record(self, ino: int, now_s: float) -> Record | None:
-        if not self.held(now_s) or ino in self._changing:
-            return None
-        return self.facts.find(ino)
+        return self.facts.find(ino) if self.held(now_s) and ino not in self._changing else None
 
     def _count_hit(self, found: T) -> T:
         if found is None:

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 from typing import Optional
 
+from msgspec import Struct
+
 from node.wire.errors import FsError
 
 
-class Ledger:
+class Ledger(Struct, eq=False):
     """Numbers errors; a handle keeps the number that it has seen (``mark``)."""
 
-    def __init__(self) -> None:
-        self._count = 0
-        self._error: Optional[FsError] = None
-        self._lost: Optional[FsError] = None
+    _count: int = 0
+    _error: Optional[FsError] = None
+    _lost: Optional[FsError] = None
 
     @property
     def last(self) -> Optional[FsError]:

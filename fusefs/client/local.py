@@ -24,11 +24,13 @@ from metadata.api import Attr, Extent, acl
 from metadata.extents import CHUNK, clip, covered, erase
 from node.wire.errors import Code, FsError
 from node.wire.limits import LINKS_MAX, NAME_BYTES_MAX, XATTR_NAME_BYTES_MAX, XATTRS_BYTES_MAX
+from node.wire.types import NUL, SLASH
 
 Run = tuple[int, int]  # bytes of a file: from, to
 
 _TIME_MAX = (1 << 63) - 1
 _PERMISSIONS = 0o7777
+_ONE_MORE = Growth(files=1)
 CLONED_MAX = 64  # extents; as many of each operation of a batch are not too much for the service
 XATTR_BYTES_MAX = 4096  # as long may a symbolic link be; larger values would make large entries of the log
 ERASED_MAX = 48  # extents in the chunks that a cut or a hole meets; the service can always erase so many in one batch
@@ -53,9 +55,7 @@ class Local:
 
     def owned(self, ino: int) -> Optional[Record]:
         """What is known of an inode that may be changed here; None: ask the service."""
-        if not self._journal.open:
-            return None
-        return self._leases.owned(ino, self._now_s())
+        return self._leases.owned(ino, self._now_s()) if self._journal.open else None
 
     def _settled(self, ino: int) -> Optional[Record]:
         """The same where it is known what the inode will be: what is made of it here is told from then on."""
@@ -94,18 +94,10 @@ class Local:
         if not ino:
             return None
         now = self._now_ns()
-        attr = _fresh(op, ino, mode, sum(map(acl.FLAGS.__getitem__, lists)), parent.attr, now)
+        attr = _fresh(op, ino, mode, sum(map(acl.FLAGS.__getitem__, lists)) if lists else 0, parent.attr, now)
         self._name(parent, op.parent, op.name, ino, subdirectories=int(stat.S_ISDIR(op.mode)), entries=1, now=now)
-        self._facts.put_attr(attr, xattrs=tuple(lists.items()))
-        record = self._facts.take(ino)
-        record.exclusive = record.unlocked = record.xattrs_complete = True
-        if stat.S_ISDIR(attr.mode):
-            record.complete = True
-        elif stat.S_ISREG(attr.mode):
-            self._facts.put_layout(ino, Layout(attr.data_version, 0, NO_END, ()))
-        elif stat.S_ISLNK(attr.mode):
-            self._facts.put_target(ino, op.target)
-        self._record(replace(op, ino=ino), now, op.parent, ino, growth=Growth(files=1))
+        self._facts.made(attr, op.target, lists)
+        self._record(replace(op, ino=ino), now, op.parent, ino, growth=_ONE_MORE)
         return api.Made(attr, False, parent.attr)
 
     def _existing(self, op: api.Make, parent: Attr, ino: int) -> Optional[api.Made]:
@@ -264,7 +256,7 @@ class Local:
             return None
         if gone:  # whose commit would have told the size
             self.set_attr(api.SetAttr(op.ino, size=record.attr.size))
-            left = left[0]._replace(data_version=record.attr.data_version + 1), left[1]
+            left = replace(left[0], data_version=record.attr.data_version + 1), left[1]
         now, growth = self._now_ns(), Growth(stored_bytes=left[1] - record.attr.stored)
         record.attr = attr = _written(record.attr, record.attr.size, left[1], now, now)
         self._facts.put_layout(op.ino, left[0])
@@ -324,8 +316,8 @@ class Local:
         stored = _stored(record, runs, counted)
         record.attr = _written(attr, size, stored, mtime_ns, time_ns)
         if record.layout is not None:
-            self._facts.put_layout(ino, record.layout._replace(data_version=attr.data_version + 1))
-        self._leases.changed(ino)
+            record.layout = replace(record.layout, data_version=attr.data_version + 1)
+        self._leases.changed((ino,))
         return time_ns, Growth(stored_bytes=stored - attr.stored) if counted else None
 
     def clone(self, op: api.CloneRange) -> Optional[api.AttrResult]:
@@ -391,7 +383,7 @@ class Local:
 
     def _record(self, op: api.Op, now: int, *inos: int, growth: Growth = SAME) -> None:
         self.done += 1
-        self._leases.changed(*inos)
+        self._leases.changed(inos)
         self._journal.add(op, now, inos, growth)
 
 
@@ -428,7 +420,9 @@ def _stored(record: Record, runs: Sequence[Run], counted: bool) -> int:
     if layout is None or not counted:
         size = max(record.attr.size, runs[-1][1] if runs else 0)
         return min(record.attr.stored + sum(stop - start for start, stop in runs), max(size, record.attr.stored))
-    near = extents_in(layout.extents, runs[0][0], runs[-1][1]) if runs and layout.extents else ()
+    if not layout.extents:
+        return sum([stop - start for start, stop in runs])
+    near = extents_in(layout.extents, runs[0][0], runs[-1][1]) if runs else ()
     return covered(layout.extents) - covered(near) + _covered(near, runs)
 
 
@@ -453,7 +447,7 @@ def _resized(
     if size < attr.size:
         return _without(record, attr, size, NO_END, gone)
     layout = record.layout
-    return None if layout is None else layout._replace(data_version=attr.data_version + 1), attr.stored
+    return None if layout is None else replace(layout, data_version=attr.data_version + 1), attr.stored
 
 
 def _without(
@@ -466,16 +460,16 @@ def _without(
         return None
     if len(extents_in(layout.extents, first, end)) > ERASED_MAX:
         return None
-    left = layout._replace(data_version=attr.data_version + 1, extents=tuple(erase(layout.extents, low, high)))
+    left = replace(layout, data_version=attr.data_version + 1, extents=tuple(erase(layout.extents, low, high)))
     return left, max(attr.stored - _covered(clip(layout.extents, low, high), gone), 0)
 
 
 def _plain(name: bytes) -> bool:
-    return 0 < len(name) <= NAME_BYTES_MAX and name not in (b".", b"..") and b"/" not in name and b"\0" not in name
+    return 0 < len(name) <= NAME_BYTES_MAX and name not in (b".", b"..") and SLASH not in name and NUL not in name
 
 
 def _plain_xattr(name: bytes) -> bool:
-    return 0 < len(name) <= XATTR_NAME_BYTES_MAX and b"\0" not in name
+    return 0 < len(name) <= XATTR_NAME_BYTES_MAX and NUL not in name
 
 
 def _has_room(record: Record) -> bool:

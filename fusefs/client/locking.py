@@ -280,7 +280,7 @@ class Locking:
         for ino in ending:
             self._counts["handed_over"] += 1
             self._session.leases.bringing_locks(ino)
-            self._session.leases.changed(ino)
+            self._session.leases.changed((ino,))
             self._session.journal.add(api.PutLocks(ino, self._tables.take(ino)), self._now_ns(), (ino,))
 
     def _decides(self, ino: int) -> bool:

@@ -8,9 +8,9 @@ sync (measured: a file alone in its request costs a third more of the mount's ti
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
 
 import trio
+from msgspec import Struct
 
 from fusefs.client.commit import Committer
 from fusefs.client.files import File
@@ -22,7 +22,7 @@ PARCEL_BYTES = 256 * KIB  # as many, or so many groups, do not wait
 PARCEL_GROUPS = 64
 
 
-class Item(NamedTuple):
+class Item(Struct, frozen=True):
     """A group of a file, of which nothing else is under way but what the journal has taken."""
 
     file: File

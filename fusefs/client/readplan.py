@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from typing import Optional
+
+from msgspec import Struct
 
 from fusefs.client.dirty import Piece
 from metadata.api import Extent
 from node.wire.types import Buffer
 
 
-@dataclass(slots=True)
-class Segment:
+class Segment(Struct, gc=False):
     """File bytes [offset, offset + length): ``data`` when dirty, else part of ``extent``'s block, else a hole."""
 
     offset: int
@@ -39,6 +39,8 @@ def gaps(pieces: Sequence[Piece], offset: int, end: int) -> Iterator[tuple[int, 
 
 def plan(pieces: Sequence[Piece], extents: Sequence[Extent], offset: int, end: int) -> list[Segment]:
     """Cover [offset, end) without a gap, in order. Pieces and extents are each disjoint and in order."""
+    if not pieces and len(extents) == 1 and extents[0].offset <= offset < end <= extents[0].offset + extents[0].length:
+        return [Segment(offset, end - offset, None, extents[0])]  # as for most small files, and most random reads
     segments = [Segment(piece.offset, len(piece.data), data=piece.data) for piece in pieces]
     at = 0
     for start, stop in gaps(pieces, offset, end):

@@ -9,11 +9,10 @@ from fusefs.client.commit import Committer
 from fusefs.client.crowding import Crowding
 from fusefs.client.files import File, Files
 from fusefs.client.flushing import Flushing
-from fusefs.client.groups import Group, groups_of
+from fusefs.client.groups import Group, one_group
 from fusefs.client.parcels import Parcels
 from fusefs.client.unwritten import Unwritten
 from metadata.api import Commit, Committed
-from node.wire.limits import GROUP_BYTES_MAX
 
 
 class Reserving:
@@ -41,11 +40,8 @@ class Reserving:
         if not file.placed:
             return None
         pieces = file.dirty.between(file.taken if file.reserved else 0, generation)
-        if not 0 < sum(len(piece.data) for piece in pieces) <= GROUP_BYTES_MAX:
-            return None
-        groups = groups_of(pieces, generation)
-        first = next(groups)
-        if first.end < pieces[-1].end:
+        first = one_group(pieces, generation)
+        if first is None:
             return None
         first.mtime_ns = file.mtime_ns
         first.placed = file.append_base is not None
@@ -58,9 +54,9 @@ class Reserving:
         """The journal waits for what it has reserved; with ``carry`` somebody waits for the journal."""
         self._parcels.hasten(carry=carry)
 
-    def message(self, file: File, put: Group) -> Optional[Commit]:
-        """The commit of a finished put; None where its chunk has to be rewritten."""
-        return None if put.crowded else self._committer.message(file, [put])
+    def message(self, file: File, put: Group) -> Commit:
+        """The commit of a finished put, none of whose chunks is crowded."""
+        return self._committer.message(file, [put])
 
     def landed(self, file: File, put: Group, committed: Committed) -> None:
         """A batch has committed a put."""

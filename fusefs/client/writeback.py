@@ -190,11 +190,12 @@ class WriteBack:
 
     def check(self, handle: Handle) -> None:
         """Raise an error of write-back that this handle has not been told of."""
-        handle.file.check()
-        error = handle.file.ledger.pending(handle.seen)
-        handle.seen = handle.file.ledger.mark()
-        if error is not None:
-            raise FsError(error.code, error.detail)
+        file = handle.file
+        file.check()
+        if handle.seen != file.ledger.mark():
+            error, handle.seen = file.ledger.pending(handle.seen), file.ledger.mark()
+            if error is not None:
+                raise FsError(error.code, error.detail)
 
     def orphaned(self, file: File) -> None:
         """Sync: the last handle is closed and bytes are dirty still."""

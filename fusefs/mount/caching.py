@@ -39,12 +39,14 @@ may be read again from its beginning: there the pages go with the recall.
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from contextlib import nullcontext
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import trio
+from msgspec import Struct
 from msgspec.structs import replace
 
 from fusefs.mount.arrival import looked
@@ -61,6 +63,7 @@ from node.wire.limits import KERNEL_NAMES_BYTES
 
 INLINE_MAX = 16  # inodes; a thread hop costs as much as many of them
 LISTINGS_MAX = 16_384
+TIDIED_MAX = 64  # at a time: more go than come
 ARRIVAL_S = 0.002  # for a reply to reach who asked, at least
 OWED_S = 0.02  # for the next question about what was asked for a moment ago
 SHOWN_S = 1.0  # what is to be believed for less is promised anew
@@ -98,7 +101,7 @@ class Shown(Protocol):
     def hide_all(self) -> None: ...
 
 
-class _Told(NamedTuple):
+class _Told(Struct, frozen=True, gc=False):
     """When the kernel was sent attributes, until when it believes them, and which threads asked for them lately."""
 
     at_s: float
@@ -127,6 +130,7 @@ class KernelCache:
         self._view = view
         self._clock_s = clock_s
         self._attrs: OrderedDict[int, _Told] = OrderedDict()  # inodes whose attributes the kernel may believe, by age
+        self._tidy_at_s = -math.inf
         self.names = KernelNames(leased, notifier, clock_s, busy, self._wanted, names_bytes_max)
         self._recalled: OrderedDict[int, float] = OrderedDict()  # inodes by the time when they were recalled last
         self._wants: OrderedDict[int, float] = OrderedDict()  # inodes that others want, until when it counts
@@ -157,12 +161,18 @@ class KernelCache:
         if older is not None and older.threads and older.at_s > now_s - LOOKED_S:
             threads += tuple([one for one in older.threads if one != thread][: THREADS_MAX - 1])
         attrs[attr.ino] = _Told(now_s, now_s + left_s + ARRIVAL_S if left_s else now_s, threads)
-        for _ in range(2):  # more go than come, so that what is over is gone soon
-            oldest = next(iter(attrs))
-            if attrs[oldest].until_s > now_s or attrs[oldest].at_s + ARRIVAL_S > now_s:
-                break
-            del attrs[oldest]
+        if now_s >= self._tidy_at_s:
+            self._tidy(now_s)
         return left_s
+
+    def _tidy(self, now_s: float) -> None:
+        """Let go of the oldest of what was told, as far as it is over; the newest is not."""
+        for _ in range(TIDIED_MAX):
+            ino, told = next(iter(self._attrs.items()))
+            if told.until_s > now_s or told.at_s + ARRIVAL_S > now_s:
+                self._tidy_at_s = now_s + ARRIVAL_S
+                return
+            del self._attrs[ino]
 
     def show(self, ino: int) -> None:
         """Names of this directory were just changed from here. The kernel asks for its attributes before the next one,
@@ -179,8 +189,7 @@ class KernelCache:
             if left_s <= 0:
                 return
             self._attrs.pop(ino, None)  # what may be told must be known, or it would not be taken back
-            at_s, _, threads = older or _Told(0.0, 0.0)
-            older = self._attrs[ino] = _Told(at_s, now_s + left_s + ARRIVAL_S, threads)
+            older = self._attrs[ino] = replace(older or _Told(0.0, 0.0), until_s=now_s + left_s + ARRIVAL_S)
         shown.show(attr, IO_BYTES, older.until_s - ARRIVAL_S - now_s, self._leased.names(ino))
 
     def changed(self, inos: Iterable[int]) -> None:
@@ -391,7 +400,7 @@ class KernelCache:
             told = self._attrs.pop(ino, None)
             ago_s = None if self._shown is None else self._shown.hide(ino)
             if told is not None:
-                taken[ino] = told if ago_s is None else told._replace(at_s=max(told.at_s, now_s - ago_s))
+                taken[ino] = told if ago_s is None else replace(told, at_s=max(told.at_s, now_s - ago_s))
         return taken
 
     def _believed(self, taken: dict[int, _Told]) -> dict[int, _Told]:

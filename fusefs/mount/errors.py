@@ -101,7 +101,7 @@ def locked(
     @functools.wraps(function)
     async def wrapped(self: B, parent: int, /, *args: P.args, **kwargs: P.kwargs) -> R:
         row, began_ns = self.profile.operations[name], perf_counter_ns()
-        queues, thread = self.complaints.queues, cast(pyfuse3.RequestContext, args[-1]).pid
+        queues, thread = self.complaints.queues, args[-1].pid  # type: ignore[attr-defined]
         came_s = queues.now_s()
         self.busy.enter(parent)
         try:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import islice
 
+from msgspec import Struct
+
 from fusefs.mount.crossing import Crossings
 from metadata.api import Attr
 from node.wire.types import ROOT_INO
@@ -13,29 +15,24 @@ MARGIN_S = 0.5  # between the end of what the kernel believes and the end of our
 KEPT_READS = 16  # after a write; who reads more often is better off when the kernel need not ask each time
 
 
-class _Known:
+class _Known(Struct, eq=False, gc=False):
     """One inode in the kernel. ``pages`` is the data version that its page cache holds at oldest, 0: not known.
     ``doubted``: another mount may have changed it since attributes were last sent. ``opened``: it may have pages.
     ``shown``: where it lets the file end at most. ``owed``: its pages have to go, unless the next answer makes
     the kernel drop them. ``since``: the time of ours alone in which readers were told the truth, 0: none. ``kept``:
     how many have been spared it since the last write."""
 
-    __slots__ = (
-        "count", "version", "pages", "mtime_ns", "size", "shown", "doubted", "opened", "owed", "since", "kept",
-    )  # fmt: skip
-
-    def __init__(self) -> None:
-        self.count = 0
-        self.version = 0  # data version that the kernel was told last
-        self.pages = 0
-        self.mtime_ns = 0  # told last; with size all that the kernel compares to drop pages by itself
-        self.size = 0
-        self.shown = 0
-        self.doubted = False
-        self.opened = False
-        self.owed = False
-        self.since = 0
-        self.kept = 0
+    count: int = 0
+    version: int = 0  # data version that the kernel was told last
+    pages: int = 0
+    mtime_ns: int = 0  # told last; with size all that the kernel compares to drop pages by itself
+    size: int = 0
+    shown: int = 0
+    doubted: bool = False
+    opened: bool = False
+    owed: bool = False
+    since: int = 0
+    kept: int = 0
 
 
 class KernelView:
@@ -64,7 +61,10 @@ class KernelView:
         """A reply hands this inode to the kernel, which now holds one reference more. Returns what ``told`` does."""
         known = self._inodes.get(attr.ino)
         if known is None:
-            known = self._inodes[attr.ino] = _Known()
+            self._inodes[attr.ino] = _Known(
+                count=1, version=attr.data_version, mtime_ns=attr.mtime_ns, size=attr.size, shown=attr.size
+            )
+            return False
         known.count += 1
         return self._told(known, attr, compared=True, crossed=True)
 

@@ -39,7 +39,7 @@ class ToldNames:
     def room(self, now_s: float) -> bool:
         """Whether another name may be told."""
         self._turn(now_s)
-        return self.weight < self._max
+        return self._young_bytes + self._old_bytes < self._max
 
     def tell(self, parent: int, name: bytes, ino: int, now_s: float) -> None:
         """The kernel may believe this name from now on. Beyond ``bytes_max`` only by those who cannot help it."""

@@ -19,7 +19,7 @@ REQUESTS = "getlk setlk flock fallocate lseek copy_file_range".split()  # those 
 _UNIT_BITS = 10  # the unit is 1,024 ns
 
 
-class OperationProfile(msgspec.Struct):
+class OperationProfile(msgspec.Struct, gc=False):
     """One kind of request since the mount began. ``bytes``: of data read or written."""
 
     count: int = 0
@@ -35,8 +35,10 @@ class OperationProfile(msgspec.Struct):
         self.total_ns += took_ns
         if took_ns > self.max_ns:
             self.max_ns = took_ns
-        units = took_ns >> _UNIT_BITS
-        self.buckets[_QUICK[units] if 0 <= units < len(_QUICK) else bucket_of(took_ns)] += 1
+        try:
+            self.buckets[_QUICK[took_ns >> _UNIT_BITS]] += 1
+        except IndexError:
+            self.buckets[bucket_of(took_ns)] += 1
 
     def add_quick(self, count: int, size: int) -> None:
         """Count so many that no handler was needed for, with their bytes."""

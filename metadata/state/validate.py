@@ -18,6 +18,7 @@ from node.wire.limits import (
     SUBMIT_OPS_MAX,
     SYMLINK_BYTES_MAX,
 )
+from node.wire.types import NUL, SLASH
 
 ID_MAX = (1 << 32) - 2  # user and group ids; the next one means "no id"
 RDEV_MAX = (1 << 32) - 1
@@ -36,7 +37,7 @@ def check_name(name: bytes) -> None:
         if name:
             raise FsError(Code.NAME_TOO_LONG, f"a name of {len(name)} bytes")
         raise FsError(Code.INVALID, "an empty name")
-    if b"/" in name or b"\0" in name or name == b"." or name == b"..":
+    if SLASH in name or NUL in name or name == b"." or name == b"..":
         raise FsError(Code.INVALID, f"the name {name!r}")
 
 

@@ -33,6 +33,7 @@ Buffer = Union[bytes, bytearray, memoryview]
 """What travels as a payload frame: never copied on the way."""
 
 ROOT_INO = Ino(1)
+SLASH, NUL = b"/\0"  # what no name has; a number is found in bytes eight times as fast as bytes are
 BLOCK_ID_BYTES = 32
 SLOT_BITS = 20
 SEQUENCE_BITS = 44

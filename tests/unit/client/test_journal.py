@@ -125,7 +125,7 @@ async def test_what_was_done_after_a_write_does_not_arrive_without_it(before: bo
     """Also where the file is renamed or closed, and its bytes are in the journal at once, but not at the servers."""
     channel = Channel()
     journal = journal_of(channel)
-    put = SimpleNamespace(fitted=trio.Event(), error=None, carried_bytes=0)
+    put = SimpleNamespace(fitted=trio.Event(), error=None, carried_bytes=0, crowded=set(), runs=[])
     journal.data = SimpleNamespace(  # type: ignore[assignment]
         reserve=lambda *_: put, message=lambda *_: api.Commit(5, (), 1, 1, 0), hasten=lambda **_: None,
         landed=lambda *_: None, unreserve=lambda *_: None, next=lambda *_: None, follows=lambda *_: True,
