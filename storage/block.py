@@ -36,6 +36,7 @@ CHECKSUM = struct.Struct("<Q")  # the last field of the header
 LZ4_FLAG = 1 << 31
 PIECES_MAX = BLOCK_BYTES_MAX // PIECE_BYTES
 TABLE_BYTES_MAX = HEADER.size + PIECES_MAX * ENTRY.size
+_SMALL_START = HEADER.size + ENTRY.size  # of the only piece
 _TABLES = [struct.Struct("<" + "IQ" * count) for count in range(PIECES_MAX + 1)]
 
 assert TABLE_BYTES_MAX + BLOCK_BYTES_MAX <= BLOCK_STORED_BYTES_MAX
@@ -77,6 +78,8 @@ def decode(
     is the plaintext length that the caller expects of the whole block. Raises CORRUPT_BLOCK when anything does not fit,
     INVALID when the range is not inside the block. Do not modify the result: it may share memory with ``encoded``.
     """
+    if raw_length and not offset and length in (0, raw_length) and (plain := _small(encoded, block_id, raw_length)):
+        return plain
     table = PieceTable(encoded, block_id)
     if raw_length is not None:
         table.expected(raw_length)
@@ -183,12 +186,30 @@ def verify(encoded: Buffer, block_id: bytes, raw_length: int) -> None:
         raise FsError(Code.PROTOCOL, f"a block of {raw_length} bytes")
     if memoryview(encoded).nbytes > BLOCK_STORED_BYTES_MAX:
         raise FsError(Code.PROTOCOL, f"an encoded block of {memoryview(encoded).nbytes} bytes")
+    if _small(encoded, block_id, raw_length):
+        return
     table = PieceTable(encoded, block_id)
     if table.length != raw_length:
         _corrupt(block_id, f"has {table.length} bytes, announced were {raw_length}")
     if table.first or table.count != table.pieces:
         _corrupt(block_id, "is not whole")
     Pieces(table, 0, table.pieces, memoryview(encoded).cast("B")[table.start :]).plain(0, 0)
+
+
+def _small(encoded: Buffer, block_id: bytes, length: int) -> Optional[bytes]:
+    """Return the verified plaintext of a block of one piece, as most are, in a fifth of the time. None: it is another,
+    or something is wrong with it that a PieceTable will tell."""
+    view = memoryview(encoded).cast("B")
+    if packing is None or not 0 < len(view) - _SMALL_START <= length <= PIECE_BYTES:
+        return None
+    table, stored = bytes(view[HEADER.size : _SMALL_START]), view[_SMALL_START:]
+    checksum = _checksum(block_id, VERSION, HASH_BLAKE3, length, table)
+    if view[: HEADER.size] != HEADER.pack(MAGIC, VERSION, HASH_BLAKE3, 0, 1, length, checksum):
+        return None
+    if ENTRY.unpack(table)[0] != (length if len(stored) == length else len(stored) | LZ4_FLAG):
+        return None
+    plain = packing.unpack(stored, table, 0, length, PIECE_BYTES)
+    return plain if plain is not None and name(plain) == block_id else None
 
 
 class PieceTable:
