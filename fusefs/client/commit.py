@@ -24,8 +24,8 @@ from fusefs.client.results import expect, raise_failed
 from fusefs.client.mutation import Mutation
 from fusefs.client.session import Session
 from fusefs.client.tasks import together
-from fusefs.client.writer import Touched, Writer
-from metadata.api import Attr, AttrResult, Commit, Committed, Failed, GetAttr, Op, Result
+from fusefs.client.writer import Writer
+from metadata.api import Attr, AttrResult, Commit, Committed, Extent, Failed, GetAttr, Op, Result
 from node.wire.errors import Code, FsError
 from node.wire.limits import BLOCK_BYTES_MAX, COMPACT_EXTENTS_MIN, EXTENTS_PER_CHUNK_MAX, REWRITTEN_CHUNKS_MAX
 
@@ -127,7 +127,7 @@ class Committer:
                 assert runs[0].parts, "it is whole already"
                 _, whole = await self._whole(file, chunk, runs, step())
                 (block,) = await self._codec.encode([whole.parts])
-                group.touched = Touched(*map(min, group.touched, await self._writer.put([block], step())))
+                group.touched = group.touched.older(await self._writer.put([block], step()))
                 runs, encoded = [Run(whole.start, whole.end, [])], [Encoded(block.block, block.length, b"")]
                 file.extents[chunk] = 1
                 self.rewrites += 1
@@ -278,17 +278,24 @@ class Committer:
 
     def message(self, file: File, groups: Sequence[Group], base_version: int = 0) -> Commit:
         base = None if groups[0].placed else file.append_base
+        extents: list[Extent] = []
+        data: list[bytes] = []
+        touched = groups[0].touched
+        for group in groups:
+            extents += group.extents()
+            data += group.data
+            touched = touched.older(group.touched)
         return Commit(
             file.ino,
-            tuple([extent for group in groups for extent in group.extents()]),
+            tuple(extents),
             groups[-1].end,
             groups[-1].mtime_ns or _mtime_ns(file, groups),
-            min([group.touched.epoch for group in groups]),
+            touched.epoch,
             append=base is not None,
             expected_size=base or 0,
             base_version=base_version,
-            pg_epoch=min([group.touched.pg_epoch for group in groups]),
-            data=b"".join([plain for group in groups for plain in group.data]),
+            pg_epoch=touched.pg_epoch,
+            data=b"".join(data),
         )
 
     async def _submit(

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import stat
 from collections import OrderedDict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Optional
 
 from msgspec import Struct
@@ -96,6 +96,10 @@ class Facts:
     def peek(self, ino: int) -> Optional[Record]:
         """What is known of an inode, without using it."""
         return self._records.get(ino)
+
+    def attrs(self, inos: Iterable[int]) -> list[Attr]:
+        """The attributes that are known of these, without using them."""
+        return [record.attr for record in map(self._records.get, inos) if record and record.attr]
 
     def take(self, ino: int) -> Record:
         """The record of an inode, a new one where there is none."""

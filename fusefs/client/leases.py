@@ -360,6 +360,11 @@ class Leases:
         record = self._record(ino, now_s)
         return record.names if record is not None and record.complete else None
 
+    def directory(self, ino: int, now_s: float) -> tuple[Attr | None, dict[bytes, int] | None]:
+        """``attr`` and ``names`` in one."""
+        record = self._record(ino, now_s)
+        return (None, None) if record is None else (record.attr, record.names if record.complete else None)
+
     def read_last(self, ino: int, now_s: float) -> list[bytes] | None:
         """The same in order, never changed afterwards, where they are as when a listing was read last; None: they are
         not, or not all are known. Nothing is put in order for this: a large directory is also opened to be synced."""
@@ -433,13 +438,12 @@ class Leases:
             return None
         ordered = record.ordered()
         at = bisect_right(ordered, after)
-        page: list[tuple[bytes, Attr]] = []
-        for name in ordered[at : at + limit]:
-            child = self.facts.peek(record.names[name])
-            if child is None or child.attr is None or record.names[name] in self._changing:
-                return self._count_hit(None)
-            page.append((name, child.attr))
-        return self._count_hit((page, at + limit >= len(ordered)))
+        names = ordered[at : at + limit]
+        inos = list(map(record.names.__getitem__, names))
+        attrs = self.facts.attrs(inos)
+        if len(attrs) < len(inos) or (self._changing and not self._changing.keys().isdisjoint(inos)):
+            return self._count_hit(None)
+        return self._count_hit((list(zip(names, attrs)), at + limit >= len(ordered)))
 
     def lacking(self, ino: int, after: bytes, limit: int, now_s: float) -> list[int] | None:
         """The inodes without whose attributes there is no such ``listing``; None: more than half of it is unknown."""

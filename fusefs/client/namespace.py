@@ -132,9 +132,6 @@ class Namespace:
         exclusive: bool = True, umask: int = 0,
     ) -> api.Made:
         """Create a name. Without ``exclusive`` an existing inode may be returned."""
-        attr = self._session.leases.attr(parent, self._session.now_s()) if umask else None
-        if attr is not None and not attr.flags & api.ATTR_DEFAULT_ACL:
-            mode, umask = mode & ~(umask & 0o777), 0  # else the service knows whether the umask counts
         op = api.Make(parent, name, mode, uid, gid, rdev=rdev, target=target, exclusive=exclusive, umask=umask)
         made = self._local.make(op) or await self._make_asking(op)
         self._holds.hint(parent, name, made.attr.ino)

@@ -102,8 +102,7 @@ class _Walk:
         self.earlier.update(self.waiting)
         if len(self.seen) > SEEN_MAX:
             self.seen, self.earlier = set(self.waiting), set(self.waiting)
-        size_bytes = sum(attr.size for attr in around if _is_small(attr))
-        self.few = len(around) <= LITTLE_MAX and size_bytes <= LITTLE_BYTES_MAX
+        self.few = len(around) <= LITTLE_MAX and sum([one.size for one in around if _is_small(one)]) <= LITTLE_BYTES_MAX
         window = max(LITTLE_MAX, self.window) if self.few else self.window
         chosen: list[Attr] = []
         size_bytes = 0
@@ -326,11 +325,11 @@ class Neighbours:
 
     async def _bring(self, files: list[Attr]) -> None:
         """Learn the extents of these files and have their blocks fetched."""
-        leases = self._session.leases
+        leases, now_s = self._session.leases, self._session.now_s()
         blocks: list[tuple[bytes, int]] = []
         unknown: list[Attr] = []
         for attr in files:
-            layout = leases.layout(attr.ino, 0, attr.size, self._session.now_s())
+            layout = leases.layout(attr.ino, 0, attr.size, now_s)
             if layout is None:
                 unknown.append(attr)
             else:

@@ -40,7 +40,7 @@ class Order:
         """Somebody comes to this inode now, at this place of the listing."""
         if course.ino and ino != course.ino:
             directions = place > course.place, ino > course.ino
-            if course.directions is not None:
+            if course.directions is not None and course.directions != directions:
                 listed, numbered = [now == before for now, before in zip(directions, course.directions)]
                 self._told = max(-SURE, min(self._told + numbered - listed, SURE))
             course.directions = directions

@@ -57,6 +57,10 @@ class Touched(NamedTuple):
     epoch: int
     pg_epoch: int
 
+    def older(self, other: Touched) -> Touched:
+        """What a commit of the blocks of both must tell."""
+        return self if self is other else Touched(min(self.epoch, other.epoch), min(self.pg_epoch, other.pg_epoch))
+
 
 class _Round:
     """One attempt to put some blocks by the table of ``pg_epoch``; done when each is durable enough or cannot become

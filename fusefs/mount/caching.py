@@ -80,9 +80,7 @@ AGAIN_S = 1.0  # in all, until an inode that is not known is believed to be none
 class Leased(LeasedNames, Protocol):
     """The same of everything, and what is known."""
 
-    def known(self, ino: int) -> Attr | None: ...
-
-    def names(self, ino: int) -> dict[bytes, int] | None: ...
+    def directory(self, ino: int) -> tuple[Attr | None, dict[bytes, int] | None]: ...
 
     def attr_left_s(self, attr: Attr) -> float: ...
 
@@ -178,7 +176,7 @@ class KernelCache:
         """Names of this directory were just changed from here. The kernel asks for its attributes before the next one,
         and whether what it is to make is there already, and is told how it is now, as long as it may believe that."""
         shown = self._shown
-        attr = None if shown is None else self._leased.known(ino)
+        attr, names = self._leased.directory(ino)
         if shown is None or attr is None:
             return
         now_s, older = self._clock_s(), self._attrs.get(ino)
@@ -190,7 +188,7 @@ class KernelCache:
                 return
             self._attrs.pop(ino, None)  # what may be told must be known, or it would not be taken back
             older = self._attrs[ino] = replace(older or _Told(0.0, 0.0), until_s=now_s + left_s + ARRIVAL_S)
-        shown.show(attr, IO_BYTES, older.until_s - ARRIVAL_S - now_s, self._leased.names(ino))
+        shown.show(attr, IO_BYTES, older.until_s - ARRIVAL_S - now_s, names)
 
     def changed(self, inos: Iterable[int]) -> None:
         """These were changed from here: they are told anew."""
@@ -239,7 +237,7 @@ class KernelCache:
         now_s, until_s = self._clock_s(), self._listings.pop(ino, 0.0)
         kept = now_s < until_s
         if not kept:
-            attr = self._leased.known(ino)
+            attr, _ = self._leased.directory(ino)
             until_s = now_s if attr is None else now_s + self._leased.attr_left_s(attr) - MARGIN_S
         self._listings[ino] = until_s
         if len(self._listings) > LISTINGS_MAX:

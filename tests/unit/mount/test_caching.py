@@ -46,11 +46,8 @@ class Leased:
         self.now_s = 0.0
         self.shared: set[int] = set()
 
-    def known(self, ino: int) -> Attr | None:
-        return attr_of(ino) if self.attrs else None
-
-    def names(self, ino: int) -> dict[bytes, int] | None:
-        return {b"n": ino} if self.attrs else None
+    def directory(self, ino: int) -> tuple[Attr | None, dict[bytes, int] | None]:
+        return (attr_of(ino), {b"n": ino}) if self.attrs else (None, None)
 
     def attr_left_s(self, attr: Attr) -> float:
         return self.until_s - self.now_s
