@@ -12,7 +12,6 @@ import trio
 
 from fusefs.client.commit import in_journal
 from fusefs.client.files import File, Files
-from fusefs.client.leases import OWN_MARGIN_S
 from fusefs.client.local import Local, Run
 from fusefs.client.session import Session
 from fusefs.client.turns import Turns
@@ -49,22 +48,17 @@ class Closing:
 
     def owned(self, file: File) -> bool:
         """Whether bytes that are written to a file now may stay here until they are asked for."""
-        session, ino = self._session, file.ino
-        # Once the leases have ended nobody waits for what is given back: it might come over what others have written.
-        # And what is brought for the recall would wait for a commit under way, whose answer may wait for a recall of
-        # the same kind.
-        giving = session.recalls.giving(ino) and not file.committing
-        if giving and session.leases.left_s(session.now_s()) > OWN_MARGIN_S:
-            session.exclusive.given_late()
-            file.late_writes += 1
-            return True
-        if self._local.owned(ino) is None:
+        if self._local.owned(file.ino) is None:
             return False
-        session.exclusive.changed()
+        self._session.exclusive.changed()
         return True
 
     def late(self, file: File) -> bool:
-        """Whether bytes of mapped pages may stay though no lease says so: the kernel gives them back, and waits."""
+        """Whether bytes of mapped pages may stay though no lease says so: the kernel gives them back, and waits. Not
+        beside a commit, for which they would wait, and whose answer may wait for a recall of the same kind.
+
+        Those of write(2) may not: others may have had a lease too and still show what was before, and nobody is fenced
+        for not bringing them, so they might come over what others have written since."""
         recalls = self._session.recalls
         if file.committing or not (recalls.giving_all or recalls.giving(file.ino)):
             return False

@@ -327,6 +327,9 @@ class Committer:
             file.known = None
         for group in groups:  # each has all that is as old between its ends
             file.dirty.clean(group.start, group.end, group.generation)
+        if file.uncovered:
+            file.uncovered = bool(file.dirty)
+            self._session.recalls.doubted((file.ino,))
         self._tell_fragmented(file, groups)
         if file.append_base is not None:
             start, end = groups[0].start if groups[0].placed else file.append_base, groups[-1].end

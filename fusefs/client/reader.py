@@ -48,11 +48,6 @@ class Missed(Exception):
         self.extents = extents
 
 
-def _noted(file: File, offset: int, length: int, placed: bool) -> tuple[Sequence[Piece], int]:
-    """What is dirty in a range, and where what is dirty ends."""
-    return (file.dirty.pieces(offset, offset + length), file.dirty.end) if placed else ((), 0)
-
-
 def _seldom(times: OrderedDict[int, float], ino: int, every_s: float) -> bool:
     """Whether something may be done for a file that is done at most so often; then it counts as done."""
     now_s = trio.current_time()
@@ -85,8 +80,8 @@ class Reader:
     ) -> Buffer:
         """Return [offset, offset + length), shorter only at the end of the file. Not ``placed``: without what is dirty,
         because its place is not known. ``held``: as in Session.read."""
-        noted = _noted(file, offset, length, placed)
-        if sum(len(piece.data) for piece in noted[0]) == length:
+        noted = self._noted(file, offset, length, placed)
+        if noted[0] and sum(len(piece.data) for piece in noted[0]) == length:
             return join([piece.data for piece in noted[0]])
         if not offset:
             self._neighbours.reading(file.ino)
@@ -101,7 +96,17 @@ class Reader:
                 return await self._read(file, noted, offset, length, ahead_bytes, deadline, missed, held)
             except Missed as error:  # nothing may reference it by now, and what came with a log entry is gone then
                 missed = error
-                noted = _noted(file, offset, length, placed)
+                noted = self._noted(file, offset, length, placed)
+
+    def _noted(self, file: File, offset: int, length: int, placed: bool) -> tuple[Sequence[Piece], int]:
+        """What is dirty in a range, and where what is dirty ends. The kernel keeps what it is shown of that, so it has
+        to forget it before others write there: with the recall that is to come or under way, else after the commit."""
+        if not placed or not file.dirty:
+            return (), 0
+        pieces, session = file.dirty.pieces(offset, offset + length), self._session
+        if pieces and not session.recalls.passes((file.ino,)):
+            file.uncovered = file.uncovered or not (file.private and session.leases.held(session.now_s()))
+        return pieces, file.dirty.end
 
     def _affordable(self, handle: Handle, length: int, chunks: int) -> int:
         """How many bytes to fetch ahead, of so many chunks. Readers share a quarter of the cache by their speeds: what

@@ -135,13 +135,13 @@ class Recalls:
         return self.kernel is None or self.kernel.yields(ino)
 
     def doubted(self, inos: Collection[int]) -> None:
-        """Of a mutation of ours nobody knows whether it was executed."""
+        """The kernel may show of these what is not true, or will not be recalled: have it forget."""
         if self.kernel is not None:
             self._nursery.start_soon(self._forget, self.kernel, inos, self._begin())
 
     def giving(self, ino: int) -> bool:
-        """Whether the kernel is being made to forget this inode. Bytes that are written to it now are brought before
-        that is acknowledged (rule 8), and nobody is shown the inode sooner, so whoever writes them does not wait.
+        """Whether the kernel is being made to forget this inode. Mapped pages that it writes back now are brought
+        before that is acknowledged (rule 8), and nobody is shown the inode sooner, so they do not wait.
 
         Not so where all is forgotten, because leases are gone: who has acknowledged a recall before has no claim."""
         return ino in self._giving

@@ -155,7 +155,7 @@ class WriteBack:
         return file.late
 
     async def _bring_late(self, file: File) -> None:
-        """What came from mapped pages when the leases were gone goes first, as part of the journal."""
+        """What came from mapped pages when the lease was gone goes first, as part of the journal."""
         await self.flush(file)
         if not file.dirty and not file.journaled:
             file.exclusive = file.late = False

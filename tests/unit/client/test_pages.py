@@ -5,6 +5,7 @@ Mounts, leases and the service are the real ones, see ``test_leases``.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection
 from functools import partial
 from typing import Any
@@ -13,10 +14,12 @@ import pytest
 import trio
 
 from fusefs.client.handles import Handle
+from fusefs.client.options import ClientOptions
 from fusefs.client.recalls import Recalls
 from fusefs.client.volume import Volume
+from node.wire.types import ROOT_INO
 
-from .test_leases import Truth, with_two_mounts
+from .test_leases import Link, Truth, change_here, with_two_mounts
 from .test_recalls import Kernel, Slow
 from .test_shared_writes import looked_at, recalled
 
@@ -84,6 +87,32 @@ def test_what_is_brought_for_a_recall_is_shown_before_fsync_returns() -> None:
             await first.write(handle, 0, b"new", paged=True)
             assert first._session.recalls.giving(handle.ino) and handle.file.exclusive
             await first.fsync(handle)
+            assert kernel.forgot and not kernel.at_work, "others are still shown what was there before"
+        assert bytes(await second.read(theirs, 0, 5)) == b"new"
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize(("page_before", "who"), [(False, "writer"), (True, "writer"), (False, "reader")])
+def test_what_is_written_during_a_recall_is_shown_by_nobody_before_all_have_forgotten(
+    page_before: bool, who: str
+) -> None:
+    """One mount changes a file that two others have leases on. One of these writes while the other is slow."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, theirs, kernel = await read_by_both(truth, first, second)
+        link = Link(truth, len(truth.links))
+        truth.links.append(link)
+        third = await link.mount(ClientOptions())
+        async with recalled(first, third, handle.ino), trio.open_nursery() as nursery:
+            if page_before:
+                await first.write(handle, 0, b"map", paged=True)
+            if who == "writer":
+                await first.write(handle, 0, b"new")
+            else:
+                nursery.start_soon(first.write, handle, 0, b"new")
+                await trio.sleep(0.001)
+                assert bytes(await first.read(handle, 0, 3)) == b"new"
             assert kernel.forgot and not kernel.at_work, "others are still shown what was there before"
         assert bytes(await second.read(theirs, 0, 5)) == b"new"
 
@@ -188,5 +217,42 @@ def test_nothing_is_mapped_any_more_that_leases_covered_which_have_ended(how: st
             kernel.forgotten.set()
             await trio.sleep(1)
             assert went_on.is_set()
+
+    with_two_mounts(scene)
+
+
+class Remembering(Kernel):
+    """One that keeps a page of one file until it is told to forget."""
+
+    page: bytes | None = None
+
+    async def forget(self, inos: Collection[int]) -> None:
+        await trio.lowlevel.checkpoint()
+        self.page = None
+
+
+@pytest.mark.parametrize("when", ["recalled", "committed"])
+def test_a_page_that_is_filled_with_what_is_not_brought_yet_does_not_stay(when: str) -> None:
+    """No lease covers it, so nobody would recall it when others write."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        kernel = Remembering()
+        first.caches(kernel)
+        async with trio.open_nursery() as nursery:
+            if when == "recalled":
+                await change_here(first, b"a")
+                handle, _ = await first.create(ROOT_INO, b"f", 0o600, os.O_RDWR, 0, 0)
+                await first.write(handle, 0, b"own")
+                nursery.start_soon(second.setattr, handle.ino)
+                while not handle.file.recalls:  # noqa: ASYNC110
+                    await trio.sleep(0.00001)
+            else:
+                handle, _ = await looked_at(truth, first, second)
+                await first.write(handle, 0, b"own", paged=True)
+            kernel.page = bytes(await first.read(handle, 0, 3, held=True))
+            assert kernel.page == b"own" and handle.file.dirty
+        if when == "committed":
+            await first.fsync(handle)
+        assert kernel.page is None
 
     with_two_mounts(scene)

@@ -253,7 +253,7 @@ def test_what_is_taken_while_a_recall_is_served_comes_before_what_begins_then(la
         handle, theirs = await looked_at(truth, first, second)
         assert bytes(await first.read(handle, 0, 5)) == b"old"
         async with recalled(first, second, handle.ino):
-            await first.write(handle, 0, b"taken")
+            await first.write(handle, 0, b"taken", paged=True)
             assert first._session.recalls.giving(handle.ino), "it waited for the kernel, which may wait for it"
             if later == "copied":
                 copy, _ = await second.create(ROOT_INO, b"g", 0o600, os.O_RDWR, 0, 0)
