@@ -137,9 +137,9 @@ class FileIO:
 
     async def close(self, handle: Handle) -> None:
         """Where nobody else can see the file before it has arrived, closing does not wait for that. What is in a file
-        without a name need never arrive: it goes with the last who has it open."""
+        without a name, which no other mount ever knew, need never arrive."""
         file = handle.file
-        if file.idle_data or (file.private if file.removed else self._closing.close(file)):
+        if file.idle_data or (file.private if file.needless else self._closing.close(file)):
             self._writeback.check(handle)
             return
         await self.flush(handle, durable=False)
@@ -176,7 +176,7 @@ class FileIO:
         handle.closed = True
         file = handle.file
         try:
-            if file.handles == 1 and not file.removed and not file.idle_data and not self._closing.close(file):
+            if file.handles == 1 and not file.needless and not file.idle_data and not self._closing.close(file):
                 await self._writeback.flush(file)
         except FsError:
             pass  # logged where it happened; what may still succeed is tried again by the timer

@@ -48,6 +48,7 @@ class File(Struct, eq=False):
     incarnation: int  # of the session that it is open under
     handles: int = 0
     removed: bool = False  # its last name is gone; release it after the last handle
+    needless: bool = False  # and no other mount can have it open: what is dirty goes with the last handle
     dead: Optional[FsError] = None  # the session has ended: every use raises this
     dirty: Dirty = field(default_factory=Dirty)
     ledger: Ledger = field(default_factory=Ledger)

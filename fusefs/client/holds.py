@@ -91,15 +91,17 @@ class Holds:
         """Whether a removal of the inode is under way."""
         return ino in self._removing
 
-    def removed(self, ino: int, nlink: int, held: bool, last: Optional[Attr] = None) -> None:
-        """Take note of a removal's outcome. ``last``: how the inode was before, where that is known."""
+    def removed(self, ino: int, nlink: int, held: bool, last: Optional[Attr] = None, *, unseen: bool = False) -> None:
+        """Take note of a removal's outcome. ``last``: how the inode was before, where that is known. ``unseen``: no
+        other mount ever knew it."""
         if nlink:
             return
+        file = self._files.get(ino)
+        if file is not None and unseen:
+            file.needless = True
         if not held:
             self._gone(ino, last)
-        elif self.held(ino):
-            file = self._files.get(ino)
-            assert file is not None
+        elif file is not None and file.handles:
             file.removed = True
         else:
             self._release(ino, last)
@@ -159,12 +161,13 @@ class Holds:
     # --- letting go ---------------------------------------------------------------------------------------------
 
     def _gone(self, ino: int, last: Optional[Attr] = None) -> None:
-        """Nobody here can open the inode from now on; what is dirty in it nobody can read."""
+        """Nobody here can open the inode from now on. What is dirty in it goes, but for what the journal brings to
+        those who may have it open elsewhere."""
         self._released[ino] = last
         if len(self._released) > RELEASED_MAX:
             self._released.popitem(last=False)
         file = self._files.get(ino)
-        if file is not None and file.dirty:
+        if file is not None and file.dirty and (file.needless or not file.journaled):
             self._unwritten.drop(file)
             self._files.settle(file)
 

@@ -427,7 +427,7 @@ class Journal:
             if other.file is file and other.group is not None:
                 other.group = None
                 self.data.unreserve(file)
-        if file.dead is None and not (file.removed and not file.handles):
+        if file.dead is None and not (file.needless and not file.handles):
             try:
                 with self._sent_now():
                     await self.data.flush_for_journal(file, entry.generation, entry.carry)

@@ -241,6 +241,11 @@ class Leases:
         record = self.facts.find(ino)
         return record if record is not None and record.exclusive and record.attr is not None else None
 
+    def unseen(self, ino: int) -> bool:
+        """Whether an inode was made here, and nobody else has been shown it since."""
+        record = self.facts.peek(ino)
+        return record is not None and record.exclusive and not record.owned_at
+
     def own(
         self, ticket: Ticket, inos: Iterable[int], shared: Collection[int], locked: Collection[int], now_s: float
     ) -> None:

@@ -267,12 +267,12 @@ class Namespace:
         not_held = self._vouched(ino) if ino else ()
         if ino is None or not_held is None:
             return False
-        last = leases.attr(ino, now_s)
+        last, unseen = leases.attr(ino, now_s), leases.unseen(ino)
         removed = self._local.remove(api.Remove(parent, name, directory, not_held))
         if removed is None:
             return False
         self._holds.drop_hint(parent, name)
-        self._holds.removed(removed.ino, removed.nlink, removed.held, last)
+        self._holds.removed(removed.ino, removed.nlink, removed.held, last, unseen=unseen)
         return True
 
     def _rename_here(self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int) -> bool:
@@ -283,14 +283,14 @@ class Namespace:
         not_held = self._vouched(other) if other else ()
         if not_held is None:
             return False
-        last = leases.attr(other, now_s) if other else None
+        last, unseen = leases.attr(other, now_s) if other else None, leases.unseen(other)
         renamed = self._local.rename(api.Rename(parent, name, new_parent, new_name, flags, not_held))
         if renamed is None:
             return False
         self._holds.drop_hint(parent, name)
         self._holds.hint(new_parent, new_name, ino)
         if renamed.replaced:
-            self._holds.removed(renamed.replaced, renamed.replaced_nlink, renamed.held, last)
+            self._holds.removed(renamed.replaced, renamed.replaced_nlink, renamed.held, last, unseen=unseen)
         return True
 
     # --- helpers ------------------------------------------------------------------------------------------------

@@ -103,7 +103,7 @@ class Unwritten:
         """Sync: the last handle is closed and bytes are dirty still. The timer goes on trying where that can help. What
         is on its way was written since that error, or is tried again: ``failed`` hears of it if that is in vain."""
         error = file.ledger.last
-        if file.removed:
+        if file.removed and not file.journaled:
             self.drop(file)
         elif error is not None and error.code in _LASTING and not (file.journaled or file.running):
             self.lose(file, error)

@@ -271,6 +271,28 @@ def test_what_is_taken_while_a_recall_is_served_comes_before_what_begins_then(la
     with_two_mounts(scene)
 
 
+@pytest.mark.parametrize("size", [3, 6 << 20])
+@pytest.mark.parametrize("removed", ["before", "after"])
+def test_who_has_a_removed_file_open_reads_what_another_mount_wrote_last(removed: str, size: int) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, attr = await first.create(ROOT_INO, b"f", 0o600, os.O_RDWR, 0, 0)
+        theirs = await second.open(attr.ino, os.O_RDONLY)
+        await first.mknod(ROOT_INO, b"g", 0o100600, 0, 0, 0)
+        await first.lookup(ROOT_INO, b"f")
+        assert first.alone(ROOT_INO) and first.alone(attr.ino)
+        if removed == "before":
+            await first.unlink(ROOT_INO, b"f")
+        await first.write(handle, 0, b"x" * size)
+        await first.flush(handle)
+        await first.release(handle)
+        if removed == "after":
+            await first.unlink(ROOT_INO, b"f")
+        await trio.sleep(1.0)
+        assert bytes(await second.read(theirs, size - 3, 5)) == b"xxx"
+
+    with_two_mounts(scene)
+
+
 def test_what_takes_for_ever_to_commit_is_not_shown_before(monkeypatch: pytest.MonkeyPatch) -> None:
     async def stuck(self: WriteBack, file: File, **rest: Any) -> None:
         await trio.sleep_forever()
