@@ -173,12 +173,12 @@ class Namespace:
             return
         ino = self._meant(parent, name)
         await self._changed(ino)
-        last = self._session.leases.attr(ino, self._session.now_s())
+        last = self._last(ino)
         with self._holds.unnaming((parent, name)), self._holds.removing(ino) as not_held:
             removed = await self._session.change(
                 api.Remove(parent, name, directory, not_held), api.Removed, under=under
             )
-            self._holds.removed(removed.ino, removed.nlink, removed.held, last if removed.ino == ino else None)
+            self._holds.removed(removed.ino, removed.nlink, removed.held, last(removed.ino))
 
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int,
@@ -200,7 +200,7 @@ class Namespace:
         victim = self._meant(new_parent, new_name)
         moved = self._meant(parent, name)
         await self._changed(victim)
-        last = self._session.leases.attr(victim, self._session.now_s())
+        last = self._last(victim)
         names = (parent, name), (new_parent, new_name)
         with self._holds.unnaming(*names), self._holds.removing(victim if victim != moved else 0) as not_held:
             op = api.Rename(parent, name, new_parent, new_name, flags, not_held)
@@ -210,11 +210,17 @@ class Namespace:
             if whiteout is not None:
                 expect(results[1], api.Made)
             if renamed.replaced:
-                last = last if renamed.replaced == victim else None
-                self._holds.removed(renamed.replaced, renamed.replaced_nlink, renamed.held, last)
+                self._holds.removed(renamed.replaced, renamed.replaced_nlink, renamed.held, last(renamed.replaced))
         if whiteout is not None:
             await self._learn_names(*names)
         await self._learn_anew(moved, victim)
+
+    def _last(self, ino: int) -> Callable[[int], Optional[Attr]]:
+        """Before a removal is sent that means ``ino``. The result tells how the inode was that has been removed;
+        None where that is another one, or somebody may have changed it meanwhile."""
+        leases, now_s = self._session.leases, self._session.now_s()
+        attr, ticket = leases.attr(ino, now_s), leases.ask(now_s)
+        return lambda removed: attr if removed == ino and not leases.recalled_since(ticket, (ino,)) else None
 
     async def _learn_anew(self, *inos: int) -> None:
         """Have the sizes of these known again where they are open and this mount's alone: else what is appended to them
