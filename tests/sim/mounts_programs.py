@@ -94,7 +94,7 @@ class Mount:
         session = self.volume._session
         if stayed and self.sea.fence_of(session.id) > session._fence:
             self.sea.doomed(file.ino, value)
-        elif stayed:
+        elif stayed and not file.late:
             self.sea.wrote_here(session.id, file.ino, value)
         else:
             self.sea.begun[value] = self.sea.history.newest((file.ino, DATA))
@@ -413,10 +413,24 @@ class Mount:
             acts = at_home if parent in self.homes else away
             for _ in range(rng.choice((2, 6, 10))):
                 act = rng.choice(acts)
-                name = rng.choice(NAMES if act in moving else NAMES + LINKS)
-                self.look_at_mapped()
-                try:
-                    await act(parent, name)
-                except FsError as error:
-                    if error.code not in MAY_HAPPEN:
-                        raise
+                await self._act(act, parent, rng.choice(NAMES if act in moving else NAMES + LINKS))
+
+    async def crowd(self) -> None:
+        """The same where all want the same files all the time: much happens while recalls are under way."""
+        rng, parent = self.sea.rng, self.sea.mounts[0].homes[0]
+        acts = [self.write, self.read, self.read] * 3 + [
+            self.copy, self.copy, self.stat, self.set, self.resize, self.store, self.look_at_page,
+        ]  # fmt: skip
+        for _ in range(ROUNDS):
+            await trio.sleep(rng.choice((0.0, 0.01, 0.1, 1.0)) * rng.random())
+            name = rng.choice(NAMES[:2])
+            for _ in range(rng.choice((2, 6))):
+                await self._act(self.remove if rng.random() < 0.02 else rng.choice(acts), parent, name)
+
+    async def _act(self, act: Callable[[int, bytes], Awaitable[object]], parent: int, name: bytes) -> None:
+        self.look_at_mapped()
+        try:
+            await act(parent, name)
+        except FsError as error:
+            if error.code not in MAY_HAPPEN:
+                raise

@@ -300,10 +300,10 @@ class Sea(Truth):
                     await mount.stat(other.homes[0], name)
 
 
-async def _play(number: int) -> dict[str, int]:
+async def _play(number: int, crowded: bool) -> dict[str, int]:
     rng = random.Random(number)
     async with trio.open_nursery() as nursery:
-        sea = Sea(rng, nursery, rng.choice((0.0, 0.0, 0.05)), rng.choice((2, 2, 3)))
+        sea = Sea(rng, nursery, rng.choice((0.0, 0.0, 0.05)), 3 if crowded else rng.choice((2, 2, 3)))
         await sea.prepare()
         nursery.start_soon(sea.tick)
         async with trio.open_nursery() as disturbing:
@@ -317,7 +317,7 @@ async def _play(number: int) -> dict[str, int]:
             with trio.fail_after(WORK_S):
                 async with trio.open_nursery() as programs:
                     for mount in sea.mounts * TASKS:
-                        programs.start_soon(mount.work)
+                        programs.start_soon(mount.crowd if crowded else mount.work)
             disturbing.cancel_scope.cancel()
         with trio.fail_after(SETTLE_S):
             await sea.settle()
@@ -325,11 +325,12 @@ async def _play(number: int) -> dict[str, int]:
     return sea.counts
 
 
-def play(number: int) -> dict[str, int]:
-    """Play one schedule; return how often things happened. Raises Violation."""
+def play(number: int, *, crowded: bool = False) -> dict[str, int]:
+    """Play one schedule; return how often things happened. Raises Violation. ``crowded``: three mounts work on the
+    same two files."""
     violations: list[Violation] = []
     try:
-        return run_seeded(number, _play, number)
+        return run_seeded(number, _play, number, crowded)
     except* Violation as group:
         found: BaseException = group
         while isinstance(found, BaseExceptionGroup):

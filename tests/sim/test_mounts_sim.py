@@ -38,6 +38,20 @@ def test_nothing_stale_is_read_where_mounts_change_things_by_themselves() -> Non
     assert counts["local"] > 100 and counts["crossed"] > 0, counts
 
 
+CROWDED = (1492, 30180, 30236)  # each has shown something stale once
+
+
+@pytest.mark.timeout(7200)
+def test_nothing_stale_is_read_where_all_want_the_same_files() -> None:
+    base = seed("crowded")
+    for number in (*CROWDED, *range(base, base + (SCHEDULES if LONG else 0))):
+        try:
+            play(number, crowded=True)
+        except BaseException:
+            print(f"this schedule alone: SEED={number}")
+            raise
+
+
 def test_a_schedule_is_its_seeds() -> None:
     assert play(1) == play(1) != play(2)
 
