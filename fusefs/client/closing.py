@@ -204,12 +204,11 @@ class Closing:
         self._turns.recalled(files)
         try:
             while True:  # once, but for what waited in a buffer of appends
-                for file in files:
-                    if file.unsealed and file.dead is None:
-                        self._journal.add_data(file, self._written_ns(file), carry=True)
+                for file in filter(_owed, files):
+                    self._journal.add_data(file, self._written_ns(file), carry=True)
                 await self._journal.drain(deadline)
                 await self._turns.until_changed(files, deadline)
-                if not any(file.unsealed and file.dead is None for file in files):
+                if not any(map(_owed, files)):
                     break
             for file in files:
                 error = file.ledger.last if file.dirty else None
@@ -251,3 +250,9 @@ class Closing:
         for file in self._files:
             self.seal(file)
         await self._journal.drain(deadline)
+
+
+def _owed(file: File) -> bool:
+    """Whether a file has bytes that a recall waits for and the journal has not. Not those that came after the lease was
+    given back with a batch: others may be shown the file before them, and nobody is recalled for the journal."""
+    return file.exclusive and file.unsealed > 0 and file.dead is None

@@ -272,6 +272,32 @@ def test_what_is_given_back_is_not_shown_before_it_was_brought() -> None:
     with_two_mounts(scene)
 
 
+def test_a_recall_that_crosses_the_giving_back_leaves_later_bytes_to_their_writer() -> None:
+    """In the journal they would be committed without a recall of those who were shown the file in between."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 1000.0
+        handle, attr = await written_where_another_looks(first, second)
+        propose, journal = truth.service._propose, first._session.journal
+        held: list[Any] = []
+        truth.service._propose = lambda *args: held.append(args)  # type: ignore[method-assign]
+        await first.flush(handle)
+        await trio.sleep(0.1)
+        assert truth.leasing.table.counts["given"] == 1
+        newest = journal.newest
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(first.write, handle, 0, b"changed")
+            await trio.sleep(0.01)
+            nursery.start_soon(first._session.exclusive.recalled, (attr.ino,))
+            await trio.sleep(0.01)
+            truth.service._propose = propose  # type: ignore[method-assign]
+            propose(*held[0])
+        assert journal.newest == newest
+        assert bytes(await second.read(await second.open(attr.ino, os.O_RDONLY), 0, 9)) == b"changed"
+
+    with_two_mounts(scene)
+
+
 def test_what_could_not_be_given_back_is_recalled(monkeypatch: pytest.MonkeyPatch) -> None:
     """What came with it failed: it is brought in another way, and then the recall is acknowledged."""
     pushed: list[int] = []
