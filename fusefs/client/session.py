@@ -324,7 +324,8 @@ class Session:
                 continue
             again += 1
             believed = self._learn(ticket, about, reply, held and self.leases.on)
-            if believed or self.recalls.passes(held_inos):
+            # A recall that came after the question may be of a later lease, before which others have seen what is newer
+            if believed or (not self.leases.recalled_since(ticket, held_inos) and self.recalls.passes(held_inos)):
                 return results
             if held and self.before(deadline):
                 await self.recalls.acknowledged(held_inos)

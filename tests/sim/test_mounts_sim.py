@@ -38,7 +38,7 @@ def test_nothing_stale_is_read_where_mounts_change_things_by_themselves() -> Non
     assert counts["local"] > 100 and counts["crossed"] > 0, counts
 
 
-CROWDED = (1492, 30180, 30236)  # each has shown something stale once
+CROWDED = (1492, 30180, 30236, 43756, 43873)  # each has shown something stale once
 
 
 @pytest.mark.timeout(7200)

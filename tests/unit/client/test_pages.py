@@ -10,6 +10,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import Any
 
+import msgspec
 import pytest
 import trio
 
@@ -152,6 +153,35 @@ def test_who_reads_a_page_does_not_wait_for_its_recall() -> None:
             assert first._session.recalls.giving(handle.ino)
             kernel.forgotten.set()
         assert kernel.asked == 2
+
+    with_two_mounts(scene)
+
+
+def test_a_late_answer_for_a_page_does_not_pass_by_the_recall_of_a_later_lease() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, theirs = await looked_at(truth, first, second)
+        ask, answered, arrives = first._session._ask, trio.Event(), trio.Event()
+
+        async def late_and_without_a_lease(*arguments: Any, **how: Any) -> Any:
+            del first._session._ask
+            answer = await ask(*arguments, **how)
+            msgspec.structs.force_setattr(answer.body, "lease_term", 0)
+            answered.set()
+            await arrives.wait()
+            return answer
+
+        async def fill() -> None:
+            assert bytes(await first.read(handle, 0, 5, held=True)) == b"new"
+
+        first._session._ask = late_and_without_a_lease  # type: ignore[method-assign]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fill)
+            await answered.wait()
+            await second.write(theirs, 0, b"new")
+            await first.getattr(handle.ino)
+            first.caches(Slow())
+            async with recalled(first, second, handle.ino):
+                arrives.set()
 
     with_two_mounts(scene)
 
