@@ -38,6 +38,7 @@ class Closing:
         self._now_ns = now_ns
         session.exclusive.surrender = self.surrender
         session.exclusive.give_up = self.give_up
+        session.exclusive.kept = self.kept
         self._journal.give = self.give
         self._journal.seal_open = self.seal_open
         local.changing = self._changing
@@ -244,6 +245,14 @@ class Closing:
         for file in files:
             file.exclusive = file.late = False
         return True
+
+    def kept(self) -> Sequence[int]:
+        """Sync: the files that stay leased exclusively under a new leader, because they have something that is not
+        brought. All others are so no more: who writes to them next asks."""
+        for file in self._files:
+            if file.idle_data:
+                file.exclusive = file.late = False
+        return [file.ino for file in self._files if file.exclusive]
 
     async def sync(self, deadline: float) -> None:
         """Return when everything that was changed here has arrived, as far as it was leased exclusively."""

@@ -49,6 +49,7 @@ class Exclusive:
         self.reclaim_after_s = RECLAIM_AFTER_S
         self.surrender: Callable[[Optional[Collection[int]], float], Awaitable[Sequence[int]]] = self._drain
         self.give_up: Callable[[], bool] = lambda: True  # all open files; False: one of them has what is not brought
+        self.kept: Callable[[], Sequence[int]] = tuple  # gives up all but those, and returns them
 
     async def _drain(self, inos: Optional[Collection[int]], deadline: float) -> Sequence[int]:
         await self._session.journal.drain(deadline)
@@ -99,6 +100,6 @@ class Exclusive:
                 if error.code is not Code.TIMEOUT:
                     raise
                 log.warning("changes made here cannot be brought to a new leader yet: %s", error)
-                await self._session.keep(journal.inos(), deadline)
+                await self._session.keep([*{*journal.inos(), *self.kept()}], deadline)
         if self.term == term:
             self.term = named
