@@ -204,12 +204,12 @@ class Closing:
         files = [file for file in self._files if in_journal(file) and (inos is None or file.ino in inos)]
         self._turns.recalled(files)
         try:
-            while True:  # once, but for what waited in a buffer of appends
+            while True:  # once, but for what waited in a buffer of appends, or was not taken by chunk servers
                 for file in filter(_owed, files):
                     self._journal.add_data(file, self._written_ns(file), carry=True)
                 await self._journal.drain(deadline)
                 await self._turns.until_changed(files, deadline)
-                if not any(map(_owed, files)):
+                if not any([_owed(file) or file.journaled for file in files]):  # another recall may have put it there
                     break
             for file in files:
                 error = file.ledger.last if file.dirty else None
