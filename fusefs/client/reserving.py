@@ -37,7 +37,7 @@ class Reserving:
         None. Until ``unreserve``, once for each, nobody does. With ``carry`` it may travel with its commit instead."""
         if (file.running and not file.reserved) or file.requests or file.dead is not None:
             return None
-        if not file.placed:
+        if not file.placed or self._committer.doubts(file):  # or an append might be made twice
             return None
         pieces = file.dirty.between(file.taken if file.reserved else 0, generation)
         first = one_group(pieces, generation)
