@@ -139,13 +139,10 @@ class Committer:
     async def _whole(self, file: File, chunk: int, runs: Sequence[Run], deadline: float) -> tuple[Attr, Run]:
         """One run of all that a chunk has, and gets; and the attributes as of what it has: of the service, whose data
         version the journal may be ahead of."""
-        start = chunk * BLOCK_BYTES_MAX
-        attr, extents = await self._reader.committed(
-            file.ino, start, start + BLOCK_BYTES_MAX, deadline, journal=True
-        )
-        end = max(runs[-1].end, min(attr.size, start + BLOCK_BYTES_MAX))
         pieces = [Piece(run.start, b"".join(run.parts), 0, 0) for run in runs]
-        return attr, Run(start, end, await self._reader.assemble(pieces, extents, start, end, deadline))
+        attr, parts = await self._reader.overlaid(file.ino, chunk, pieces, deadline)
+        start = chunk * BLOCK_BYTES_MAX
+        return attr, Run(start, start + sum(map(len, parts)), parts)
 
     async def _store(self, group: Group, deadline: float) -> None:
         group.touched = await self._writer.put(group.encoded, deadline)
@@ -412,16 +409,16 @@ class Committer:
         attr = (await self._session.query(GetAttr(file.ino), AttrResult, deadline, journal=True)).attr
         if not attr.size % BLOCK_BYTES_MAX:
             return
-        start, end = attr.size - attr.size % BLOCK_BYTES_MAX, attr.size
-        attr, extents = await self._reader.committed(file.ino, start, end, deadline, journal=True)
-        whole = Run(start, end, await self._reader.assemble([], extents, start, end, deadline))
+        attr, whole = await self._whole(file, chunking.chunk_of(attr.size), (), deadline)
+        if not whole.parts:  # it was cut meanwhile
+            return
         encoded = await self._codec.encode([whole.parts])
         touched = await self._writer.put(encoded, deadline)
         self.rewrites += 1
         commit = Commit(
             file.ino,
-            tuple(chunking.extents_of(start, encoded[0].block, encoded[0].length)),
-            end,
+            tuple(chunking.extents_of(whole.start, encoded[0].block, encoded[0].length)),
+            whole.end,
             file.mtime_ns,
             touched.epoch,
             base_version=attr.data_version,

@@ -326,6 +326,21 @@ class Reader:
         """Return the bytes of [offset, end) in parts, for a rewrite."""
         return await self._gather(plan(pieces, extents, offset, end), True, deadline)
 
+    async def overlaid(self, ino: int, chunk: int, pieces: Sequence[Piece], deadline: float) -> tuple[Attr, list[Buffer]]:
+        """Return all bytes of a chunk in parts, with ``pieces`` over what the service has, and the attributes as of
+        that; on behalf of the journal. What others replace meanwhile may be gone when it is fetched, as in ``read``."""
+        start, stop = chunk * BLOCK_BYTES_MAX, (chunk + 1) * BLOCK_BYTES_MAX
+        missed: Optional[list[Extent]] = None
+        while True:
+            attr, extents = await self.committed(ino, start, stop, deadline, journal=True)
+            end = max(pieces[-1].end if pieces else start, min(attr.size, stop))
+            try:
+                return attr, await self.assemble(pieces, extents, start, end, deadline)
+            except FsError as error:
+                if error.code is not Code.IO or extents == missed:
+                    raise
+                missed = extents
+
     async def _gather(self, segments: Sequence[Segment], whole: bool, deadline: float) -> list[Buffer]:
         """Have the bytes of each segment; blocks come in parallel."""
         wanted = [segment for segment in segments if segment.extent is not None]

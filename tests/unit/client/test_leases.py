@@ -40,11 +40,10 @@ from node.wire.codec import Codec
 from node.wire.errors import Code, FsError
 from node.wire.limits import LEASES_PER_SESSION_MAX, RECLAIM_AFTER_S, SESSION_LEASE_S
 from node.wire.types import ROOT_INO
-from storage.api import Put
 from tests.harness import LONG
 from tests.seeded import run_seeded
 
-from .world import Reply, World, _reply_of, _roundtrip, always, contents
+from .world import Reply, World, _reply_of, _roomy, _roundtrip
 
 META = Codec(api.CATALOGUE)
 NAMES = [b"a", b"b", b"c"]
@@ -108,6 +107,9 @@ class Duties:
 
     def room_bytes(self) -> int:
         return 1 << 30
+
+    def with_capacity(self, results: Sequence[api.Result]) -> tuple[api.Result, ...]:
+        return tuple(map(_roomy, results))
 
 
 class Call:
@@ -686,33 +688,6 @@ def test_a_new_leader_does_not_wait_for_a_session_that_its_mount_has_given_up() 
         begin = trio.current_time()
         await names_of(second)
         assert trio.current_time() - begin < SESSION_LEASE_S / 2
-
-    with_two_mounts(scene)
-
-
-def test_no_file_stays_ours_that_a_new_leader_is_not_told_of() -> None:
-    """Where the journal cannot be brought in time. Else what is appended later comes over what others have appended."""
-
-    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
-        truth.world.log_data = False
-        await change_here(first, b"a")
-        log, attr = await first.create(ROOT_INO, b"log", 0o600, os.O_WRONLY | os.O_APPEND, 0, 0)
-        other, _ = await first.create(ROOT_INO, b"other", 0o600, os.O_WRONLY, 0, 0)
-        await trio.sleep(SESSION_LEASE_S)
-        await first.write(log, 0, b"1")
-        await first.fsync(log)
-        truth.world.store.before.append(always(Put, Code.UNREACHABLE))
-        await first.write(other, 0, b"waits")
-        await first.flush(other)
-        truth.elect()
-        await trio.sleep(SESSION_LEASE_S)
-        truth.world.store.before.clear()
-        theirs = await second.open(attr.ino, os.O_WRONLY | os.O_APPEND)
-        await second.write(theirs, 0, b"2")
-        await second.fsync(theirs)
-        await first.write(log, 0, b"3")
-        await first.syncfs()
-        assert await contents(second, attr.ino) == b"123"
 
     with_two_mounts(scene)
 

@@ -1,0 +1,124 @@
+"""What a mount has taken from programs outlasts servers that are away, and arrives once, whoever wants it meanwhile."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from typing import Any
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from fusefs.client.volume import Volume
+from metadata import api
+from node.wire.errors import Code, FsError
+from node.wire.limits import EXTENTS_PER_CHUNK_MIN, REQUEST_TIMEOUT_S, SESSION_LEASE_S
+from node.wire.types import ROOT_INO
+from storage.api import Get, Put
+
+from .test_leases import Truth, change_here, with_two_mounts
+from .world import Gate, World, always, contents, own_directory, submits
+
+APPEND = os.O_WRONLY | os.O_APPEND
+
+
+def test_no_file_stays_ours_that_a_new_leader_is_not_told_of() -> None:
+    """Where the journal cannot be brought in time. Else what is appended later comes over what others have appended."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.world.log_data = False
+        await change_here(first, b"a")
+        log, attr = await first.create(ROOT_INO, b"log", 0o600, APPEND, 0, 0)
+        other, _ = await first.create(ROOT_INO, b"other", 0o600, os.O_WRONLY, 0, 0)
+        await trio.sleep(SESSION_LEASE_S)
+        await first.write(log, 0, b"1")
+        await first.fsync(log)
+        truth.world.store.before.append(always(Put, Code.UNREACHABLE))
+        await first.write(other, 0, b"waits")
+        await first.flush(other)
+        truth.elect()
+        await trio.sleep(SESSION_LEASE_S)
+        truth.world.store.before.clear()
+        theirs = await second.open(attr.ino, APPEND)
+        await second.write(theirs, 0, b"2")
+        await second.fsync(theirs)
+        await first.write(log, 0, b"3")
+        await first.syncfs()
+        assert await contents(second, attr.ino) == b"123"
+
+    with_two_mounts(scene)
+
+
+def test_what_several_recalls_wait_for_is_not_given_up() -> None:
+    """As those of one leader and the next do. Each must not take the other's new attempt for the end."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        async def look() -> None:
+            while truth.world.store.before:
+                with suppress(FsError):
+                    await second.getattr(attr.ino)
+                await trio.sleep(1.0)
+
+        truth.world.log_data = False
+        await change_here(first, b"a")
+        handle, attr = await first.create(ROOT_INO, b"photo", 0o600, os.O_WRONLY, 0, 0)
+        await first.syncfs()
+        await trio.sleep(SESSION_LEASE_S)
+        truth.world.store.before.append(always(Put, Code.UNREACHABLE))
+        await first.write(handle, 0, b"the only copy")
+        await first.release(handle)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(look)
+            await trio.sleep(3.0)
+            truth.elect()
+            await trio.sleep(150.0)
+            truth.world.store.before.clear()
+        assert await contents(second, attr.ino) == b"the only copy"
+
+    with_two_mounts(scene)
+
+
+async def test_an_append_in_doubt_is_not_made_again_by_the_journal(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount(write_through=True) as volume:
+        handle, attr = await volume.create(await own_directory(volume), b"log", 0o600, APPEND, 0, 0)
+        await volume.syncfs()
+        await volume.write(handle, 0, b"once")
+        world.store.before.append(always(Put, Code.UNREACHABLE))
+        world.member.before.append(Gate(submits(api.Commit)))
+        with pytest.raises(FsError):
+            await volume.fsync(handle)
+        await trio.sleep(1.0)
+        world.store.before.clear()  # the file's own task tries again, and its commit is not answered
+        await trio.sleep(REQUEST_TIMEOUT_S + 10.0)
+        world.member.before.clear()
+        await volume.fsync(handle)
+        await volume.write(handle, 0, b"O", flags=os.O_WRONLY)
+        await volume.write(handle, 0, b", and on")
+        assert await contents(volume, attr.ino) == b"Once, and on"
+
+
+@pytest.mark.parametrize("flags", [os.O_WRONLY, APPEND])
+async def test_a_chunk_is_rewritten_though_others_replace_it_meanwhile(flags: int, autojump_clock: object) -> None:
+    """What came with the log is gone as soon as nothing references it."""
+    world = World(log_data=True)
+    async with world.mount(write_through=True) as first, world.mount(write_through=True) as second:
+        theirs, attr = await second.create(ROOT_INO, b"f", 0o600, os.O_WRONLY, 0, 0)
+        for number in range(EXTENTS_PER_CHUNK_MIN):
+            await second.write(theirs, 3 * number, b"%3d" % number)
+        size = 3 * EXTENTS_PER_CHUNK_MIN
+
+        async def overwrite(request: Any) -> None:
+            if isinstance(request, Get) and world.store.before:
+                world.store.before.clear()
+                await second.write(theirs, 0, b"x" * size)
+
+        def without_bytes(query: Any) -> Any:
+            return [replace(one, data=()) if isinstance(one, api.Extents) else one for one in answer(query)]
+
+        answer, world.machine.query = world.machine.query, without_bytes  # type: ignore[method-assign, assignment]
+        world.store.before.append(overwrite)
+        await first.write(await first.open(attr.ino, flags), size, b"!")
+        assert not world.store.before
+        assert await contents(second, attr.ino) == b"x" * size + b"!"
