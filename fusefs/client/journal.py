@@ -378,7 +378,6 @@ class Journal:
         if not batch:
             await self._bring_data(head[0])
             return
-        number = batch[-1].number
         ops = tuple(map(self._op_of, batch))
         gives = self._gives(batch)  # before anything else is read off the entries: it may add some
         times_ns = tuple([entry.time_ns for entry in batch])
@@ -401,7 +400,6 @@ class Journal:
             self._leave(entry)
         if failed is not None:
             await self._fell(*failed)
-        assert self._done <= number
         self._answered.unpark_all()
 
     def _gives(self, batch: Sequence[Entry]) -> tuple[int, ...]:

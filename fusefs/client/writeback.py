@@ -99,7 +99,8 @@ class WriteBack:
         file, append = handle.file, bool(flags & os.O_APPEND)
         if flags & os.O_DSYNC or (append and not handle.direct) or append != (file.append_base is not None):
             return False  # without direct I/O the kernel may have put it elsewhere in its pages
-        return file.exclusive and not (file.late or file.recalls or self._unwritten.full or self._closing.ahead(file))
+        waits = file.late or file.recalls or self._unwritten.full or self._closing.ahead(file)
+        return file.exclusive and file.dead is None and not waits
 
     def take(self, file: File, pieces: Sequence[tuple[int, bytes]]) -> None:
         """Sync: the same as ``write``, after one for which it ``follows``."""
