@@ -9,21 +9,24 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Optional
 
 import trio
+from msgspec.structs import replace
 
 from fusefs.client.blocks import SMALL_BLOCK_BYTES, Blocks
 from fusefs.client.chunking import chunk_of
 from fusefs.client.codec import join
 from fusefs.client.dirty import Piece
-from fusefs.client.facts import extents_in
+from fusefs.client.facts import NO_END, extents_in
 from fusefs.client.files import File
 from fusefs.client.handles import Handle
 from fusefs.client.neighbours import FILE_BYTES_MAX, Neighbours
 from fusefs.client.readplan import Segment, plan
 from fusefs.client.session import Session
 from metadata.api import Attr, Extent, Extents, GetExtents
+from metadata.extents import clip
 from node.wire.errors import Code, FsError
 from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, COMPACT_EXTENTS_MIN
 from node.wire.types import Buffer
@@ -212,18 +215,18 @@ class Reader:
         held: bool = False,
     ) -> tuple[Attr, list[Extent]]:
         """As ``extents``, as the service has it, which what leases say may be ahead of; of what lies beyond, up to
-        ``until``, as much as comes by itself. ``journal``: as in Session.read."""
-        extents: list[Extent] = []
-        at, until = offset, max(until, end)
-        while True:
-            query = GetExtents(ino, at, until - at)
-            page = await self._session.query(query, Extents, deadline, journal=journal, held=held)
-            extents.extend(page.extents)
-            if not page.more or not page.extents:
-                return page.attr, extents
-            at = page.extents[-1].offset + page.extents[-1].length
-            if at >= end:
-                return page.attr, extents
+        ``until``, as much as comes by itself. ``journal``: as in Session.read.
+
+        It may take several answers, between which others write. The data version is that of the first then: a commit
+        that is based on it is refused, and does not bring back what they have replaced."""
+        until = max(until, end)
+        ask = partial(self._session.query, kind=Extents, deadline=deadline, journal=journal, held=held)
+        page = await ask(GetExtents(ino, offset, until - offset))
+        extents, version = list(page.extents), page.attr.data_version
+        while page.more and page.extents and (at := page.extents[-1].offset + page.extents[-1].length) < end:
+            page = await ask(GetExtents(ino, at, until - at))
+            extents += clip(page.extents, at, NO_END)
+        return replace(page.attr, data_version=version), extents
 
     async def chunks(self, ino: int, chunks: Sequence[int], deadline: float) -> dict[int, tuple[Attr, list[Extent]]]:
         """Return ``extents`` of each of these chunks, on behalf of the journal; many are asked for in one question."""

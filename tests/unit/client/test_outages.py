@@ -122,3 +122,25 @@ async def test_a_chunk_is_rewritten_though_others_replace_it_meanwhile(flags: in
         await first.write(await first.open(attr.ino, flags), size, b"!")
         assert not world.store.before
         assert await contents(second, attr.ino) == b"x" * size + b"!"
+
+
+async def test_what_is_put_together_from_several_answers_brings_nothing_old_back(autojump_clock: object) -> None:
+    """Bytes that are still in the log come with the extents, so a chunk may take several answers."""
+    world = World(log_data=True)
+    async with world.mount(write_through=True) as first, world.mount(write_through=True) as second:
+        theirs, attr = await second.create(ROOT_INO, b"f", 0o600, os.O_WRONLY, 0, 0)
+        pages = [bytes([number]) * 4096 for number in range(EXTENTS_PER_CHUNK_MIN + 1)]
+        for number, page in enumerate(pages[:-1]):
+            await second.write(theirs, 4096 * number, page)
+
+        async def overwrite(request: Any) -> None:
+            if isinstance(request, api.Read) and any(getattr(query, "offset", 0) for query in request.queries):
+                asked.append(request)
+                if len(asked) == 2:  # the first were counted, these are read
+                    await second.write(theirs, 0, b"new")
+
+        asked: list[api.Read] = []
+        world.member.before.append(overwrite)
+        await first.write(await first.open(attr.ino, os.O_WRONLY), 4096 * EXTENTS_PER_CHUNK_MIN, pages[-1])
+        assert first.statistics()["write_back"]["rewrites"]
+        assert await contents(second, attr.ino) == b"new" + b"".join(pages)[3:]
