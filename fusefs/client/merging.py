@@ -34,10 +34,11 @@ def older(
 class Merging:
     """One question that need not wait. What it says of the inodes in ``pending`` is older than what is known here."""
 
-    __slots__ = ("_leases", "_pending")
+    __slots__ = ("_leases", "_directory", "_pending")
 
-    def __init__(self, leases: Leases, pending: frozenset[int]) -> None:
+    def __init__(self, leases: Leases, directory: int, pending: frozenset[int]) -> None:
         self._leases = leases
+        self._directory = directory
         self._pending = pending
 
     def older(self, ticket: Ticket, results: Sequence[api.Result]) -> bool:
@@ -46,7 +47,10 @@ class Merging:
         return not self._pending.isdisjoint(inos) or self._leases.overtaken(ticket, inos)
 
     def known(self, reply: api.ReadReply) -> api.ReadReply:
-        """A listing without the attributes of what is changed here."""
+        """A listing without the attributes of what is changed here. Of the directory the answer counts as overtaken:
+        where the names that were changed here have been forgotten meanwhile it must not be taken for all there is."""
+        if self._directory in self._pending:
+            self._leases.arrived((self._directory,))
         results = [self._without(result) if isinstance(result, api.Entries) else result for result in reply.results]
         return replace(reply, results=tuple(results))
 
@@ -75,4 +79,4 @@ def merging(
     if record is None or record.complete or (isinstance(query, api.Lookup) and query.name in record.names):
         return None
     pending = journal.inos()
-    return Merging(leases, frozenset(pending)) if len(pending) <= PENDING_MAX else None
+    return Merging(leases, directory, frozenset(pending)) if len(pending) <= PENDING_MAX else None

@@ -87,6 +87,24 @@ async def test_a_listing_that_comes_late_brings_nothing_back() -> None:
     world.check()
 
 
+async def test_nor_where_the_directory_has_been_forgotten_meanwhile() -> None:
+    """For lack of room, or because a batch was answered without a lease."""
+    world = World(alone=True)
+    parent = await filled(world)
+    gate = Gate(is_listing)
+    world.member.after.append(gate)
+    async with world.mount() as volume:
+        volume._session.journal.delay_s = 1000.0
+        await made(volume, parent, OLD)
+        await trio.testing.wait_all_tasks_blocked()  # now it has inode numbers
+        await made(volume, parent, *range(OLD + 1, OLD + prefetch.MISSES))
+        await gate.reached.wait()
+        volume._session.leases.facts.drop(parent)
+        gate.opened.set()
+        await trio.testing.wait_all_tasks_blocked()
+        assert set(await list_all(volume, parent)) == set(map(name_of, range(OLD + prefetch.MISSES)))
+
+
 @pytest.mark.parametrize("seed", range(20))
 async def test_answers_that_come_late_never_lie(seed: int, autojump_clock: object) -> None:
     """Look-ups, listings and changes of two programs, each answer as late as it likes, against a set of names."""
