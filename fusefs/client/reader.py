@@ -329,7 +329,9 @@ class Reader:
         """Return the bytes of [offset, end) in parts, for a rewrite."""
         return await self._gather(plan(pieces, extents, offset, end), True, deadline)
 
-    async def overlaid(self, ino: int, chunk: int, pieces: Sequence[Piece], deadline: float) -> tuple[Attr, list[Buffer]]:
+    async def overlaid(
+        self, ino: int, chunk: int, pieces: Sequence[Piece], deadline: float
+    ) -> tuple[Attr, list[Buffer]]:
         """Return all bytes of a chunk in parts, with ``pieces`` over what the service has, and the attributes as of
         that; on behalf of the journal. What others replace meanwhile may be gone when it is fetched, as in ``read``."""
         start, stop = chunk * BLOCK_BYTES_MAX, (chunk + 1) * BLOCK_BYTES_MAX

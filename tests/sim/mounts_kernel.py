@@ -9,15 +9,16 @@ from typing import TYPE_CHECKING, Any, Optional
 
 import trio
 
+from fusefs.client.handles import Handle
 from fusefs.client.volume import Volume
-from fusefs.mount.pages import LOOK_S, READ_S
+from fusefs.mount.pages import LOOK_S, PAGES_S, READ_S
 from metadata import api
 from node.wire.errors import Code, FsError
 from tests.unit.client.test_leases import META, Call, Link
 from tests.unit.client.world import Reply, _roundtrip
 
 if TYPE_CHECKING:
-    from tests.sim.mounts_world import Sea
+    from tests.sim.troubles import Troubled
 
 FORGET_S = (0.0, 0.001, 0.01, 0.2)  # how long a kernel may take to forget something
 
@@ -26,7 +27,7 @@ class Wire(Link):
     """One mount's connection. What the leader sends is delivered in the order in which it was sent. Recalls are looked
     at on arrival and answers some time later; by a mount that is stopped, when it goes on."""
 
-    def __init__(self, truth: Sea, number: int) -> None:
+    def __init__(self, truth: Troubled, number: int) -> None:
         super().__init__(truth, number)
         self.stopped_until_s = 0.0
         self.away_until_s = 0.0  # chunk servers are, for this mount: its journal has to wait
@@ -227,3 +228,46 @@ class Kernel:
             self._attrs.pop(ino, None)
         believed = any(self.name(name) is not None for name in names)  # also that there is none
         return not believed and not any(ino in self._mapped for ino in inos)
+
+
+class MappingKernel(Kernel):
+    """One in which programs change mapped pages. It writes them back when they say so, or before it forgets them."""
+
+    def __init__(self, wire: Wire, volume: Volume) -> None:
+        super().__init__(wire, volume)
+        self._changed: dict[int, tuple[Handle, int, bytes]] = {}  # file -> through what, where, the page
+        self._writing: dict[int, trio.Event] = {}
+        self.refused: dict[Handle, FsError] = {}  # what the next msync(2) tells
+
+    def changes(self, handle: Handle, offset: int, page: bytes) -> None:
+        self._changed[handle.ino] = handle, offset, page
+
+    async def write_back(self, ino: int) -> None:
+        if ino in self._writing:
+            await self._writing[ino].wait()
+        if ino in self._changed:
+            done = self._writing[ino] = trio.Event()
+            self._wire.truth.nursery.start_soon(self._write, *self._changed.pop(ino))
+            await done.wait()
+
+    async def _write(self, handle: Handle, offset: int, page: bytes) -> None:
+        await self._wire.running()
+        try:
+            await self._volume.write(handle, offset, page, paged=True)
+        except FsError as error:
+            self.refused[handle] = error
+        finally:
+            self._writing.pop(handle.ino).set()
+
+    async def forget(self, inos: Collection[int]) -> None:
+        await super().forget(inos)
+        with trio.move_on_after(PAGES_S):
+            for ino in inos:
+                await self.write_back(ino)
+
+    async def forget_all(self) -> None:
+        await super().forget_all()
+        await self.forget(list(self._changed))
+
+    def yields(self, ino: int) -> bool:
+        return super().yields(ino) and ino not in self._changed

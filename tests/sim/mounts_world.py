@@ -25,25 +25,21 @@ from metadata.state.machine import Outcome
 from node.wire.errors import Code, FsError
 from node.wire.limits import LEASES_PER_SESSION_MAX
 from node.wire.types import ROOT_INO
-from tests.seeded import run_seeded
 from tests.sim.checkers import Violation
-from tests.sim.mounts_kernel import Wire
 from tests.sim.mounts_programs import BYTES, DATA, LINKS, NAMES, SIZE, Mount
 from tests.sim.registers import History, Key
-from tests.unit.client.test_leases import Truth
+from tests.sim.troubles import Troubled, judged
 
 TASKS = 2  # of each mount
-TICK_S = 0.25
 WORK_S, SETTLE_S = 1000.0, 60.0  # nobody waits for ever
 
 
-class Sea(Truth):
+class Sea(Troubled):
     """The leader, its successors, all mounts and the truth."""
 
     def __init__(self, rng: random.Random, nursery: trio.Nursery, loss: float, mounts: int) -> None:
-        super().__init__(rng, nursery, loss)
+        super().__init__(rng, nursery, loss, mounts)
         self.history = History()
-        self.wires = [Wire(self, number) for number in range(mounts)]
         self.mounts = [Mount(self, wire, nursery) for wire in self.wires]
         self.changed: dict[int, dict[Key, None]] = {}  # session -> what it has changed by itself
         self.newest: dict[Key, int] = {}  # which session the newest value is of, where that changed it by itself
@@ -58,7 +54,7 @@ class Sea(Truth):
         self.sized: dict[int, set[int]] = {}  # and what sizes it has given files that way
         self.leasing.table._max = rng.choice((LEASES_PER_SESSION_MAX, LEASES_PER_SESSION_MAX, 10))
         self.leasing.table._contend_s = rng.choice((0.0, 0.05, 0.3))
-        self.counts = {"local": 0, "written": 0, "batches": 0, "crossed": 0, "fenced": 0, "stopped": 0}
+        self.counts.update(dict.fromkeys(("local", "written", "batches", "crossed", "fenced"), 0))
         grant = self.leasing.grant
 
         def granted(session: int, inos: Collection[int], *, journal: bool = False) -> Any:
@@ -72,10 +68,6 @@ class Sea(Truth):
         self.next += 1
         return self.next
 
-    def _notify(self, peer: bytes, message: Any) -> bool:
-        self.wires[int(peer)].sent(message)
-        return True
-
     # --- what happens -------------------------------------------------------------------------------------------
 
     async def prepare(self) -> None:
@@ -83,43 +75,6 @@ class Sea(Truth):
         for mount in self.mounts:
             await mount.volume.start()
             mount.homes = [(await mount.volume.mkdir(ROOT_INO, b"of" + mount.wire.peer, 0o755, 0, 0)).ino]
-
-    async def tick(self) -> None:
-        while True:
-            await trio.sleep(TICK_S)
-            self.leasing.look_after()
-
-    async def stop_some(self) -> None:
-        """Mounts are stopped now and then, mostly for less than a lease."""
-        while True:
-            await trio.sleep(self.rng.expovariate(0.3))
-            wire = self.rng.choice(self.wires)
-            for_s = self.rng.choice((0.1, 0.5, 2.0, 8.0, 20.0)) * self.rng.random()
-            wire.stopped_until_s = max(wire.stopped_until_s, trio.current_time() + for_s)
-            self.counts["stopped"] += 1
-
-    async def fill_some(self) -> None:
-        """The leader's disk is full now and then: then it takes what a journal brings, and promises nothing more."""
-        while True:
-            await trio.sleep(self.rng.expovariate(0.3))
-            self.node.full = True
-            try:
-                await trio.sleep(self.rng.choice((0.1, 2.0)) * self.rng.random())
-            finally:
-                self.node.full = False
-
-    async def take_servers_away(self) -> None:
-        """What mounts have changed by themselves cannot be brought for a while, also for more than a lease."""
-        while True:
-            await trio.sleep(self.rng.expovariate(0.2))
-            wire = self.rng.choice(self.wires)
-            for_s = self.rng.choice((1.0, 5.0, 20.0)) * self.rng.random()
-            wire.away_until_s = max(wire.away_until_s, trio.current_time() + for_s)
-
-    async def fail_over(self, elections: int) -> None:
-        for _ in range(elections):
-            await trio.sleep(self.rng.uniform(0.2, 6.0))
-            self.elect()
 
     def apply(self, data: bytes) -> Outcome:
         machine = self.world.machine
@@ -225,11 +180,6 @@ class Sea(Truth):
             return None
         return result.attr.size if stat.S_ISREG(result.attr.mode) else 0
 
-    def fence_of(self, session: int) -> int:
-        """How often a session was fenced, which its mount may not know yet."""
-        known = self.world.machine.session(session)
-        return 0 if known is None else known.fence
-
     def doomed(self, ino: int, value: int) -> None:
         """What a program has written is lost: it was refused, or its mount is fenced and will hear of it."""
         self.failed.add(value)
@@ -328,13 +278,4 @@ async def _play(number: int, crowded: bool) -> dict[str, int]:
 def play(number: int, *, crowded: bool = False) -> dict[str, int]:
     """Play one schedule; return how often things happened. Raises Violation. ``crowded``: three mounts work on the
     same two files."""
-    violations: list[Violation] = []
-    try:
-        return run_seeded(number, _play, number, crowded)
-    except* Violation as group:
-        found: BaseException = group
-        while isinstance(found, BaseExceptionGroup):
-            found = found.exceptions[0]
-        assert isinstance(found, Violation)
-        violations.append(found)
-    raise violations[0]
+    return judged(number, _play, number, crowded)

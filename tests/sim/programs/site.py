@@ -1,0 +1,280 @@
+"""The leader, chunk servers and mounts that programs work on, and one schedule of that."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any, Protocol, TypeVar
+from unittest import mock
+
+import trio
+
+from fusefs.client import codec
+from fusefs.client.handles import Handle
+from fusefs.client.options import ClientOptions
+from fusefs.client.volume import Volume
+from metadata.server.locking import LockNotices
+from metadata.state.machine import Outcome
+from node.wire.errors import Code, FsError
+from node.wire.limits import (
+    DIRTY_BYTES_MAX, KIB, LEASE_CACHE_BYTES, LEASES_PER_SESSION_MAX, MIB, RECLAIM_AFTER_S, REQUEST_TIMEOUT_S,
+)  # fmt: skip
+from node.wire.types import ROOT_INO
+from tests.sim.checkers import require
+from tests.sim.mounts_kernel import MappingKernel, Wire
+from tests.sim.programs.states import States
+from tests.sim.troubles import Troubled, judged
+
+PROGRAMS = 2  # of each mount
+ROUNDS = 10  # of each program
+WORK_S, SETTLE_S = 10_000.0, 300.0  # nobody waits for ever
+RETRIED_S = 60.0  # by then what could not be written back was tried again
+ALL_BYTES = 16 * MIB  # no file gets as long
+ENDED = frozenset({Code.IO, Code.UNKNOWN_SESSION, Code.FENCED})  # what a fence leads to
+MAY_HAPPEN = frozenset({Code.TIMEOUT, Code.NO_SPACE, Code.STALE, Code.NOT_FOUND})
+
+T = TypeVar("T")
+
+
+class Model(Protocol):
+    """A checker, as far as a site needs it."""
+
+    def fenced(self, mount: int) -> None: ...
+
+
+class Machine:
+    """A mount and its kernel."""
+
+    def __init__(self, site: Site, wire: Wire) -> None:
+        self.site, self.wire, self.rng = site, wire, site.rng
+        self.number = int(wire.peer)
+        self.fences = 0
+        options = ClientOptions(
+            request_timeout_s=site.timeout_s,
+            lease_bytes_max=self.rng.choice((LEASE_CACHE_BYTES, LEASE_CACHE_BYTES, 5000)),
+            dirty_bytes_max=self.rng.choice((DIRTY_BYTES_MAX, DIRTY_BYTES_MAX, 200 * KIB)),
+            cache_bytes_max=self.rng.choice((64 * MIB, 100 * KIB)),
+        )
+        self.volume = wire.volume = Volume(
+            site.nursery, {1: wire}, site.world.dial, mount="/m", options=options, now_ns=site.world.clock,
+            random_bytes=site.world.random_bytes,
+        )  # fmt: skip
+        self.kernel = MappingKernel(wire, self.volume)
+        self.volume.caches(self.kernel)
+        self.volume.losses(partial(site.lost, self))
+        self.session = self.volume._session
+        self.session.journal.delay_s = self.rng.choice((0.01, 0.1, 1.0, 5.0))
+        self.session.exclusive.reclaim_after_s = self.rng.choice((0.0, 0.0, RECLAIM_AFTER_S))
+        site.nursery.start_soon(wire.deliver)
+
+    def acts(self) -> Sequence[Callable[[], Awaitable[None]]]:
+        """What its programs do, each as often as it is named."""
+        raise NotImplementedError
+
+    @property
+    def sound(self) -> bool:
+        """Whether it knows of every fence against it."""
+        known = self.site.world.machine.session(self.session.standing)
+        return known is not None and known.fence == self.session._fence
+
+    def since(self) -> Callable[[], bool]:
+        """Return what tells whether it has been sound from now until then."""
+        sound, fences = self.sound, self.fences
+        return lambda: sound and fences == self.fences
+
+    def at(self, what: str) -> str:
+        return f"{trio.current_time():.4f} s, mount {self.number}, {what}"
+
+    async def work(self) -> None:
+        """One program."""
+        for _ in range(ROUNDS):
+            await trio.sleep(self.rng.choice(self.site.pauses_s) * self.rng.random())
+            act = self.rng.choice(self.acts())
+            await self.wire.running()
+            fences = self.fences if self.sound else -1
+            try:
+                await act()
+            except FsError as error:
+                self.site.counts[error.code.name] += 1
+                expected = error.code in MAY_HAPPEN or (error.code in ENDED and fences != self.fences)
+                require(expected, "no error without a reason", self.at(act.__name__), error)
+
+    @asynccontextmanager
+    async def opened(self, ino: int, flags: int, owner: int = 0) -> AsyncIterator[Handle]:
+        await self.wire.running()
+        handle = await self.volume.open(ino, flags)
+        try:
+            yield handle
+            await self.wire.running()
+            await self.volume.flush(handle, owner)
+        finally:
+            await self.volume.release(handle)  # noqa: ASYNC102  nobody cancels a program here
+
+    async def breathe(self) -> None:
+        if self.rng.random() < 0.3:
+            await trio.sleep(self.rng.choice((0.001, 0.05, 0.5)) * self.rng.random())
+        await self.wire.running()
+
+    async def rename(self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0) -> None:
+        """By who has heard of all that was lost: else the first renaming of such a file is refused."""
+        self.volume._writeback.untold.clear()
+        await self.volume.rename(parent, name, new_parent, new_name, flags)
+
+    async def change(
+        self, model: States[T], story: str, foretell: Callable[[T], T], change: Callable[[], Awaitable[object]]
+    ) -> None:
+        """Make a change whose turn it is, where it is known what it is made to."""
+        await self.wire.running()
+        if model.unsure or model.spoiled:
+            return
+        sound, number = self.since(), model.begin(self.number, foretell, self.at(story))
+        self.site.counts["changes"] += 1
+        try:
+            await change()
+        except FsError as error:
+            model.failed(self.number, ended=error.code in ENDED and not sound())
+            raise
+        if sound():
+            model.made(number)
+        else:
+            model.failed(self.number, ended=True)
+
+
+class Site(Troubled):
+    """The leader, chunk servers, and all mounts."""
+
+    machines: Sequence[Machine]
+
+    def __init__(self, rng: random.Random, nursery: trio.Nursery) -> None:
+        super().__init__(rng, nursery, rng.choice((0.0, 0.0, 0.05)), rng.choice((2, 2, 3)))
+        self.leasing.table._contend_s = rng.choice((0.0, 0.05, 0.3))
+        self.leasing.table._max = rng.choice((LEASES_PER_SESSION_MAX, LEASES_PER_SESSION_MAX, 10))
+        self.timeout_s = rng.choice((REQUEST_TIMEOUT_S, REQUEST_TIMEOUT_S, 4.0))
+        self.pauses_s = rng.choice(((0.0, 0.01, 0.1), (0.01, 0.1, 1.0), (0.1, 1.0, 12.0)))
+        often = self.stop_some, self.take_servers_away, self.stop_servers
+        seldom = self.pass_epochs, self.fill_some, self.fill_servers
+        self.troubles = [one for one in (*often, *seldom) if rng.random() < (0.4 if one in often else 0.2)]
+        self.home = 0  # the directory that all work in
+        self._away_until_s = 0.0  # chunk servers are
+        self._notices = LockNotices(self.leasing.push)
+
+    def models(self) -> Iterable[Model]:
+        raise NotImplementedError
+
+    def given_up(self, machine: Machine, ino: int) -> None:
+        """A sound mount has given up bytes that it had taken."""
+        raise NotImplementedError
+
+    async def prepare(self) -> None:
+        for machine in self.machines:
+            await machine.volume.start()
+        self.home = (await self.machines[0].volume.mkdir(ROOT_INO, b"home", 0o755, 0, 0)).ino
+
+    def apply(self, data: bytes) -> Outcome:
+        state = self.world.machine
+        outcome = state.apply(state.applied + 1, 1, data)
+        self.leasing.applied(outcome)
+        self._notices.applied(outcome)
+        for machine in self.machines:
+            if machine.session.id in outcome.fenced:
+                self.fenced(machine)
+        return outcome
+
+    def fenced(self, machine: Machine) -> None:
+        self.counts["fenced"] += 1
+        machine.fences += 1
+        for model in self.models():
+            model.fenced(machine.number)
+
+    def lost(self, machine: Machine, ino: int) -> None:
+        if machine.sound:
+            self.given_up(machine, ino)
+
+    # --- troubles of chunk servers ------------------------------------------------------------------------------
+
+    def slow_servers(self) -> None:
+        """Chunk servers take their time."""
+        lags_s = self.rng.choice(((0.0,), (0.0, 0.001, 0.01), (0.001, 0.05, 0.5)))
+
+        async def lag(request: Any) -> None:
+            await trio.sleep(self.rng.choice(lags_s) * self.rng.random())
+            if trio.current_time() < self._away_until_s:
+                raise FsError(Code.UNREACHABLE, "away")
+
+        self.world.store.before.append(lag)
+        self.world.store.after.append(lag)
+
+    async def stop_servers(self) -> None:
+        """Now and then they are away, also for longer than anybody waits."""
+        try:
+            while True:
+                await trio.sleep(self.rng.expovariate(0.2))
+                self._away_until_s = trio.current_time() + self.rng.choice((0.5, 5.0, 50.0)) * self.rng.random()
+                self.counts["away"] += 1
+                await trio.sleep_until(self._away_until_s)
+        finally:
+            self._away_until_s = 0.0
+
+    async def fill_servers(self) -> None:
+        """Now and then they are full, of which mounts were not warned."""
+        try:
+            while True:
+                await trio.sleep(self.rng.expovariate(0.2))
+                self.world.store.full = True
+                self.counts["full"] += 1
+                await trio.sleep(self.rng.choice((0.5, 5.0)) * self.rng.random())
+                self.world.store.full = False
+        finally:
+            self.world.store.full = False
+
+    async def pass_epochs(self) -> None:
+        """What was put long ago has to be touched again before it is committed."""
+        while True:
+            await trio.sleep(self.rng.expovariate(0.5))
+            self.world.advance_epoch()
+            self.counts["epochs"] += 1
+
+    # --- one schedule -------------------------------------------------------------------------------------------
+
+    async def work(self) -> None:
+        self.slow_servers()
+        async with trio.open_nursery() as disturbing:
+            for trouble in self.troubles:
+                disturbing.start_soon(trouble)
+            disturbing.start_soon(self.fail_over, self.rng.choice((0, 1, 3, 8)))
+            async with trio.open_nursery() as programs:
+                for machine in [*self.machines] * PROGRAMS:
+                    programs.start_soon(machine.work)
+            disturbing.cancel_scope.cancel()
+        self.world.store.before.clear()
+        self.world.store.after.clear()
+
+    async def settle(self) -> None:
+        """At last everything has arrived."""
+        await trio.sleep(RETRIED_S)
+        for machine in self.machines:
+            require(machine.sound, "a mount comes back", machine.at("at the end"))
+            await machine.volume.syncfs()
+        self.world.check()
+
+
+async def _play(kind: type[Site], number: int) -> Counter[str]:
+    async with trio.open_nursery() as nursery:
+        site = kind(random.Random(number), nursery)
+        await site.prepare()
+        nursery.start_soon(site.tick)
+        with trio.fail_after(WORK_S):
+            await site.work()
+        with trio.fail_after(SETTLE_S):
+            await site.settle()
+        nursery.cancel_scope.cancel()
+    return site.counts
+
+
+def play(kind: type[Site], number: int) -> Counter[str]:
+    """Play one schedule; return how often things happened. Raises Violation."""
+    with mock.patch.object(codec, "THREAD_BYTES_MIN", 1 << 30):  # the clock would jump ahead of a thread
+        return judged(number, _play, kind, number)

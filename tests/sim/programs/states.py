@@ -1,0 +1,124 @@
+"""What programs may be shown of something that they change one at a time. Mounts are numbers here.
+
+A mount is *sound* while it knows of every fence against it. What it does otherwise, and what it had done before without
+a sync and unseen by others, may be lost: as a suffix.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Generic, Optional, TypeVar
+
+from tests.sim.checkers import require
+
+T = TypeVar("T")
+
+NOBODY = -1
+
+
+class States(Generic[T]):
+    """All that it has been, in order."""
+
+    def __init__(self, first: T, maker: int) -> None:
+        self.states = [first]
+        self.floor = 0  # what begins now sees no state before this one
+        self.unsure = False  # which state the next change would be made to
+        self.spoiled = False  # a change has failed, and may be made at any time, or a part of it
+        self.loose = False  # one of the exceptions holds: what a fence takes need not be a suffix
+        self.unknown = False  # nothing can be said of it any more
+        self._stories = ["made"]
+        self._makers = [maker]
+        self._safe = 0  # no fence takes this one back
+        self._changing: Optional[tuple[int, Callable[[T], T]]] = None
+
+    # --- changes ------------------------------------------------------------------------------------------------
+
+    def begin(self, mount: int, change: Callable[[T], T], story: str) -> int:
+        """A change begins; return the number of its state."""
+        self._changing = mount, change
+        return self._add(mount, change(self.states[-1]), story)
+
+    def _add(self, mount: int, state: T, story: str) -> int:
+        self.states.append(state)
+        self._stories.append(story)
+        self._makers.append(mount)
+        return len(self.states) - 1
+
+    def made(self, number: int) -> None:
+        """It has returned on a mount that was sound all the time."""
+        self._changing = None
+        if not self.unsure:
+            self.floor = max(self.floor, number)
+            if self._makers[number - 1] != self._makers[number]:
+                self._secure(number - 1)
+
+    def failed(self, mount: int, *, ended: bool) -> None:
+        """It has failed, or its mount was not sound. ``ended``: it will not be made later."""
+        self.spoiled |= not ended
+        self.fenced(mount)
+        self._changing = self._changing if self.spoiled else None
+
+    def synced(self, mount: int, number: int) -> None:
+        """A sound mount was told that this is durable."""
+        if self._makers[number] == mount:
+            self._secure(number)
+
+    def _secure(self, number: int) -> None:
+        self._safe = max(self._safe, number)
+        self.floor = max(self.floor, number)
+
+    @property
+    def _exposed(self) -> set[int]:
+        """The mounts that have made what may still be lost."""
+        return set(self._makers[self._safe + 1 :])
+
+    def fenced(self, mount: int) -> None:
+        """What this mount has changed may be lost; what another one is changing now is then made to what is left."""
+        if mount not in self._exposed:
+            return
+        self.floor, self.unsure = self._safe, True
+        if self._changing is not None and self._changing[0] != mount:
+            other, change = self._changing
+            for number in range(self._safe, len(self.states) - 1):
+                self._add(other, change(self.states[number]), f"or the same of state {number}")
+
+    # --- looks --------------------------------------------------------------------------------------------------
+
+    def since(self, floor: int) -> list[T]:
+        """The states that may be shown to who began to look at ``floor``; none where that cannot be said."""
+        if self.unknown or (self.loose and (self.unsure or self.spoiled)):
+            return []
+        return self.states[min(floor, self.floor) :]
+
+    def shown(self, mount: int, floor: int, fits: Callable[[T], bool]) -> bool:
+        """A sound mount has shown something. Return whether that fits one of these states, or cannot be judged."""
+        states = self.since(floor)
+        first = len(self.states) - len(states)
+        number = next((number for number, state in enumerate(states, first) if fits(state)), None)
+        if number is None:
+            return not states
+        if not self.spoiled and not (self.unsure and self._makers[number] == mount):
+            self.floor = max(self.floor, number)
+            if self._makers[number] != mount and self._recalls(fits, number):
+                self._secure(number)
+        return True
+
+    def _recalls(self, fits: Callable[[T], bool], number: int) -> bool:
+        """Whether a look by another mount has had this state brought."""
+        return True
+
+    def found(self, mount: int, state: T, where: str) -> None:
+        """A sound mount has read all of it while nobody changed it: it is as it was at some moment, and goes on so."""
+        states = self.since(self.floor)
+        require(not states or state in states, "what is lost is a suffix", where, self.story(self.floor))
+        if self.unsure:
+            self._safe = self.floor = self._add(NOBODY, state, f"{where}: found")
+            self.unsure = False
+        elif mount not in self._exposed:
+            self._safe = self.floor = len(self.states) - 1
+
+    def story(self, floor: int) -> str:
+        """The changes around a floor, for a person."""
+        floor = min(floor, self.floor)
+        lines = [f"\n{'>' if at == floor else ' '}{at} {story}" for at, story in enumerate(self._stories)]
+        return "".join(lines[max(floor - 8, 0) :][:60])

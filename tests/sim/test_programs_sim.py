@@ -1,0 +1,72 @@
+"""What programs are told holds, whatever happens to mounts, leaders and chunk servers (``tests/sim/programs``). Some
+rules are also taken out once, and the checkers must notice."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+import pytest
+import trio
+
+from fusefs.client.closing import Closing
+from fusefs.client.exclusive import Exclusive
+from fusefs.client.journal import Journal
+from fusefs.client.locking import Locking
+from tests.harness import LONG, seed
+from tests.sim.checkers import Violation
+from tests.sim.programs.contents import Shelf
+from tests.sim.programs.site import Site, play
+from tests.sim.programs.tree import Garden
+
+SCHEDULES = 2000 if LONG else 15
+SEEDS = 200  # for a rule that is missing
+
+
+@pytest.mark.timeout(7200)
+@pytest.mark.parametrize("kind", [Shelf, Garden])
+def test_programs_find_what_they_were_told(kind: type[Site]) -> None:
+    base = seed("programs")
+    counts: Counter[str] = Counter()
+    for number in range(base, base + SCHEDULES):
+        try:
+            counts.update(play(kind, number))
+        except BaseException:
+            print(f"this schedule alone: SEED={number}")
+            raise
+    print(dict(counts))
+    assert counts["changes"] > 100, counts
+
+
+@pytest.mark.parametrize("kind", [Shelf, Garden])
+def test_a_schedule_is_its_seeds(kind: type[Site]) -> None:
+    assert play(kind, 1) == play(kind, 1) != play(kind, 2)
+
+
+async def nothing(*_: object, **how: object) -> None:
+    await trio.lowlevel.checkpoint()
+
+
+WEAKENINGS: dict[str, tuple[type[Site], Callable[[pytest.MonkeyPatch], None]]] = {
+    "bring bytes before the acknowledgement": (Shelf, lambda patch: patch.setattr(Exclusive, "recalled", nothing)),
+    "bring names before the acknowledgement": (Garden, lambda patch: patch.setattr(Exclusive, "recalled", nothing)),
+    "hand locks over": (Shelf, lambda patch: patch.setattr(Locking, "hand_over", lambda *_: None)),
+    "ask where a file ends": (Shelf, lambda patch: patch.setattr(Closing, "size", lambda *_: 0)),
+    "take open files along": (Garden, lambda patch: patch.setattr(Closing, "seal_open", lambda *_: None)),
+    "wait for the journal": (Garden, lambda patch: patch.setattr(Journal, "concerns", lambda *_: False)),
+}
+FIRST: dict[str, int] = {}  # where it does not take long
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("without", WEAKENINGS)
+def test_each_rule_is_needed(without: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    (kind, weaken), first = WEAKENINGS[without], FIRST.get(without, 0)
+    weaken(monkeypatch)
+    for number in range(first, first + SEEDS):
+        try:
+            play(kind, number)
+        except Violation as violation:
+            print(f"seed {number}: {violation}")
+            return
+    pytest.fail(f"nothing was noticed in {SEEDS} schedules without: {without}")

@@ -1,0 +1,89 @@
+"""What simulated mounts have to live with: leaders come and go, mounts are stopped, servers are away or full."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+import trio
+
+from tests.seeded import run_seeded
+from tests.sim.checkers import Violation
+from tests.sim.mounts_kernel import Wire
+from tests.unit.client.test_leases import Truth
+
+TICK_S = 0.25
+
+T = TypeVar("T")
+
+
+class Troubled(Truth):
+    """The leader, its successors, and the wires of so many mounts."""
+
+    def __init__(self, rng: random.Random, nursery: trio.Nursery, loss: float, mounts: int) -> None:
+        super().__init__(rng, nursery, loss)
+        self.wires = [Wire(self, number) for number in range(mounts)]
+        self.counts: Counter[str] = Counter()
+
+    def _notify(self, peer: bytes, message: Any) -> bool:
+        self.wires[int(peer)].sent(message)
+        return True
+
+    def fence_of(self, session: int) -> int:
+        """How often a session was fenced, which its mount may not know yet."""
+        known = self.world.machine.session(session)
+        return 0 if known is None else known.fence
+
+    async def tick(self) -> None:
+        while True:
+            await trio.sleep(TICK_S)
+            self.leasing.look_after()
+
+    async def stop_some(self) -> None:
+        """Mounts are stopped now and then, mostly for less than a lease."""
+        while True:
+            await trio.sleep(self.rng.expovariate(0.3))
+            wire = self.rng.choice(self.wires)
+            for_s = self.rng.choice((0.1, 0.5, 2.0, 8.0, 20.0)) * self.rng.random()
+            wire.stopped_until_s = max(wire.stopped_until_s, trio.current_time() + for_s)
+            self.counts["stopped"] += 1
+
+    async def fill_some(self) -> None:
+        """The leader's disk is full now and then: then it takes what a journal brings, and promises nothing more."""
+        while True:
+            await trio.sleep(self.rng.expovariate(0.3))
+            self.node.full = True
+            self.counts["full"] += 1
+            try:
+                await trio.sleep(self.rng.choice((0.1, 2.0)) * self.rng.random())
+            finally:
+                self.node.full = False
+
+    async def take_servers_away(self) -> None:
+        """What mounts have changed by themselves cannot be brought for a while, also for more than a lease."""
+        while True:
+            await trio.sleep(self.rng.expovariate(0.2))
+            wire = self.rng.choice(self.wires)
+            for_s = self.rng.choice((1.0, 5.0, 20.0)) * self.rng.random()
+            wire.away_until_s = max(wire.away_until_s, trio.current_time() + for_s)
+
+    async def fail_over(self, elections: int) -> None:
+        for _ in range(elections):
+            await trio.sleep(self.rng.uniform(0.2, 6.0))
+            self.elect()
+
+
+def judged(seed: int, main: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    """Run on simulated time. Raises the first Violation, in whichever task it was found."""
+    violations: list[Violation] = []
+    try:
+        return run_seeded(seed, main, *arguments)
+    except* Violation as group:
+        found: BaseException = group
+        while isinstance(found, BaseExceptionGroup):
+            found = found.exceptions[0]
+        assert isinstance(found, Violation)
+        violations.append(found)
+    raise violations[0]
