@@ -32,6 +32,7 @@ ENTRY_COST = 300  # bytes of bookkeeping for a cached block
 FETCHES_AHEAD_MAX, AHEAD_BYTES_MAX = 4096, 256 * MIB  # whole blocks under way; beyond, nothing is fetched on suspicion
 PARTS_MAX = 4  # pieces of one block; then it comes whole: sparse readers lose 4 %, dense ones gain 40 % (measured)
 PARTS_HERE_MAX = 8  # where it lies on this host, because the next piece costs less there
+PIECES_HERE_BYTES = 1 * MIB
 WATCHED_MAX = 1024  # blocks whose pieces are counted
 
 
@@ -97,7 +98,8 @@ class Blocks:
         self.short = self._fetcher.short
         self._fetches: dict[bytes, _Fetch] = {}
         self._parts: OrderedDict[bytes, int] = OrderedDict()  # block -> pieces of it that were fetched
-        self.cache = BlockCache(cache_bytes_max)
+        self._pieces_here = BlockCache(min(PIECES_HERE_BYTES, cache_bytes_max // 16) if short_circuit else 0)
+        self.cache = BlockCache(cache_bytes_max - self._pieces_here.bytes_max)
 
     def came(self, block: bytes, plain: bytes) -> None:
         """The bytes of a block came with an answer about extents."""
@@ -218,13 +220,15 @@ class Blocks:
         return memoryview(piece)[offset - start : offset - start + length]
 
     async def _piece(self, block: bytes, start: int, length: int, block_length: int, deadline: float) -> Buffer:
-        """Return one piece, which is kept like a small block."""
+        """Return one piece, which is kept like a small block. Of those that lie on this host the last few only: the
+        kernel has them too, and memory that was never used costs a sixth of the read."""
         key = block + (start // PIECE_BYTES).to_bytes(1, "big")
-        piece = self.cache.get(key)
+        cache = self._pieces_here if self.short.knows(block) else self.cache
+        piece = cache.get(key)
         if piece is None:
             self._count_part(block, block_length)
             piece = await self._fetcher.fetch(Wanted(block, start, length, block_length), deadline)
-            self.cache.put(key, piece)
+            cache.put(key, piece)
         return piece
 
     def _count_part(self, block: bytes, block_length: int) -> None:
@@ -281,7 +285,7 @@ class Blocks:
 
     def statistics(self) -> dict[str, Any]:
         return {
-            "cache_bytes": self.cache.bytes,
+            "cache_bytes": self.cache.bytes + self._pieces_here.bytes,
             "cache_hits": self.cache.hits,
             "cache_misses": self.cache.misses,
             "fetching": len(self._fetches),
