@@ -24,6 +24,7 @@ from node.rpc.context import Transport
 from node.rpc.link import AnyTransport
 from node.rpc.security import CurveKeys, Security
 from node.wire.catalogue import Catalogue
+from node.wire.codec import codec_of
 from storage import api as storage_api
 
 
@@ -37,6 +38,7 @@ class Dialer:
         self._nursery = nursery
         self._cluster = cluster
         self._keys = keys
+        codec_of(storage_api.CATALOGUE)  # now, and not while the first read waits
 
     async def member(self, peer: Peer, on_notify: Callable[[Any], None]) -> Connection:
         """Connect to a metadata member, which may push messages."""

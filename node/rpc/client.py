@@ -25,7 +25,7 @@ from node.rpc.link import AnyTransport
 from node.rpc.security import Security
 from node.wire import frames, hello
 from node.wire.catalogue import Catalogue, Method
-from node.wire.codec import Codec, encode
+from node.wire.codec import codec_of, encode
 from node.wire.errors import Code, FsError, ProtocolError
 from node.wire.frames import Header, Kind
 from node.wire.limits import (
@@ -104,7 +104,7 @@ class Connection:
         self.address = address
         self.peer_incarnation = b""
         self.failure: FsError | None = None  # why the peer will not have us, while it will not
-        self._codec = Codec(catalogue)
+        self._codec = codec_of(catalogue)
         self._cluster = cluster_id
         self._on_notify = on_notify
         self._link = transport.client_link(address, security or Security.plain(), self)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -58,3 +59,9 @@ class Codec:
     def reply_decoder(self, number: int) -> StructDecoder[Any] | None:
         """The decoder of a method's reply, None for a one-way method."""
         return self._replies.get(number)
+
+
+@cache
+def codec_of(catalogue: Catalogue) -> Codec:
+    """The one that all connections of a process share: making it takes milliseconds."""
+    return Codec(catalogue)
