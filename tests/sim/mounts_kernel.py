@@ -31,12 +31,17 @@ class Wire(Link):
         super().__init__(truth, number)
         self.stopped_until_s = 0.0
         self.away_until_s = 0.0  # chunk servers are, for this mount: its journal has to wait
-        self._send, self._coming = trio.open_memory_channel[tuple[float, trio.Event | api.Recall]](1_000_000)
+        self.silent_until_s = 0.0  # the mount runs, and nothing passes
+        self._breaks = 0  # of the connection
+        self._calls: list[trio.CancelScope] = []
+        self._send, self._coming = trio.open_memory_channel[tuple[float, int, trio.Event | api.Recall]](1_000_000)
 
     async def deliver(self) -> None:
-        async for at_s, what in self._coming:
+        async for at_s, breaks, what in self._coming:
             await trio.sleep_until(at_s)
-            await self.running()
+            await self._passing()
+            if breaks != self._breaks:
+                continue
             if isinstance(what, trio.Event):
                 what.set()
             else:
@@ -45,7 +50,19 @@ class Wire(Link):
 
     def sent(self, what: trio.Event | api.Recall) -> None:
         """The leader sends something."""
-        self._send.send_nowait((self.arrival_s(), what))
+        if self.connected:
+            self._send.send_nowait((self.arrival_s(), self._breaks, what))
+
+    def cut(self) -> None:
+        """The connection breaks, with all that is on its way, until it is ``connected`` again."""
+        self.connected = False
+        self._breaks += 1
+        for call in self._calls:
+            call.cancel()
+
+    async def _passing(self) -> None:
+        while not self.runs or trio.current_time() < self.silent_until_s:
+            await trio.sleep_until(max(self.stopped_until_s, self.silent_until_s))
 
     async def running(self) -> None:
         """Return when the mount is not stopped."""
@@ -58,12 +75,23 @@ class Wire(Link):
         return trio.current_time() >= self.stopped_until_s
 
     async def call(self, request: Any, data: Any = (), *, timeout_s: float) -> Reply:
-        request = _roundtrip(META, request)
+        with trio.CancelScope() as scope:
+            self._calls.append(scope)
+            try:
+                if self.connected:
+                    return await self._call(_roundtrip(META, request), timeout_s)
+            finally:
+                self._calls.remove(scope)
+        await trio.sleep(min(timeout_s, 0.05))
+        await self.running()
+        raise FsError(Code.UNREACHABLE, "cut off")
+
+    async def _call(self, request: Any, timeout_s: float) -> Reply:
         with trio.move_on_after(timeout_s):
             await trio.sleep(self.lag_s())
             if isinstance(request, api.Submit) and request.journal:
                 await trio.sleep_until(self.away_until_s)
-            await self.running()
+            await self._passing()
             call = Request(request, self.peer, self)
             self.truth.serve(call)
             await call.arrived.wait()

@@ -17,16 +17,19 @@ from fusefs.client.handles import Handle
 from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
 from metadata.server.locking import LockNotices
+from metadata.state.command import CommandKind, ExpireSession, encode_command
 from metadata.state.machine import Outcome
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
     DIRTY_BYTES_MAX, KIB, LEASE_CACHE_BYTES, LEASES_PER_SESSION_MAX, MIB, RECLAIM_AFTER_S, REQUEST_TIMEOUT_S,
+    SESSION_LEASE_S,
 )  # fmt: skip
 from node.wire.types import ROOT_INO
 from tests.sim.checkers import require
 from tests.sim.mounts_kernel import MappingKernel, Wire
 from tests.sim.programs.states import States
 from tests.sim.troubles import Troubled, judged
+from tests.unit.client.test_leases import Call
 
 PROGRAMS = 2  # of each mount
 ROUNDS = 10  # of each program
@@ -54,6 +57,7 @@ class Machine:
         self.fences = 0
         options = ClientOptions(
             request_timeout_s=site.timeout_s,
+            leases=self.rng.random() < 0.9,
             lease_bytes_max=self.rng.choice((LEASE_CACHE_BYTES, LEASE_CACHE_BYTES, 5000)),
             dirty_bytes_max=self.rng.choice((DIRTY_BYTES_MAX, DIRTY_BYTES_MAX, 200 * KIB)),
             cache_bytes_max=self.rng.choice((64 * MIB, 100 * KIB)),
@@ -154,11 +158,12 @@ class Site(Troubled):
         self.leasing.table._max = rng.choice((LEASES_PER_SESSION_MAX, LEASES_PER_SESSION_MAX, 10))
         self.timeout_s = rng.choice((REQUEST_TIMEOUT_S, REQUEST_TIMEOUT_S, 4.0))
         self.pauses_s = rng.choice(((0.0, 0.01, 0.1), (0.01, 0.1, 1.0), (0.1, 1.0, 12.0)))
-        often = self.stop_some, self.take_servers_away, self.stop_servers
-        seldom = self.pass_epochs, self.fill_some, self.fill_servers
+        often = self.stop_some, self.cut_some, self.take_servers_away, self.stop_servers
+        seldom = self.expire_some, self.pass_epochs, self.fill_some, self.fill_servers
         self.troubles = [one for one in (*often, *seldom) if rng.random() < (0.4 if one in often else 0.2)]
         self.home = 0  # the directory that all work in
         self._away_until_s = 0.0  # chunk servers are
+        self._heard_s = [0.0] * len(self.wires)
         self._notices = LockNotices(self.leasing.push)
 
     def models(self) -> Iterable[Model]:
@@ -179,7 +184,7 @@ class Site(Troubled):
         self.leasing.applied(outcome)
         self._notices.applied(outcome)
         for machine in self.machines:
-            if machine.session.id in outcome.fenced:
+            if machine.session.id in outcome.fenced or machine.session.standing in outcome.ended:
                 self.fenced(machine)
         return outcome
 
@@ -192,6 +197,35 @@ class Site(Troubled):
     def lost(self, machine: Machine, ino: int) -> None:
         if machine.sound:
             self.given_up(machine, ino)
+
+    def serve(self, call: Call) -> None:
+        self._heard_s[int(call.peer)] = trio.current_time()
+        super().serve(call)
+
+    # --- troubles of mounts -------------------------------------------------------------------------------------
+
+    async def cut_some(self) -> None:
+        """Mounts run on without a way to the leader, and are told so or not."""
+        while True:
+            await trio.sleep(self.rng.expovariate(0.3))
+            wire, for_s = self.rng.choice(self.wires), self.rng.choice((0.1, 2.0, 25.0)) * self.rng.random()
+            if self.rng.random() < 0.5:
+                wire.silent_until_s = max(wire.silent_until_s, trio.current_time() + for_s)
+                continue
+            wire.cut()
+            try:
+                await trio.sleep(for_s)
+            finally:
+                wire.connected = True
+
+    async def expire_some(self) -> None:
+        """Sessions that are not heard of end as soon as their leases have."""
+        while True:
+            await trio.sleep(1.0)
+            for machine in self.machines:
+                if self._heard_s[machine.number] < trio.current_time() - SESSION_LEASE_S - 1.0:
+                    command = ExpireSession(machine.session.id)
+                    self.node.propose(encode_command(CommandKind.EXPIRE_SESSION, self.world.clock(), command), _ignore)
 
     # --- troubles of chunk servers ------------------------------------------------------------------------------
 
@@ -259,6 +293,10 @@ class Site(Troubled):
             require(machine.sound, "a mount comes back", machine.at("at the end"))
             await machine.volume.syncfs()
         self.world.check()
+
+
+def _ignore(outcome: object, error: object) -> None:
+    """Nobody waits for this entry."""
 
 
 async def _play(kind: type[Site], number: int) -> Counter[str]:

@@ -97,7 +97,8 @@ class Gardener(Machine):
         states, where = self._tree.since(floor), self.at(f"reading {tag}")
         if sound() and all(tag in nodes for nodes in states):
             self._tree.saw(self.number, floor, lambda nodes: nodes.get(tag, GONE).xattr == xattr, where, "xattr")
-            if len({nodes[tag].data for nodes in states}) <= 2:  # else it may show a part of each
+            versions = {nodes[tag].data for nodes in states}
+            if len(versions) <= 1 or data in versions:  # a read that meets a write may show a part of it
                 self._tree.saw(self.number, floor, lambda nodes: nodes.get(tag, GONE).data == data, where)
         return Node(attr.mode, data, xattr)
 
