@@ -118,6 +118,11 @@ class File(Struct, eq=False):
         """Whether there is nothing to write back, and nobody about to."""
         return not self.dirty.bytes and not self.running and not self.requests and not self.wishes
 
+    @property
+    def concluded(self) -> bool:
+        """Whether nothing that was written here can come after what others write from now on."""
+        return self.private or self.dead is not None or not (self.dirty or self.running)
+
     def reserve(self, generation: int) -> None:
         """The journal has taken what is dirty up to a generation."""
         self.running = True

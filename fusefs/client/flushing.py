@@ -136,8 +136,8 @@ class Flushing:
         except FsError as error:
             request.error = error
             file.stuck = error.code is Code.TIMEOUT
-            if request.written and not self._committer.doubts(file):
-                self._unwritten.refused(file, request.written, error)
+            if request.written:
+                self._unwritten.refused(file, request.written)
             self._unwritten.failed(file, error)
         except Exception:
             request.error = FsError(Code.IO, "write-back failed unexpectedly")

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any, Optional, Protocol
 import trio
 
 from fusefs.client.batching import BATCH_OPS, SAME, Data, Entry, Growth, Unit, gather
+from fusefs.client.ledger import PASSING
 from metadata import api
 from node.wire.errors import Code, FsError
 from node.wire.limits import INO_RANGE_MAX, JOURNAL_LAG_S, JOURNAL_STILL_S, SUBMIT_OPS_MAX
@@ -48,8 +49,6 @@ RETRY_S = 0.2
 FULL_S = 3.0  # by then another member leads, whose disk may have room
 INOS = min(4096, INO_RANGE_MAX)
 INOS_LOW = 1024
-
-_PASSING = {Code.OVERLOADED, Code.TIMEOUT, Code.RETRY, Code.UNREACHABLE, Code.NOT_LEADER, Code.SHUTTING_DOWN}
 
 
 class Channel(Protocol):
@@ -433,7 +432,7 @@ class Journal:
                 log.warning("data of inode %d is not written back: %s", file.ino, error)
                 if file.dirty and file.dead is None:
                     file.exclusive = True  # also where the lease was to be given back with it
-                    if error.code in _PASSING:
+                    if error.code in PASSING:
                         file.written = file.dirty.bytes  # names need not wait for it any longer, but a recall does
         if self._entries and self._entries[0] is entry:
             self._leave(entry)

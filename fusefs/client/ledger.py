@@ -10,7 +10,15 @@ from typing import Optional
 
 from msgspec import Struct
 
-from node.wire.errors import FsError
+from node.wire.errors import Code, FsError
+
+# Errors of write-back after which others wait for the next attempt, instead of going on without the bytes
+PASSING = frozenset(
+    {
+        Code.OVERLOADED, Code.TIMEOUT, Code.RETRY, Code.UNREACHABLE, Code.NOT_LEADER, Code.SHUTTING_DOWN,
+        Code.STALE_EPOCH, Code.VERSION_MISMATCH, Code.LEASES_GONE,
+    }
+)  # fmt: skip
 
 
 class Ledger(Struct, eq=False):

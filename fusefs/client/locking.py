@@ -1,7 +1,8 @@
 """Locks of files between all mounts: flock(2) and fcntl(2), kept by the service (metadata.state.locks).
 
 What another mount reads under a lock was written under one, so data written here is committed before a lock is given
-up or weakened. Locks end with the session: whoever had some finds its open files dead.
+up or weakened. While it cannot be the lock is kept: later it would come over what the next holder writes. Locks end
+with the session: whoever had some finds its open files dead.
 
 Where nobody else can see a file before we are asked (``Leases.alone``) and nobody had locks on it, this mount decides
 by itself (``LockTables``), without a word to the service; what was written stays here too, because whoever wants the
@@ -147,7 +148,7 @@ class Locking:
         if exclusive:
             self._writes(handle.ino)
         else:
-            await self._commit(handle)  # it may be weakened
+            await self._commit(handle, (flock, owner))  # it may be weakened
         if not self._decides(handle.ino):
             await self._ask(handle.ino)
             if wait is None:
@@ -178,23 +179,28 @@ class Locking:
             self._settle(handle.ino, (flock, owner))
 
     async def unlock(self, handle: Handle, owner: int, *, flock: bool, low: int, high: int) -> None:
-        """Give up what the owner holds in a range; data written here before is committed first."""
+        """Give up what the owner holds in a range; data written here before is committed first, or the error of that
+        is raised and the lock kept."""
         self._check(handle)
         deadline = self._session.deadline()
-        await self._commit(handle)
+        await self._commit(handle, (flock, owner))
         await self._unlock(handle, (flock, owner), low, high, deadline)
 
-    async def closed(self, handle: Handle, owner: int, deadline: float) -> None:
-        """A process closed a descriptor of this file, and all is flushed: its fcntl locks of the file end. Where this
-        fails now, or at the deadline, ``run`` tries again."""
+    async def closed(self, handle: Handle, owner: int, deadline: float, *, flushed: bool) -> None:
+        """A process closed a descriptor of this file: its fcntl locks of the file end. Where what it wrote could not be
+        ``flushed``, or this fails now or at the deadline, ``run`` tries again."""
         key = False, owner
-        if owner and key in self._owners.get(handle.ino, {}):
-            try:
+        if not owner or key not in self._owners.get(handle.ino, {}):
+            return
+        told = False
+        try:
+            if flushed or handle.file.concluded:
                 await self._unlock(handle, key, 0, END, deadline)
-            except FsError:
+                told = True
+        finally:
+            if not told:
                 self._left.setdefault(handle.ino, {})[key, handle] = None
                 self._untold.set()
-                raise
 
     async def released(self, handle: Handle) -> None:
         """The last descriptor of this handle is closed: what was taken through it ends. Where this fails now ``run``
@@ -228,7 +234,7 @@ class Locking:
             for key, handle in list(left):
                 deadline = self._session.deadline()
                 if handle.file.dead is None:
-                    await self._commit(handle)
+                    await self._commit(handle, key)
                 await self._unlock(handle, key, 0, END, deadline)
                 left.pop((key, handle), None)
                 self._owner(ino, key).handles.discard(handle)
@@ -368,14 +374,14 @@ class Locking:
         if handle.file.incarnation != self._session.incarnation:
             raise FsError(Code.IO, "the session that had this file open has ended")
 
-    async def _commit(self, handle: Handle) -> None:
-        """What is written here is seen by whoever gets the lock next: also where he has to recall the file first."""
+    async def _commit(self, handle: Handle, key: _Key) -> None:
+        """What is written here is seen by whoever gets this owner's lock next: also where he has to recall the file
+        first."""
         file = handle.file
+        if key not in self._owners.get(file.ino, {}):
+            return
         if not file.idle_data and not (file.exclusive and self._decides(file.ino)):
-            try:
-                await self._writeback.flush(handle.file)
-            except FsError as error:
-                log.warning("inode %d: unlocked with data that is not written back: %s", handle.ino, error)
+            await self._writeback.conclude(file)
 
     async def _tell(self, handle: Handle, deadline: float, *ops: api.Op) -> api.Result:
         """The result of the last operation."""

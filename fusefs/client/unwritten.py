@@ -82,10 +82,10 @@ class Unwritten:
 
     # --- what cannot be saved -----------------------------------------------------------------------------------
 
-    def refused(self, file: File, generation: int, error: FsError) -> None:
-        """Sync: a write of this generation returns with an error. If that is final its bytes must not come later: the
-        program knows that it has not written them, and may try again."""
-        if error.code in _LASTING:
+    def refused(self, file: File, generation: int) -> None:
+        """Sync: a write of this generation returns with an error, and nothing of it is under way. Its bytes must not
+        come later: the program may try again, and others write there. But an append that is in doubt is settled."""
+        if not self._committer.doubts(file):
             file.dirty.take_back(generation, appended=file.append_base is not None)
             self.account(file)
 

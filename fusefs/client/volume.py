@@ -398,7 +398,7 @@ class Volume:
             await self._fileio.close(handle)
         except FsError as error:
             failed = error
-        await self.locking.closed(handle, owner, deadline)
+        await self.locking.closed(handle, owner, deadline, flushed=failed is None)
         if failed is not None:
             raise failed
 

@@ -21,6 +21,7 @@ from fusefs.client.commit import Committer
 from fusefs.client.files import File, Files
 from fusefs.client.flushing import Flushing
 from fusefs.client.handles import Handle
+from fusefs.client.ledger import PASSING
 from fusefs.client.options import ClientOptions
 from fusefs.client.streaming import EAGER_BYTES
 from fusefs.client.turns import Turns
@@ -164,11 +165,14 @@ class WriteBack:
     async def _through(self, handle: Handle, written: int) -> None:
         """Commit what was written; an error is told to who wrote it, now. Until then nobody here sees it either: what
         was seen once must be seen by everybody from then on."""
-        with self._turns.writing_through(handle.file):
+        file = handle.file
+        with self._turns.writing_through(file):
             try:
-                await self.flush(handle.file, carry=True, written=written)
+                await self.flush(file, carry=True, written=written)
             except FsError:
-                handle.seen = handle.file.ledger.mark()
+                if written and not file.running:  # it has not come to the file's task
+                    self._unwritten.refused(file, written)
+                handle.seen = file.ledger.mark()
                 raise
 
     async def _page(self, file: File) -> None:
@@ -266,7 +270,7 @@ class WriteBack:
         ``carry``: little data may travel with its commit.
         ``cut``: ops truncate to there; bytes beyond need not be written, and are forgotten when the ops succeed.
         Raises the error of the commit; results of ops may be Failed. The bytes of a failed commit stay dirty, but for
-        those of a write that returns with this error (``written``, its generation), where it is final.
+        those of a write that returns with this error (``written``, its generation).
         When cancelled or timed out the commit goes on, and ops may or may not be executed.
         """
         file.wishes += 1  # or the file might be forgotten when the journal is done with it, and begin anew beside this
@@ -283,6 +287,18 @@ class WriteBack:
         finally:
             file.wishes -= 1
             self._files.settle(file)
+
+    async def conclude(self, file: File) -> None:
+        """Return when nothing that was written before can come over what others write from now on: it is committed, or
+        is before they see the file, or cannot be and is lost. Raises the error of the commit where it may still."""
+        try:
+            await self.flush(file)
+        except FsError as error:
+            if file.concluded:
+                return
+            if error.code in PASSING or file.running:
+                raise
+            self._unwritten.lose(file, error)
 
     async def flush_all(self) -> None:
         """Commit everything written before, of all files; tries all and raises the first error."""

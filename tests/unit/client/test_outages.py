@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import pytest
@@ -18,6 +18,7 @@ from node.wire.types import ROOT_INO
 from storage.api import Get, Put
 
 from .test_leases import Truth, change_here, with_two_mounts
+from .test_locking import both, lock, unlock
 from .world import Gate, World, always, contents, own_directory, submits
 
 APPEND = os.O_WRONLY | os.O_APPEND
@@ -144,3 +145,44 @@ async def test_what_is_put_together_from_several_answers_brings_nothing_old_back
         await first.write(await first.open(attr.ino, os.O_WRONLY), 4096 * EXTENTS_PER_CHUNK_MIN, pages[-1])
         assert first.statistics()["write_back"]["rewrites"]
         assert await contents(second, attr.ino) == b"new" + b"".join(pages)[3:]
+
+
+@pytest.mark.parametrize("ends_by", ["unlock", "close", "release"])
+@pytest.mark.parametrize("through", [True, False])
+async def test_nothing_written_under_a_lock_comes_over_what_the_next_holder_writes(
+    through: bool, ends_by: str, autojump_clock: object
+) -> None:
+    """Neither what write(2) has failed with, nor what it has taken."""
+    world = World()
+    async with world.mount(write_through=through, flush_after_s=100.0) as first, world.mount() as second:
+        one, two = await both(world, first, second)
+        await lock(first, one)
+        world.store.before.append(always(Put, Code.UNREACHABLE))
+        with pytest.raises(FsError) if through else nullcontext():
+            await first.write(one, 0, b"first, and long")
+        with suppress(FsError):
+            await (unlock(first, one) if ends_by == "unlock" else first.flush(one, int(ends_by == "close")))
+        if ends_by != "close":
+            await first.release(one)
+        world.store.before.clear()
+        await lock(second, two, wait=trio.CancelScope())
+        await second.write(two, 0, b"second")
+        await second.fsync(two)
+        await trio.sleep(200.0)
+        assert await contents(second, two.ino) == (b"second" if through else b"second and long")
+
+
+async def test_a_lock_is_not_kept_for_what_a_full_disk_refuses(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as first, world.mount() as second:
+        one, two = await both(world, first, second)
+        await lock(first, one)
+        world.store.full = True
+        await first.write(one, 0, b"first, and long")
+        await unlock(first, one)
+        world.store.full = False
+        await lock(second, two)
+        with pytest.raises(FsError) as caught:
+            await first.fsync(one)
+        assert caught.value.code is Code.NO_SPACE
+        assert await contents(second, two.ino) == b""
