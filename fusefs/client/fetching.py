@@ -11,6 +11,7 @@ there.
 from __future__ import annotations
 
 import logging
+import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple, Optional
@@ -172,7 +173,7 @@ class Fetcher:
             if servers and not race.running:
                 nursery.start_soon(self._enter, race, servers.pop(0), wanted, deadline)
                 race.running += 1
-            with trio.move_on_after(patience_s if servers else deadline - trio.current_time()) as scope:
+            with trio.move_on_at(trio.current_time() + patience_s if servers else deadline) as scope:
                 await race.changed.wait()
             if not scope.cancelled_caught:
                 continue
@@ -182,7 +183,7 @@ class Fetcher:
                 nursery.start_soon(self._enter, race, servers.pop(0), wanted, deadline)
                 race.running += 1
             else:
-                patience_s = deadline - trio.current_time()
+                patience_s = math.inf  # who is asked answers, or fails, by the deadline
 
     def _patience_s(self, length: int) -> float:
         """How long to wait before another server is asked too. Not for what a slow line is still bringing."""

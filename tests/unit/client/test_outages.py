@@ -186,3 +186,19 @@ async def test_a_lock_is_not_kept_for_what_a_full_disk_refuses(autojump_clock: o
             await first.fsync(one)
         assert caught.value.code is Code.NO_SPACE
         assert await contents(second, two.ino) == b""
+
+
+@pytest.mark.parametrize("length", [100, 1 << 20])
+async def test_a_read_that_no_replica_answers_ends_at_its_deadline(length: int, autojump_clock: object) -> None:
+    """Also where the next one is asked when that has just passed."""
+    world = World(servers=3, replicas=3)
+    async with world.mount() as first, world.mount(request_timeout_s=1.0) as second:
+        one, two = await both(world, first, second)
+        await first.write(one, 0, b"x" * (1 << 20))
+        await first.fsync(one)
+        for store in world.stores.values():
+            store.before.append(Gate(lambda request: True))
+        for _ in range(30):  # until second tries are used up
+            with pytest.raises(FsError) as caught:
+                await second.read(two, 4096, length)
+            assert caught.value.code is Code.TIMEOUT
