@@ -92,7 +92,7 @@ class Wire(Link):
             if isinstance(request, api.Submit) and request.journal:
                 await trio.sleep_until(self.away_until_s)
             await self._passing()
-            call = Request(request, self.peer, self)
+            call = Request(request, self.peer, self, trio.current_effective_deadline())
             self.truth.serve(call)
             await call.arrived.wait()
             await trio.sleep(self.lag_s())
@@ -104,10 +104,15 @@ class Wire(Link):
 class Request(Call):
     """One request at the leader; its answer has its place among all that is sent to the mount."""
 
-    def __init__(self, request: Any, peer: bytes, wire: Wire) -> None:
+    def __init__(self, request: Any, peer: bytes, wire: Wire, deadline: float) -> None:
         super().__init__(request, peer)
+        self._deadline = deadline
         self.arrived = trio.Event()
         self._wire = wire
+
+    @property
+    def expired(self) -> bool:  # type: ignore[override]
+        return trio.current_time() >= self._deadline
 
     def reply(self, body: Any) -> None:
         super().reply(body)

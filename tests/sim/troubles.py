@@ -22,8 +22,8 @@ T = TypeVar("T")
 class Troubled(Truth):
     """The leader, its successors, and the wires of so many mounts."""
 
-    def __init__(self, rng: random.Random, nursery: trio.Nursery, loss: float, mounts: int) -> None:
-        super().__init__(rng, nursery, loss)
+    def __init__(self, rng: random.Random, nursery: trio.Nursery, loss: float, mounts: int, replicas: int = 1) -> None:
+        super().__init__(rng, nursery, loss, replicas)
         self.wires = [Wire(self, number) for number in range(mounts)]
         self.counts: Counter[str] = Counter()
 

@@ -135,8 +135,8 @@ class Desk(Machine):
         acts += [self._stream] * self.shelf.streams + [self._store] * self.shelf.maps
         acts += [self._read, self._read, self._stat, self._seek, self._sync]
         async with self._turn(book, exclusive=True) as handle:
-            if contents.unsure or self.rng.random() < 0.2:
-                await self.read_all(book, handle)
+            if contents.unsure or contents.spoiled or self.rng.random() < 0.2:
+                await self.read_all(book, handle, locked=book.flock is not None)
             for _ in range(self.rng.choice((1, 3, 10))):
                 await self.breathe()
                 await self.rng.choice(acts)(book, handle)
@@ -149,14 +149,18 @@ class Desk(Machine):
                 await self.breathe()
                 await self.rng.choice((self._read, self._read, self._stat, self._seek))(book, handle)
 
-    async def read_all(self, book: Book, handle: Handle) -> None:
+    async def read_all(self, book: Book, handle: Handle, *, locked: bool = False) -> None:
         """By whose turn it is."""
         await self.wire.running()
         sound, fences, count = self.since(), self.shelf.counts["fenced"], len(book.contents.states)
         data = bytes(await self.volume.read(handle, 0, ALL_BYTES))
         settled = fences == self.shelf.counts["fenced"] and count == len(book.contents.states)
+        where = self.at(f"inode {book.ino}, all")
         if sound() and settled and not book.contents.spoiled:
-            book.contents.found(self.number, data, self.at(f"inode {book.ino}, all"))
+            book.contents.found(self.number, data, where)
+        elif sound() and settled and locked and not book.contents.unknown:
+            book.contents.decided(data, where)
+            self.shelf.counts["decided"] += 1
 
     # --- looks --------------------------------------------------------------------------------------------------
 
@@ -249,8 +253,12 @@ class Desk(Machine):
             await self.wire.running()
             await self.volume.fsync(handle)
 
-        if page:
-            await self._change(book, handle, f"store at {offset}", lambda state: laid(state, offset, page), store)
+        book.contents.early = True
+        try:
+            if page:
+                await self._change(book, handle, f"store at {offset}", lambda state: laid(state, offset, page), store)
+        finally:
+            book.contents.early = False
 
     async def _scatter(self, book: Book, handle: Handle) -> None:
         """So many pieces that chunks get crowded."""
@@ -405,9 +413,8 @@ class Shelf(Site):
                 target.unknown = target.spoiled = True
 
     def given_up(self, machine: Machine, ino: int) -> None:
-        if any(book.gone and book.ino == ino for book in self.all_books):
-            return
-        require(self.counts["full"] > 0, "nothing is given up", machine.at(f"inode {ino}"))
+        gone = any(book.gone and book.ino == ino for book in self.all_books)
+        require(gone or self.counts["full"] > 0, "nothing is given up", machine.at(f"inode {ino}"))
         for book in self.all_books:
             if book.ino == ino:
                 book.contents.unknown = book.contents.spoiled = True

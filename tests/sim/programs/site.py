@@ -30,6 +30,7 @@ from tests.sim.mounts_kernel import MappingKernel, Wire
 from tests.sim.programs.states import States
 from tests.sim.troubles import Troubled, judged
 from tests.unit.client.test_leases import Call
+from tests.unit.client.world import Store
 
 PROGRAMS = 2  # of each mount
 ROUNDS = 10  # of each program
@@ -153,7 +154,7 @@ class Site(Troubled):
     machines: Sequence[Machine]
 
     def __init__(self, rng: random.Random, nursery: trio.Nursery) -> None:
-        super().__init__(rng, nursery, rng.choice((0.0, 0.0, 0.05)), rng.choice((2, 2, 3)))
+        super().__init__(rng, nursery, rng.choice((0.0, 0.0, 0.05)), rng.choice((2, 2, 3)), rng.choice((1, 1, 3)))
         self.leasing.table._contend_s = rng.choice((0.0, 0.05, 0.3))
         self.leasing.table._max = rng.choice((LEASES_PER_SESSION_MAX, LEASES_PER_SESSION_MAX, 10))
         self.timeout_s = rng.choice((REQUEST_TIMEOUT_S, REQUEST_TIMEOUT_S, 4.0))
@@ -162,7 +163,7 @@ class Site(Troubled):
         seldom = self.expire_some, self.pass_epochs, self.fill_some, self.fill_servers
         self.troubles = [one for one in (*often, *seldom) if rng.random() < (0.4 if one in often else 0.2)]
         self.home = 0  # the directory that all work in
-        self._away_until_s = 0.0  # chunk servers are
+        self._away: list[Store] = []
         self._heard_s = [0.0] * len(self.wires)
         self._notices = LockNotices(self.leasing.push)
 
@@ -230,46 +231,54 @@ class Site(Troubled):
     # --- troubles of chunk servers ------------------------------------------------------------------------------
 
     def slow_servers(self) -> None:
-        """Chunk servers take their time."""
+        """They take their time."""
         lags_s = self.rng.choice(((0.0,), (0.0, 0.001, 0.01), (0.001, 0.05, 0.5)))
 
-        async def lag(request: Any) -> None:
+        async def lag(store: Store, request: Any) -> None:
             await trio.sleep(self.rng.choice(lags_s) * self.rng.random())
-            if trio.current_time() < self._away_until_s:
+            if store in self._away:
                 raise FsError(Code.UNREACHABLE, "away")
 
-        self.world.store.before.append(lag)
-        self.world.store.after.append(lag)
+        for store in self.world.stores.values():
+            store.before[:] = store.after[:] = [partial(lag, store)]
+
+    def _some_servers(self) -> list[Store]:
+        stores = list(self.world.stores.values())
+        return self.rng.sample(stores, self.rng.randint(1, len(stores)))
 
     async def stop_servers(self) -> None:
-        """Now and then they are away, also for longer than anybody waits."""
-        try:
-            while True:
-                await trio.sleep(self.rng.expovariate(0.2))
-                self._away_until_s = trio.current_time() + self.rng.choice((0.5, 5.0, 50.0)) * self.rng.random()
-                self.counts["away"] += 1
-                await trio.sleep_until(self._away_until_s)
-        finally:
-            self._away_until_s = 0.0
+        """Now and then some are away, also for longer than anybody waits."""
+        while True:
+            await trio.sleep(self.rng.expovariate(0.2))
+            self._away = self._some_servers()
+            self.counts["away"] += 1
+            await trio.sleep(self.rng.choice((0.5, 5.0, 50.0)) * self.rng.random())
+            self._away = []
 
     async def fill_servers(self) -> None:
-        """Now and then they are full, of which mounts were not warned."""
-        try:
-            while True:
-                await trio.sleep(self.rng.expovariate(0.2))
-                self.world.store.full = True
-                self.counts["full"] += 1
-                await trio.sleep(self.rng.choice((0.5, 5.0)) * self.rng.random())
-                self.world.store.full = False
-        finally:
-            self.world.store.full = False
+        """Now and then some are full, of which mounts were not warned."""
+        while True:
+            await trio.sleep(self.rng.expovariate(0.2))
+            full = self._some_servers()
+            self.counts["full"] += 1
+            for store in full:
+                store.full = True
+            await trio.sleep(self.rng.choice((0.5, 5.0)) * self.rng.random())
+            for store in full:
+                store.full = False
 
     async def pass_epochs(self) -> None:
-        """What was put long ago has to be touched again before it is committed."""
+        """What was put long ago has to be touched again before it is committed; what nothing references goes as soon
+        as no commit can come for it."""
+        state = self.world.machine
         while True:
             await trio.sleep(self.rng.expovariate(0.5))
             self.world.advance_epoch()
             self.counts["epochs"] += 1
+            for store in self.world.stores.values():
+                old = [block for block, (_, touched) in store.blocks.items() if touched < state.gc_epoch - 1]
+                for block in set(old).difference([block for block, _ in state.blocks_among(old)]):
+                    del store.blocks[block]
 
     # --- one schedule -------------------------------------------------------------------------------------------
 
@@ -283,8 +292,9 @@ class Site(Troubled):
                 for machine in [*self.machines] * PROGRAMS:
                     programs.start_soon(machine.work)
             disturbing.cancel_scope.cancel()
-        self.world.store.before.clear()
-        self.world.store.after.clear()
+        for store in self.world.stores.values():
+            store.before[:] = store.after[:] = []
+            store.full = False
 
     async def settle(self) -> None:
         """At last everything has arrived."""

@@ -24,6 +24,7 @@ class States(Generic[T]):
         self.floor = 0  # what begins now sees no state before this one
         self.unsure = False  # which state the next change would be made to
         self.spoiled = False  # a change has failed, and may be made at any time, or a part of it
+        self.early = False  # the change under way is shown by its own mount sooner than by others: of a mapped page
         self.loose = False  # one of the exceptions holds: what a fence takes need not be a suffix
         self.unknown = False  # nothing can be said of it any more
         self._stories = ["made"]
@@ -97,7 +98,7 @@ class States(Generic[T]):
         number = next((number for number, state in enumerate(states, first) if fits(state)), None)
         if number is None:
             return not states
-        if not self.spoiled and not (self.unsure and self._makers[number] == mount):
+        if not self.spoiled and not ((self.unsure or self.early) and self._makers[number] == mount):
             self.floor = max(self.floor, number)
             if self._makers[number] != mount and self._recalls(fits, number):
                 self._secure(number)
@@ -116,6 +117,11 @@ class States(Generic[T]):
             self.unsure = False
         elif mount not in self._exposed:
             self._safe = self.floor = len(self.states) - 1
+
+    def decided(self, state: T, where: str) -> None:
+        """It was read under a lock that was taken after a change had failed: no more of that must come."""
+        self.floor = self._add(self._makers[-1], state, f"{where}: this has come of it")
+        self.spoiled, self._changing = False, None
 
     def story(self, floor: int) -> str:
         """The changes around a floor, for a person."""

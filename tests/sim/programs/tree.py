@@ -25,6 +25,7 @@ NAMES = tuple(b"%d" % number for number in range(6))
 XATTR = b"user.note"
 LENGTHS = (1, 100, 5000, 20_000)
 NODES_MAX = 24
+DECIDED_S = 2.0  # after its deadline a change is made or never will be
 LINK = Node(stat.S_IFLNK | 0o777, b"target")
 GONE = Node(0, b"not there", b"not there")
 MISSING = (Code.NOT_FOUND, Code.STALE)
@@ -133,9 +134,14 @@ class Gardener(Machine):
         await self.wire.running()
         sound, fences = self.since(), self.garden.counts["fenced"]
         await self._walk(await self._home(), nodes)
-        if sound() and fences == self.garden.counts["fenced"] and not self._tree.spoiled:
+        if not sound() or fences != self.garden.counts["fenced"]:
+            return
+        if not self._tree.spoiled:
             self.garden.counts["suffixes"] += self._tree.unsure and not self._tree.loose
             self._tree.found(self.number, nodes, self.at("survey"))
+        elif not self._tree.unknown and not self.garden.appending:
+            self._tree.decided(nodes, self.at("survey"))
+            self.garden.counts["decided"] += 1
 
     async def _find(self, tag: int) -> int:
         """The inode of a tag, by one of its paths."""
@@ -155,7 +161,9 @@ class Gardener(Machine):
         acts += [self._link, self._cut, self._chmod, self._note, self._close, self._sync]
         async with self.garden.turn, self._closing:
             self._open = {}
-            if self._tree.unsure or self.rng.random() < self.garden.care:
+            if self._tree.spoiled:
+                await trio.sleep(2 * self.site.timeout_s + DECIDED_S)
+            if self._tree.unsure or self._tree.spoiled or self.rng.random() < self.garden.care:
                 await self.survey()
             for _ in range(self.rng.choice((1, 4, 12))):
                 await self.breathe()
@@ -291,7 +299,9 @@ class Gardener(Machine):
             return changed(nodes, tag, data=laid(old, len(old) if flags & os.O_APPEND else offset, data))
 
         story = f"write {len(data)} at {offset} of {tag}, flags {flags}"
+        self.garden.appending = bool(flags & os.O_APPEND)
         await self._change(story, foretell, lambda: self.volume.write(handle, offset, data, flags=flags))
+        self.garden.appending = False
 
     async def _cut(self) -> None:
         if (file := await self._file()) is not None:
@@ -342,6 +352,7 @@ class Garden(Site):
             self.care, self.timeout_s = 1.0, REQUEST_TIMEOUT_S
             self.troubles = [self.take_servers_away] * rng.choice((0, 1))
         self.machines = [Gardener(self, wire) for wire in self.wires]
+        self.appending = False  # or that has failed: an append in doubt is settled whenever that is possible
         self._tags = 0
 
     def new_tag(self) -> int:

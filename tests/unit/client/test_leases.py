@@ -203,9 +203,9 @@ class Link:
 class Truth:
     """The leader, what was ever true, and what everybody must see by now."""
 
-    def __init__(self, rng: random.Random, nursery: trio.Nursery, loss: float) -> None:
+    def __init__(self, rng: random.Random, nursery: trio.Nursery, loss: float, replicas: int = 1) -> None:
         self.rng, self.nursery, self.loss = rng, nursery, loss
-        self.world = World(servers=1, log_data=rng.random() < 0.5)
+        self.world = World(servers=replicas, replicas=replicas, log_data=rng.random() < 0.5)
         nursery.start_soon(self.world.mover.run)
         self.node = Node(self)
         self.leasing = Leasing(self.node, self.world.machine, self._notify)  # type: ignore[arg-type]

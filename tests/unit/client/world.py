@@ -221,7 +221,7 @@ class Store(Faults):
             if self.full and info.block not in self.blocks:
                 codes.append(int(Code.NO_SPACE))
                 continue
-            self.blocks[info.block] = bytes(frame), request.touch_epoch
+            self.blocks[info.block] = bytes(frame), max(request.touch_epoch, self.blocks.get(info.block, (b"", 0))[1])
             codes.append(0)
         table = self.known.news(request.pg_epoch)
         return storage.PutReply(tuple(codes), tuple(int(not code) for code in codes), table=table), []
