@@ -263,5 +263,7 @@ class Closing:
 
 def _owed(file: File) -> bool:
     """Whether a file has bytes that a recall waits for and the journal has not. Not those that came after the lease was
-    given back with a batch: others may be shown the file before them, and nobody is recalled for the journal."""
-    return file.exclusive and file.unsealed > 0 and file.dead is None
+    given back with a batch: others may be shown the file before them, and nobody is recalled for the journal. Those
+    that were refused count while somebody tries them again: given up meanwhile, they would come all the same."""
+    again = bool(file.dirty) and file.running and not file.journaled
+    return file.exclusive and (file.unsealed > 0 or again) and file.dead is None
