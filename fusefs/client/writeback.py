@@ -76,10 +76,7 @@ class WriteBack:
         await self._turn(handle, append, offset, paged is False)
         if file.append_base is not None:
             if not file.dirty:
-                size = self._closing.size(file.ino)
-                file.end_known = size is not None or (file.end_known and file.private)
-                if size is not None:  # others may have appended or truncated since we did
-                    file.append_base = max(size, file.append_base) if file.running or file.journaled else size
+                self._find_end(file, file.append_base)
             offset = file.dirty.end or file.append_base
         if offset + len(data) > FILE_BYTES_MAX:
             raise FsError(Code.FILE_TOO_BIG, f"a write up to byte {offset + len(data)}")
@@ -93,6 +90,14 @@ class WriteBack:
                 await self._through(handle, written if paged is False else 0)
             return
         self._stream(file, offset, offset + len(data))
+
+    def _find_end(self, file: File, believed: int) -> None:
+        """Where appended bytes land, as far as a lease says so: others may have appended or truncated since we did.
+        While something of the file is on its way the lease may lag behind that, and only what was counted here holds."""
+        size, under_way = self._closing.size(file.ino), file.running or file.journaled
+        file.end_known = file.end_known and file.private
+        if size is not None and (file.end_known or not under_way):
+            file.append_base, file.end_known = max(size, believed) if under_way else size, True
 
     def follows(self, handle: Handle, flags: int) -> bool:
         """Whether another write with these flags would neither wait nor be refused now, so that ``take`` may have it,

@@ -202,3 +202,47 @@ async def test_a_read_that_no_replica_answers_ends_at_its_deadline(length: int, 
             with pytest.raises(FsError) as caught:
                 await second.read(two, 4096, length)
             assert caught.value.code is Code.TIMEOUT
+
+
+def test_what_is_tried_again_after_a_full_disk_is_waited_for_by_a_recall() -> None:
+    """Else it comes over what the other one writes then."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        async def sync() -> None:
+            with suppress(FsError):
+                await first.fsync(handle)
+
+        truth.world.log_data = False
+        await change_here(first, b"a")
+        handle, attr = await first.create(ROOT_INO, b"f", 0o600, os.O_RDWR, 0, 0)
+        await first.syncfs()
+        await trio.sleep(SESSION_LEASE_S)
+        truth.world.store.full = True
+        await first.write(handle, 0, b"first, and long")
+        await sync()
+        truth.world.store.full = False
+        slow = Gate(lambda request: not slow.reached.is_set())
+        truth.world.store.after.append(slow)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(sync)
+            await slow.reached.wait()
+            theirs = await second.open(attr.ino, os.O_RDWR)
+            nursery.start_soon(second.write, theirs, 0, b"second")
+            await trio.sleep(3.0)
+            slow.opened.set()
+        assert await contents(second, attr.ino) == b"second and long"
+
+    with_two_mounts(scene)
+
+
+async def test_an_append_does_not_go_by_where_the_kernel_believes_the_end(autojump_clock: object) -> None:
+    """Not while the journal is finishing with the file either. Another mount may have cut it since the kernel asked."""
+    world = World(alone=True)
+    async with world.mount(write_through=True) as volume:
+        handle, attr = await volume.create(await own_directory(volume), b"log", 0o600, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"the ")
+        await volume.fsync(handle)
+        handle.file.journaled += 1  # as between the end of the file's own task and the journal's hearing of it
+        await volume.write(handle, 1000, b"end", flags=APPEND)
+        handle.file.journaled -= 1
+        assert await contents(volume, attr.ino) == b"the end"
