@@ -39,6 +39,7 @@ class Book:
     turn: trio.Lock = field(default_factory=trio.Lock)
     holders: list[tuple[Desk, Handle, bool]] = field(default_factory=list)  # of locks; exclusive or not
     gone: bool = False  # removed, or its making was lost
+    lingers: bool = False  # the last change is of a kind that may be made long after it has failed
 
 
 class Desk(Machine):
@@ -135,8 +136,10 @@ class Desk(Machine):
         acts += [self._stream] * self.shelf.streams + [self._store] * self.shelf.maps
         acts += [self._read, self._read, self._stat, self._seek, self._sync]
         async with self._turn(book, exclusive=True) as handle:
+            if contents.spoiled and book.flock is None:
+                await self.site.outwait()
             if contents.unsure or contents.spoiled or self.rng.random() < 0.2:
-                await self.read_all(book, handle, locked=book.flock is not None)
+                await self.read_all(book, handle, decides=book.flock is not None or not book.lingers)
             for _ in range(self.rng.choice((1, 3, 10))):
                 await self.breathe()
                 await self.rng.choice(acts)(book, handle)
@@ -149,16 +152,16 @@ class Desk(Machine):
                 await self.breathe()
                 await self.rng.choice((self._read, self._read, self._stat, self._seek))(book, handle)
 
-    async def read_all(self, book: Book, handle: Handle, *, locked: bool = False) -> None:
-        """By whose turn it is."""
+    async def read_all(self, book: Book, handle: Handle, *, decides: bool = False) -> None:
+        """By whose turn it is. ``decides``: what has failed before will not be made any more."""
         await self.wire.running()
-        sound, fences, count = self.since(), self.shelf.counts["fenced"], len(book.contents.states)
+        sound, losses, count = self.since(), self.site.losses, len(book.contents.states)
         data = bytes(await self.volume.read(handle, 0, ALL_BYTES))
-        settled = fences == self.shelf.counts["fenced"] and count == len(book.contents.states)
+        settled = losses == self.site.losses and count == len(book.contents.states)
         where = self.at(f"inode {book.ino}, all")
         if sound() and settled and not book.contents.spoiled:
             book.contents.found(self.number, data, where)
-        elif sound() and settled and locked and not book.contents.unknown:
+        elif sound() and settled and decides:
             book.contents.decided(data, where)
             self.shelf.counts["decided"] += 1
 
@@ -208,6 +211,7 @@ class Desk(Machine):
         if handle.file.dead is not None or (book.flock is not None and not self.sound):
             await change()  # by who believes in a lock, or an open file, that has ended: nobody must ever see it
         elif not book.contents.loose or len(book.contents.states) <= 3 * STREAMED_STATES_MAX:
+            book.lingers = book.lingers if book.contents.spoiled else story.startswith(("append", "store"))
             await self.change(book.contents, story, foretell, change)
 
     async def _write(self, book: Book, handle: Handle, length: int = 0) -> None:

@@ -195,8 +195,18 @@ class Site(Troubled):
         for model in self.models():
             model.fenced(machine.number)
 
+    @property
+    def losses(self) -> int:
+        """The same number for as long as nothing is lost."""
+        return self.counts["fenced"] + self.counts["given up"]
+
+    async def outwait(self) -> None:
+        """Return when a change that has failed is made or never will be, but for appends and mapped pages."""
+        await trio.sleep(2 * self.timeout_s + 2.0)
+
     def lost(self, machine: Machine, ino: int) -> None:
         if machine.sound:
+            self.counts["given up"] += 1
             self.given_up(machine, ino)
 
     def serve(self, call: Call) -> None:

@@ -26,9 +26,10 @@ class States(Generic[T]):
         self.spoiled = False  # a change has failed, and may be made at any time, or a part of it
         self.early = False  # the change under way is shown by its own mount sooner than by others: of a mapped page
         self.loose = False  # one of the exceptions holds: what a fence takes need not be a suffix
-        self.unknown = False  # nothing can be said of it any more
+        self.unknown = False  # nothing can be said of it until it is ``decided``
         self._stories = ["made"]
         self._makers = [maker]
+        self._known_from = 0  # who began to look before may have been shown what was unknown
         self._safe = 0  # no fence takes this one back
         self._changing: Optional[tuple[int, Callable[[T], T]]] = None
 
@@ -87,7 +88,7 @@ class States(Generic[T]):
 
     def since(self, floor: int) -> list[T]:
         """The states that may be shown to who began to look at ``floor``; none where that cannot be said."""
-        if self.unknown or (self.loose and (self.unsure or self.spoiled)):
+        if self.unknown or floor < self._known_from or (self.loose and (self.unsure or self.spoiled)):
             return []
         return self.states[min(floor, self.floor) :]
 
@@ -119,9 +120,11 @@ class States(Generic[T]):
             self._safe = self.floor = len(self.states) - 1
 
     def decided(self, state: T, where: str) -> None:
-        """It was read under a lock that was taken after a change had failed: no more of that must come."""
+        """It was read when no more must come of a change that has failed, or of bytes that were given up."""
         self.floor = self._add(self._makers[-1], state, f"{where}: this has come of it")
-        self.spoiled, self._changing = False, None
+        self._known_from = self.floor if self.unknown else self._known_from
+        self.spoiled = self.unknown = False
+        self._changing = None
 
     def story(self, floor: int) -> str:
         """The changes around a floor, for a person."""

@@ -25,7 +25,6 @@ NAMES = tuple(b"%d" % number for number in range(6))
 XATTR = b"user.note"
 LENGTHS = (1, 100, 5000, 20_000)
 NODES_MAX = 24
-DECIDED_S = 2.0  # after its deadline a change is made or never will be
 LINK = Node(stat.S_IFLNK | 0o777, b"target")
 GONE = Node(0, b"not there", b"not there")
 MISSING = (Code.NOT_FOUND, Code.STALE)
@@ -132,14 +131,14 @@ class Gardener(Machine):
         """Look at all of it, while nobody changes it."""
         nodes: dict[int, Node] = {}
         await self.wire.running()
-        sound, fences = self.since(), self.garden.counts["fenced"]
+        sound, losses = self.since(), self.site.losses
         await self._walk(await self._home(), nodes)
-        if not sound() or fences != self.garden.counts["fenced"]:
+        if not sound() or losses != self.site.losses:
             return
         if not self._tree.spoiled:
             self.garden.counts["suffixes"] += self._tree.unsure and not self._tree.loose
             self._tree.found(self.number, nodes, self.at("survey"))
-        elif not self._tree.unknown and not self.garden.appending:
+        elif not self.garden.appending:
             self._tree.decided(nodes, self.at("survey"))
             self.garden.counts["decided"] += 1
 
@@ -162,7 +161,7 @@ class Gardener(Machine):
         async with self.garden.turn, self._closing:
             self._open = {}
             if self._tree.spoiled:
-                await trio.sleep(2 * self.site.timeout_s + DECIDED_S)
+                await self.site.outwait()
             if self._tree.unsure or self._tree.spoiled or self.rng.random() < self.garden.care:
                 await self.survey()
             for _ in range(self.rng.choice((1, 4, 12))):
