@@ -93,7 +93,7 @@ class WriteBack:
 
     def _find_end(self, file: File, believed: int) -> None:
         """Where appended bytes land, as far as a lease says so: others may have appended or truncated since we did.
-        While something of the file is on its way the lease may lag behind that, and only what was counted here holds."""
+        While something of the file is on its way the lease may lag behind, and only what was counted here holds."""
         size, under_way = self._closing.size(file.ino), file.running or file.journaled
         file.end_known = file.end_known and file.private
         if size is not None and (file.end_known or not under_way):
