@@ -195,7 +195,8 @@ class Committer:
     async def commit(
         self, file: File, groups: Sequence[Group], ops: tuple[Op, ...], deadline: float
     ) -> tuple[Result, ...]:
-        """Commit groups that were put, next in file order, and execute ``ops`` in the same step; return their results.
+        """Commit groups that were put, next in file order, and execute ``ops`` in the same step, or the next one
+        after an append; return their results.
 
         The caller has settled the file before it took the groups.
 
@@ -252,6 +253,9 @@ class Committer:
     async def _commit(
         self, file: File, groups: Sequence[Group], ops: tuple[Op, ...], deadline: float, base_version: int = 0
     ) -> tuple[Result, ...]:
+        if ops and file.append_base is not None:  # an append in doubt is made later, and they must not be
+            await self._commit(file, groups, (), deadline, base_version)
+            return await self.execute(file, ops, deadline)
         while True:
             commit = self.message(file, groups, base_version)
             results = await self._submit(file, groups, (commit, *ops), deadline)
