@@ -487,7 +487,10 @@ class Leases:
     def begin(
         self, inos: Iterable[int], names: Iterable[Name], now_s: float, locks: Collection[int] = ()
     ) -> Change:
-        """A mutation that touches these is sent from now on; of ``locks`` it changes the locks."""
+        """A mutation that touches these is sent from now on; of ``locks`` it changes the locks, which may have come
+        to be decided here while it waited for its turn."""
+        if locks:
+            self.on_end(locks)
         change = Change(frozenset(inos), frozenset(names), self.ask(now_s), frozenset(locks))
         for ino in change.locks:
             self._lock(ino)

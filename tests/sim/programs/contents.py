@@ -161,7 +161,7 @@ class Desk(Machine):
         where = self.at(f"inode {book.ino}, all")
         if sound() and settled and not book.contents.spoiled:
             book.contents.found(self.number, data, where)
-        elif sound() and settled and decides:
+        elif sound() and settled and decides and not book.gone:  # what a full disk refused of that goes unsaid
             book.contents.decided(data, where)
             self.shelf.counts["decided"] += 1
 

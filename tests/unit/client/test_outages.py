@@ -246,3 +246,46 @@ async def test_an_append_does_not_go_by_where_the_kernel_believes_the_end(autoju
         await volume.write(handle, 1000, b"end", flags=APPEND)
         handle.file.journaled -= 1
         assert await contents(volume, attr.ino) == b"the end"
+
+
+async def test_a_truncation_that_has_failed_does_not_come_with_an_append_in_doubt(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        handle, attr = await volume.create(ROOT_INO, b"log", 0o600, APPEND, 0, 0)
+        await volume.write(handle, 0, b"kept")
+        world.member.before.append(Gate(submits(api.Commit)))
+        with pytest.raises(FsError):
+            await volume.setattr(attr.ino, size=0)
+        world.member.before.clear()
+        await volume.fsync(handle)
+        assert await contents(volume, attr.ino) == b"kept"
+
+
+async def test_a_lock_that_waits_for_its_turn_meets_what_was_decided_here_meanwhile(autojump_clock: object) -> None:
+    """It waits while a recall is served; the answer that lets this mount decide may come then."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle, attr = await volume.create(await own_directory(volume), b"f", 0o600, os.O_RDWR, 0, 0)
+        await volume.syncfs()
+        session = volume._session
+        session.leases.facts.drop(attr.ino)
+        asking = Gate(lambda request: isinstance(request, api.Read) and not asking.reached.is_set())
+        world.member.after.append(asking)
+        held: list[int] = []
+
+        async def take(owner: int) -> None:
+            with suppress(FsError):
+                await lock(volume, handle, owner)
+                held.append(owner)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(take, 1)
+            await asking.reached.wait()
+            recall = session.recalls._begin()
+            with session.journal.suspended():
+                nursery.start_soon(take, 2)
+                await trio.sleep(0.1)
+                asking.opened.set()
+                await trio.sleep(0.1)
+            session.recalls._end(recall)
+        assert held == [1]
