@@ -111,6 +111,10 @@ class Closing:
             return file.journaled > 0
         if file.dead is not None or file.changing or file.committing:  # such a commit may wait for the journal
             return False
+        if not file.placed:  # how long the file will be only the service can tell
+            if not file.private:
+                return False
+            self._session.leases.facts.recall(file.ino)
         told = self._local.data(file.ino, file.dirty.spans(), file.mtime_ns)
         time_ns, growth = told or (self._untold(file), None)
         if time_ns is None:

@@ -289,3 +289,25 @@ async def test_a_lock_that_waits_for_its_turn_meets_what_was_decided_here_meanwh
                 await trio.sleep(0.1)
             session.recalls._end(recall)
         assert held == [1]
+
+
+async def test_no_size_is_foretold_of_an_append_whose_place_is_not_known(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount(write_through=True) as volume:
+        handle, attr = await volume.create(await own_directory(volume), b"log", 0o600, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"the ")
+        await volume.fsync(handle)
+        with volume._session.journal.suspended():  # as while another file is recalled
+            await volume.write(handle, 0, b"end", flags=APPEND)
+        slow = Gate(submits(api.Commit))
+        world.member.before.append(slow)
+
+        async def look() -> None:
+            assert (await volume.getattr(attr.ino)).size == len(b"the end")
+
+        async with trio.open_nursery() as nursery:
+            with volume._session.journal.suspended():
+                nursery.start_soon(look)
+                await slow.reached.wait()
+            await volume.flush(handle)
+            slow.opened.set()
