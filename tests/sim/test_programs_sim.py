@@ -3,6 +3,7 @@ rules are also taken out once, and the checkers must notice."""
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Callable
 
@@ -26,7 +27,7 @@ SEEDS = 200  # for a rule that is missing
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("kind", [Shelf, Garden])
 def test_programs_find_what_they_were_told(kind: type[Site]) -> None:
-    base = seed("programs")
+    base = seed("programs") if LONG or os.environ.get("SEED") else 0  # a short run is to notice changes, not to search
     counts: Counter[str] = Counter()
     for number in range(base, base + SCHEDULES):
         try:
@@ -55,15 +56,14 @@ WEAKENINGS: dict[str, tuple[type[Site], Callable[[pytest.MonkeyPatch], None]]] =
     "take open files along": (Garden, lambda patch: patch.setattr(Closing, "seal_open", lambda *_: None)),
     "wait for the journal": (Garden, lambda patch: patch.setattr(Journal, "concerns", lambda *_: False)),
 }
-FIRST: dict[str, int] = {}  # where it does not take long
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("without", WEAKENINGS)
 def test_each_rule_is_needed(without: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    (kind, weaken), first = WEAKENINGS[without], FIRST.get(without, 0)
+    kind, weaken = WEAKENINGS[without]
     weaken(monkeypatch)
-    for number in range(first, first + SEEDS):
+    for number in range(SEEDS):
         try:
             play(kind, number)
         except Violation as violation:

@@ -79,7 +79,9 @@ class States(Generic[T]):
         if mount not in self._exposed:
             return
         self.floor, self.unsure = self._safe, True
-        if self._changing is not None and self._changing[0] != mount:
+        if self._changing is not None and self.spoiled:  # it may be made to whatever is left, again and again
+            self.unknown = True
+        elif self._changing is not None and self._changing[0] != mount:
             other, change = self._changing
             for number in range(self._safe, len(self.states) - 1):
                 self._add(other, change(self.states[number]), f"or the same of state {number}")
