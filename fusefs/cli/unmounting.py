@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import time
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from fusefs.mount.plan import STOP_S
 from fusefs.mount.state import MountState, find_state, states_of
 
 WAIT_S = STOP_S + 10.0  # the process gives up by itself before
+KEPT_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +66,19 @@ def unmount(mount: LocalMount) -> None:
             raise
         users = ", ".join(table.users_of(mount.path)) or "a process that cannot be seen from here"
         raise Failure(f"{mount.path} is busy: {users} uses it; end that or leave it, then try again") from None
-    keeper = table.keeper_of(entry.device) if entry is not None else ""
+    keeper = _keeper(entry.device) if entry is not None else ""
     if keeper:
         raise MountedElsewhere(f"{mount.path} is unmounted here, but {keeper} has it still, in a container or another "
                                "mount namespace: it is served, and flushed, until that ends")
     _wait_flushed(mount, process)
+
+
+def _keeper(device: str) -> str:
+    """Who has a mount in another namespace, and not just for a moment, as ip(8) has of all while it runs."""
+    end_s = time.monotonic() + KEPT_S
+    while (keeper := table.keeper_of(device)) and time.monotonic() < end_s:
+        time.sleep(KEPT_S / 20)
+    return keeper
 
 
 def detach(mount: LocalMount) -> None:
