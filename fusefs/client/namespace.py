@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Optional
 
 import trio
+from msgspec.structs import replace
 
 from fusefs.client.claims import Claims
 from fusefs.client.closing import Closing
@@ -98,15 +99,17 @@ class Namespace:
         return self._files.overlay(attr)
 
     async def getattr(self, ino: int) -> Attr:
-        file = self._files.get(ino)
+        file, refused = self._files.get(ino), False
         if file is not None and file.dead is None and not file.placed:
             try:
                 await self._writeback.flush(file)
             except FsError:
-                pass  # told to the writers; the size below counts what is dirty
+                refused = True  # told to the writers
         attr = self._session.leases.attr(ino, self._session.now_s()) or self._holds.last(ino)
         if attr is None:
             attr = (await self._session.query(api.GetAttr(ino), api.AttrResult)).attr
+        if refused and file is not None and file.private and not file.placed:  # what is dirty goes behind the end
+            return replace(self._files.overlay(attr), size=attr.size + file.dirty.bytes)
         return self._files.overlay(attr)
 
     async def setattr(self, op: api.SetAttr, opened: Optional[File] = None) -> Attr:

@@ -311,3 +311,16 @@ async def test_no_size_is_foretold_of_an_append_whose_place_is_not_known(autojum
                 await slow.reached.wait()
             await volume.flush(handle)
             slow.opened.set()
+
+
+async def test_an_append_that_a_full_disk_holds_up_counts_for_the_size(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount(write_through=True) as volume:
+        handle, attr = await volume.create(await own_directory(volume), b"log", 0o600, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"the ")
+        await volume.fsync(handle)
+        with volume._session.journal.suspended():
+            await volume.write(handle, 0, b"end", flags=APPEND)
+        world.store.full = True
+        assert (await volume.getattr(attr.ino)).size == len(b"the end")
+        world.store.full = False
