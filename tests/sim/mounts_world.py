@@ -54,7 +54,6 @@ class Sea(Troubled):
         self.sized: dict[int, set[int]] = {}  # and what sizes it has given files that way
         self.leasing.table._max = rng.choice((LEASES_PER_SESSION_MAX, LEASES_PER_SESSION_MAX, 10))
         self.leasing.table._contend_s = rng.choice((0.0, 0.05, 0.3))
-        self.counts.update(dict.fromkeys(("local", "written", "batches", "crossed", "fenced"), 0))
         grant = self.leasing.grant
 
         def granted(session: int, inos: Collection[int], *, journal: bool = False) -> Any:

@@ -19,6 +19,7 @@ from tests.harness import LONG, seed
 from tests.sim.checkers import Violation
 from tests.sim.mounts_kernel import Kernel
 from tests.sim.mounts_world import play
+from tests.unit.client.test_leases import nothing
 
 SCHEDULES = 2000 if LONG else 15
 SEEDS = 800 if LONG else 200  # for a rule that is missing; most need less than SCHEDULES
@@ -69,10 +70,6 @@ async def test_a_kernel_that_believes_a_name_to_be_missing_shows_that() -> None:
     assert not kernel.expire((), [(1, b"n")])
     await trio.sleep(0.1)
     assert kernel.expire((), [(1, b"n")])
-
-
-async def nothing(*_: object, **how: object) -> None:
-    await trio.lowlevel.checkpoint()
 
 
 def without_grace(begin: Callable[[LeaseTable, int, Iterable[int], float], None]) -> Callable[..., None]:

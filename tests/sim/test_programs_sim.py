@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable
 
 import pytest
-import trio
 
 from fusefs.client.closing import Closing
 from fusefs.client.exclusive import Exclusive
@@ -19,6 +18,7 @@ from tests.sim.checkers import Violation
 from tests.sim.programs.contents import Shelf
 from tests.sim.programs.site import Site, play
 from tests.sim.programs.tree import Garden
+from tests.unit.client.test_leases import nothing
 
 SCHEDULES = 2000 if LONG else 15
 SEEDS = 200  # for a rule that is missing
@@ -42,10 +42,6 @@ def test_programs_find_what_they_were_told(kind: type[Site]) -> None:
 @pytest.mark.parametrize("kind", [Shelf, Garden])
 def test_a_schedule_is_its_seeds(kind: type[Site]) -> None:
     assert play(kind, 1) == play(kind, 1) != play(kind, 2)
-
-
-async def nothing(*_: object, **how: object) -> None:
-    await trio.lowlevel.checkpoint()
 
 
 WEAKENINGS: dict[str, tuple[type[Site], Callable[[pytest.MonkeyPatch], None]]] = {

@@ -38,7 +38,7 @@ class Book:
     places: tuple[int, ...]  # near these it is changed
     turn: trio.Lock = field(default_factory=trio.Lock)
     holders: list[tuple[Desk, Handle, bool]] = field(default_factory=list)  # of locks; exclusive or not
-    gone: bool = False  # removed, or its making was lost
+    gone: bool = False  # removed
     lingers: bool = False  # the last change is of a kind that may be made long after it has failed
 
 
@@ -224,7 +224,7 @@ class Desk(Machine):
         )  # fmt: skip
 
     async def _hand(self, handle: Handle, offset: int, data: bytes, flags: int) -> None:
-        """Write; where that is allowed, the second half as what the extension has answered."""
+        """Write; at times, where that is allowed, as two pieces that the extension has answered, the later first."""
         half = len(data) // 2 if self.rng.random() < 0.2 and handle.file.private else 0
         if half and not flags & os.O_APPEND and self.volume.follows(handle, flags):
             self.volume.take(handle, [(offset + half, data[half:]), (offset, data[:half])])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
@@ -49,7 +50,7 @@ class Model(Protocol):
     def fenced(self, mount: int) -> None: ...
 
 
-class Machine:
+class Machine(ABC):
     """A mount and its kernel."""
 
     def __init__(self, site: Site, wire: Wire) -> None:
@@ -75,9 +76,9 @@ class Machine:
         self.session.exclusive.reclaim_after_s = self.rng.choice((0.0, 0.0, RECLAIM_AFTER_S))
         site.nursery.start_soon(wire.deliver)
 
+    @abstractmethod
     def acts(self) -> Sequence[Callable[[], Awaitable[None]]]:
         """What its programs do, each as often as it is named."""
-        raise NotImplementedError
 
     @property
     def sound(self) -> bool:
@@ -148,7 +149,7 @@ class Machine:
             model.failed(self.number, ended=True)
 
 
-class Site(Troubled):
+class Site(Troubled, ABC):
     """The leader, chunk servers, and all mounts."""
 
     machines: Sequence[Machine]
@@ -167,12 +168,13 @@ class Site(Troubled):
         self._heard_s = [0.0] * len(self.wires)
         self._notices = LockNotices(self.leasing.push)
 
+    @abstractmethod
     def models(self) -> Iterable[Model]:
-        raise NotImplementedError
+        """The checkers that must hear of a fence."""
 
+    @abstractmethod
     def given_up(self, machine: Machine, ino: int) -> None:
         """A sound mount has given up bytes that it had taken."""
-        raise NotImplementedError
 
     async def prepare(self) -> None:
         for machine in self.machines:

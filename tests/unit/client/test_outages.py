@@ -10,6 +10,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from fusefs.client.handles import Handle
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
@@ -22,6 +23,14 @@ from .test_locking import both, lock, unlock
 from .world import Gate, World, always, contents, own_directory, submits
 
 APPEND = os.O_WRONLY | os.O_APPEND
+
+
+async def own_log(volume: Volume, synced: bytes) -> tuple[Handle, api.Attr]:
+    """An open file with these bytes, in a directory that the mount has exclusively."""
+    handle, attr = await volume.create(await own_directory(volume), b"log", 0o600, os.O_RDWR, 0, 0)
+    await volume.write(handle, 0, synced)
+    await volume.fsync(handle)
+    return handle, attr
 
 
 def test_no_file_stays_ours_that_a_new_leader_is_not_told_of() -> None:
@@ -239,9 +248,7 @@ async def test_an_append_does_not_go_by_where_the_kernel_believes_the_end(autoju
     """Not while the journal is finishing with the file either. Another mount may have cut it since the kernel asked."""
     world = World(alone=True)
     async with world.mount(write_through=True) as volume:
-        handle, attr = await volume.create(await own_directory(volume), b"log", 0o600, os.O_RDWR, 0, 0)
-        await volume.write(handle, 0, b"the ")
-        await volume.fsync(handle)
+        handle, attr = await own_log(volume, b"the ")
         handle.file.journaled += 1  # as between the end of the file's own task and the journal's hearing of it
         await volume.write(handle, 1000, b"end", flags=APPEND)
         handle.file.journaled -= 1
@@ -294,9 +301,7 @@ async def test_a_lock_that_waits_for_its_turn_meets_what_was_decided_here_meanwh
 async def test_no_size_is_foretold_of_an_append_whose_place_is_not_known(autojump_clock: object) -> None:
     world = World(alone=True)
     async with world.mount(write_through=True) as volume:
-        handle, attr = await volume.create(await own_directory(volume), b"log", 0o600, os.O_RDWR, 0, 0)
-        await volume.write(handle, 0, b"the ")
-        await volume.fsync(handle)
+        handle, attr = await own_log(volume, b"the ")
         with volume._session.journal.suspended():  # as while another file is recalled
             await volume.write(handle, 0, b"end", flags=APPEND)
         slow = Gate(submits(api.Commit))
@@ -316,9 +321,7 @@ async def test_no_size_is_foretold_of_an_append_whose_place_is_not_known(autojum
 async def test_an_append_that_a_full_disk_holds_up_counts_for_the_size(autojump_clock: object) -> None:
     world = World(alone=True)
     async with world.mount(write_through=True) as volume:
-        handle, attr = await volume.create(await own_directory(volume), b"log", 0o600, os.O_RDWR, 0, 0)
-        await volume.write(handle, 0, b"the ")
-        await volume.fsync(handle)
+        handle, attr = await own_log(volume, b"the ")
         with volume._session.journal.suspended():
             await volume.write(handle, 0, b"end", flags=APPEND)
         world.store.full = True
