@@ -14,7 +14,7 @@ from fusefs.mount.plan import STOP_S
 from fusefs.mount.state import MountState, find_state, states_of
 
 WAIT_S = STOP_S + 10.0  # the process gives up by itself before
-KEPT_S = 1.0
+KEPT_S = 1.0  # a mount namespace that has the mount for longer is taken for one that stays
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,7 @@ ENTRY_COST = 300  # bytes of bookkeeping for a cached block
 FETCHES_AHEAD_MAX, AHEAD_BYTES_MAX = 4096, 256 * MIB  # whole blocks under way; beyond, nothing is fetched on suspicion
 PARTS_MAX = 4  # pieces of one block; then it comes whole: sparse readers lose 4 %, dense ones gain 40 % (measured)
 PARTS_HERE_MAX = 8  # where it lies on this host, because the next piece costs less there
-PIECES_HERE_BYTES = 1 * MIB
+PIECES_HERE_BYTES = 1 * MIB  # for pieces of blocks on this host, which are kept apart from the cache
 WATCHED_MAX = 1024  # blocks whose pieces are counted
 
 

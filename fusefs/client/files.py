@@ -22,7 +22,7 @@ BOUNDS_CHUNKS_MAX = 16  # of one file
 
 
 class Flush:
-    """A wish: everything of ``generation`` and older is committed, then ``ops`` are executed in the same step."""
+    """A wish: everything of ``generation`` and older is committed, then ``ops`` are executed (``Committer.commit``)."""
 
     __slots__ = ("generation", "ops", "cut", "deadline", "carry", "written", "done", "abandoned", "results", "error")
 

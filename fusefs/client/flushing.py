@@ -77,8 +77,8 @@ class Flushing:
         written: int = 0,
     ) -> Flush:
         """Wish that everything written before (``upto``: up to that generation) is committed, and ``ops`` executed in
-        the same step. ``cut``: they truncate to there. ``carry``: little data may travel with its commit. ``written``:
-        a write of this generation returns with the error, if there is one."""
+        the same step (after an append, the next). ``cut``: they truncate to there. ``carry``: little data may travel
+        with its commit. ``written``: a write of this generation returns with the error, if there is one."""
         request = Flush(upto or file.dirty.seal(), ops, cut, self.deadline(), carry, written)
         file.requests.append(request)
         if not file.running:

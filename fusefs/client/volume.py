@@ -245,7 +245,8 @@ class Volume:
         ``drop_setid`` takes setuid and setgid away, as new owners do; with ``drop_setgid`` the latter also where the
         group may not execute. ``handle``: who asks has the file open, and loses it with the session.
 
-        Data written before becomes visible in the same step, so that a time set after a write stays set.
+        Data written before becomes visible in the same step (an append: just before), so that a time set after a write
+        stays set.
         """
         op = SetAttr(ino, mode, uid, gid, size, atime_ns, mtime_ns, ctime_ns, drop_setid, drop_setgid)
         return await self._namespace.setattr(op, None if handle is None else handle.file)

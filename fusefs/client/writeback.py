@@ -270,7 +270,8 @@ class WriteBack:
     async def flush(
         self, file: File, *ops: Op, cut: Optional[int] = None, carry: bool = False, written: int = 0
     ) -> tuple[Result, ...]:
-        """Commit everything written before, then execute ``ops`` in the same step; return their results.
+        """Commit everything written before, then execute ``ops`` in the same step, or the next one after an append;
+        return their results.
 
         ``carry``: little data may travel with its commit.
         ``cut``: ops truncate to there; bytes beyond need not be written, and are forgotten when the ops succeed.
