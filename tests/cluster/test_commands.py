@@ -301,6 +301,21 @@ def test_a_mount_that_a_container_keeps(cluster: Cluster, tmp_path: Path) -> Non
     assert (mount / "new").read_text() == "x\n"
 
 
+def test_a_mount_namespace_that_is_about_to_end_is_no_container(cluster: Cluster, tmp_path: Path) -> None:
+    """As that of ip(8), which has all mounts while it runs."""
+    need_fuse()
+    cluster.up()
+    mount = cluster.mount(tmp_path / "mnt")
+    words = ["unshare", "--mount", "--propagation", "private", "sh", "-c", "echo; read what; sleep 0.2"]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as passing:
+        assert passing.stdout is not None and passing.stdout.readline() == "\n"
+        with subprocess.Popen([FUSEFS, "umount", mount], stderr=subprocess.PIPE, text=True) as unmounting:
+            wait_for(lambda: not is_mounted(mount), 60, "the mount to be gone here")
+            passing.communicate("\n")
+            said = unmounting.communicate(timeout=60)[1]
+    assert unmounting.returncode == 0, said
+
+
 def test_down_wakes_what_is_suspended(cluster: Cluster, tmp_path: Path) -> None:
     """Nothing of it would end, and what the mount has not brought yet would be lost."""
     need_fuse()
