@@ -20,23 +20,24 @@ from tests.sim.programs.site import Site, play
 from tests.sim.programs.tree import Garden
 from tests.unit.client.test_leases import nothing
 
-SCHEDULES = 2000 if LONG else 15
+SCHEDULES = 1000 if LONG else 8
 SEEDS = 200  # for a rule that is missing
 
 
 @pytest.mark.timeout(7200)
+@pytest.mark.parametrize("harsh", [False, True], ids=["usual", "harsh"])
 @pytest.mark.parametrize("kind", [Shelf, Garden])
-def test_programs_find_what_they_were_told(kind: type[Site]) -> None:
+def test_programs_find_what_they_were_told(kind: type[Site], harsh: bool) -> None:
     base = seed("programs") if LONG or os.environ.get("SEED") else 0  # a short run is to notice changes, not to search
     counts: Counter[str] = Counter()
     for number in range(base, base + SCHEDULES):
         try:
-            counts.update(play(kind, number))
+            counts.update(play(kind, number, harsh))
         except BaseException:
             print(f"this schedule alone: SEED={number}")
             raise
     print(dict(counts))
-    assert counts["changes"] > 100, counts
+    assert counts["changes"] > 50, counts
 
 
 @pytest.mark.parametrize("kind", [Shelf, Garden])

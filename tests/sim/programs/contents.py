@@ -39,6 +39,7 @@ class Book:
     turn: trio.Lock = field(default_factory=trio.Lock)
     holders: list[tuple[Desk, Handle, bool]] = field(default_factory=list)  # of locks; exclusive or not
     gone: bool = False  # removed
+    erased: bool = False  # was given a size or a hole, which overtakes what a full disk refuses
     lingers: bool = False  # the last change is of a kind that may be made long after it has failed
 
 
@@ -277,14 +278,14 @@ class Desk(Machine):
         )  # fmt: skip
 
     async def _cut(self, book: Book, handle: Handle) -> None:
-        size = self.rng.choice((0, self._place(book), self._place(book)))
+        size, book.erased = self.rng.choice((0, self._place(book), self._place(book))), True
         await self._change(
             book, handle, f"cut at {size}", lambda state: cut(state, size),
             lambda: self.volume.setattr(book.ino, size=size, handle=handle),
         )  # fmt: skip
 
     async def _punch(self, book: Book, handle: Handle) -> None:
-        offset, length = self._place(book), self.rng.choice(LENGTHS)
+        offset, length, book.erased = self._place(book), self.rng.choice(LENGTHS), True
         mode = self.rng.choice((PUNCH_HOLE | KEEP_SIZE, PUNCH_HOLE | KEEP_SIZE, ZERO_RANGE | KEEP_SIZE, 0))
 
         def foretell(state: bytes) -> bytes:
@@ -382,8 +383,8 @@ class Shelf(Site):
 
     machines: Sequence[Desk]
 
-    def __init__(self, rng: random.Random, nursery: trio.Nursery) -> None:
-        super().__init__(rng, nursery)
+    def __init__(self, rng: random.Random, nursery: trio.Nursery, harsh: bool) -> None:
+        super().__init__(rng, nursery, harsh)
         self.machines = [Desk(self, wire) for wire in self.wires]
         self.books: list[Book] = []  # that programs work with
         self.all_books: list[Book] = []
@@ -412,6 +413,8 @@ class Shelf(Site):
 
     def fenced(self, machine: Machine) -> None:
         super().fenced(machine)
+        for book in self.all_books:
+            book.contents.loose |= book.contents.unsure and book.erased and self.full_servers
         for source, target in self.copies:
             if source.unsure:
                 target.unknown = target.spoiled = True

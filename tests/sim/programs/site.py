@@ -6,7 +6,7 @@ import random
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any, Protocol, TypeVar
 from unittest import mock
@@ -28,6 +28,7 @@ from node.wire.limits import (
 from node.wire.types import ROOT_INO
 from tests.sim.checkers import require
 from tests.sim.mounts_kernel import MappingKernel, Wire
+from tests.sim.programs.narrow import narrowed
 from tests.sim.programs.states import States
 from tests.sim.troubles import Troubled, judged
 from tests.unit.client.test_leases import Call
@@ -150,20 +151,23 @@ class Machine(ABC):
 
 
 class Site(Troubled, ABC):
-    """The leader, chunk servers, and all mounts."""
+    """The leader, chunk servers, and all mounts. ``harsh``: troubles are more and shorter, and so is patience."""
 
     machines: Sequence[Machine]
 
-    def __init__(self, rng: random.Random, nursery: trio.Nursery) -> None:
+    def __init__(self, rng: random.Random, nursery: trio.Nursery, harsh: bool) -> None:
         super().__init__(rng, nursery, rng.choice((0.0, 0.0, 0.05)), rng.choice((2, 2, 3)), rng.choice((1, 1, 3)))
         self.leasing.table._contend_s = rng.choice((0.0, 0.05, 0.3))
         self.leasing.table._max = rng.choice((LEASES_PER_SESSION_MAX, LEASES_PER_SESSION_MAX, 10))
-        self.timeout_s = rng.choice((REQUEST_TIMEOUT_S, REQUEST_TIMEOUT_S, 4.0))
+        self.timeout_s = rng.choice((REQUEST_TIMEOUT_S, 2.0 if harsh else REQUEST_TIMEOUT_S, 4.0))
         self.pauses_s = rng.choice(((0.0, 0.01, 0.1), (0.01, 0.1, 1.0), (0.1, 1.0, 12.0)))
         often = self.stop_some, self.cut_some, self.take_servers_away, self.stop_servers
         seldom = self.expire_some, self.pass_epochs, self.fill_some, self.fill_servers
-        self.troubles = [one for one in (*often, *seldom) if rng.random() < (0.4 if one in often else 0.2)]
+        self.troubles = [one for one in often if rng.random() < 0.4]
+        self.troubles += [one for one in seldom if rng.random() < (0.6 if harsh else 0.2)]
+        self._haste = 6.0 if harsh else 1.0  # how much sooner the troubles of chunk servers come and go
         self.home = 0  # the directory that all work in
+        self.full_servers = False  # there have been some
         self._away: list[Store] = []
         self._heard_s = [0.0] * len(self.wires)
         self._notices = LockNotices(self.leasing.push)
@@ -261,21 +265,21 @@ class Site(Troubled, ABC):
     async def stop_servers(self) -> None:
         """Now and then some are away, also for longer than anybody waits."""
         while True:
-            await trio.sleep(self.rng.expovariate(0.2))
+            await trio.sleep(self.rng.expovariate(0.2) / self._haste)
             self._away = self._some_servers()
             self.counts["away"] += 1
-            await trio.sleep(self.rng.choice((0.5, 5.0, 50.0)) * self.rng.random())
+            await trio.sleep(self.rng.choice((0.5, 5.0, 50.0)) * self.rng.random() / self._haste)
             self._away = []
 
     async def fill_servers(self) -> None:
         """Now and then some are full, of which mounts were not warned."""
         while True:
-            await trio.sleep(self.rng.expovariate(0.2))
-            full = self._some_servers()
+            await trio.sleep(self.rng.expovariate(0.2) / self._haste)
+            full, self.full_servers = self._some_servers(), True
             self.counts["full"] += 1
             for store in full:
                 store.full = True
-            await trio.sleep(self.rng.choice((0.5, 5.0)) * self.rng.random())
+            await trio.sleep(self.rng.choice((0.5, 5.0)) * self.rng.random() / self._haste)
             for store in full:
                 store.full = False
 
@@ -321,9 +325,9 @@ def _ignore(outcome: object, error: object) -> None:
     """Nobody waits for this entry."""
 
 
-async def _play(kind: type[Site], number: int) -> Counter[str]:
+async def _play(kind: type[Site], number: int, harsh: bool) -> Counter[str]:
     async with trio.open_nursery() as nursery:
-        site = kind(random.Random(number), nursery)
+        site = kind(random.Random(number), nursery, harsh)
         await site.prepare()
         nursery.start_soon(site.tick)
         with trio.fail_after(WORK_S):
@@ -334,7 +338,8 @@ async def _play(kind: type[Site], number: int) -> Counter[str]:
     return site.counts
 
 
-def play(kind: type[Site], number: int) -> Counter[str]:
-    """Play one schedule; return how often things happened. Raises Violation."""
+def play(kind: type[Site], number: int, harsh: bool = False) -> Counter[str]:
+    """Play one schedule, a harsh one within narrow limits; return how often things happened. Raises Violation."""
     with mock.patch.object(codec, "THREAD_BYTES_MIN", 1 << 30):  # the clock would jump ahead of a thread
-        return judged(number, _play, kind, number)
+        with narrowed() if harsh else nullcontext():
+            return judged(number, _play, kind, number, harsh)

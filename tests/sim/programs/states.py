@@ -31,6 +31,7 @@ class States(Generic[T]):
         self._makers = [maker]
         self._known_from = 0  # who began to look before may have been shown what was unknown
         self._safe = 0  # no fence takes this one back
+        self._keeping = {maker}  # mounts that were not fenced since their last change
         self._changing: Optional[tuple[int, Callable[[T], T]]] = None
 
     # --- changes ------------------------------------------------------------------------------------------------
@@ -38,6 +39,7 @@ class States(Generic[T]):
     def begin(self, mount: int, change: Callable[[T], T], story: str) -> int:
         """A change begins; return the number of its state."""
         self._changing = mount, change
+        self._keeping.add(mount)
         return self._add(mount, change(self.states[-1]), story)
 
     def _add(self, mount: int, state: T, story: str) -> int:
@@ -76,6 +78,7 @@ class States(Generic[T]):
 
     def fenced(self, mount: int) -> None:
         """What this mount has changed may be lost; what another one is changing now is then made to what is left."""
+        self._keeping.discard(mount)
         if mount not in self._exposed:
             return
         self.floor, self.unsure = self._safe, True
@@ -116,7 +119,9 @@ class States(Generic[T]):
         states = self.since(self.floor)
         require(not states or state in states, "what is lost is a suffix", where, self.story(self.floor))
         if self.unsure:
-            self._safe = self.floor = self._add(NOBODY, state, f"{where}: found")
+            own = mount in self._exposed & self._keeping  # it may show what it has not brought
+            self.floor = self._add(mount if own else NOBODY, state, f"{where}: found")
+            self._safe = self._safe if own else self.floor
             self.unsure = False
         elif mount not in self._exposed:
             self._safe = self.floor = len(self.states) - 1

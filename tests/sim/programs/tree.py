@@ -339,8 +339,8 @@ class Garden(Site):
 
     machines: Sequence[Gardener]
 
-    def __init__(self, rng: random.Random, nursery: trio.Nursery) -> None:
-        super().__init__(rng, nursery)
+    def __init__(self, rng: random.Random, nursery: trio.Nursery, harsh: bool) -> None:
+        super().__init__(rng, nursery, harsh)
         self.tree = Tree({HOME: Node(stat.S_IFDIR | 0o755)}, self._refused)
         self.turn = trio.Lock()
         self.care = rng.choice((0.1, 0.5, 1.0))  # how often who gets the turn looks at all of it first
