@@ -424,7 +424,9 @@ class Shelf(Site):
         require(gone or self.counts["full"] > 0, "nothing is given up", machine.at(f"inode {ino}"))
         for book in self.all_books:
             if book.ino == ino:
-                book.contents.unknown = book.contents.spoiled = True
+                copies = [target for source, target in self.copies if source is book.contents]
+                for contents in (book.contents, *copies):
+                    contents.unknown = contents.spoiled = True
         for number, log in self.logs:
             if number == ino:
                 log.fenced(machine.number)

@@ -1,4 +1,4 @@
-"""Limits so small that a few changes meet them: chunks get crowded, answers take pages, batches are cut, tables overflow."""
+"""Limits so small that a few changes meet them: chunks get crowded, answers take pages, batches are cut."""
 
 from __future__ import annotations
 
