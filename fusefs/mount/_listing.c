@@ -32,7 +32,7 @@ __attribute__((visibility("default"))) int fuse_reply_open(fuse_req_t req, const
 
 /* --- ends --------------------------------------------------------------------------------------------------------- */
 
-#define ENDS (1 << 30) /* in a position: fusefs.mount.operations.END */
+#define ENDS (1 << 30) /* in a position: fusefs.mount.handlers.directories.END */
 
 static void (*readdirplus)(fuse_req_t, fuse_ino_t, size_t, off_t, struct fuse_file_info *);
 static uint64_t ended;

@@ -271,6 +271,7 @@ async def test_noticing_passes_everything_through() -> None:
 
 
 def test_every_handler_is_wrapped() -> None:
-    own: dict[str, Any] = {name: value for name, value in vars(Operations).items() if not name.startswith("_")}
+    ours = Operations.__mro__[: Operations.__mro__.index(pyfuse3.Operations)]
+    own: dict[str, Any] = {name: value for kind in ours for name, value in vars(kind).items() if name[0] != "_"}
     handlers = {name for name in own if callable(getattr(pyfuse3.Operations, name, None))} - {"init", "stacktrace"}
     assert handlers == set(OPERATIONS)

@@ -18,7 +18,9 @@ from fusefs.mount import endured
 from fusefs.mount.attributes import permitted
 from fusefs.mount.errors import COMPLAINTS_MAX, REPEAT_S, Complaints
 from fusefs.mount.handles import HandleTable
-from fusefs.mount.operations import RENAME_WHITEOUT, END, Operations
+from fusefs.mount.handlers.directories import END
+from fusefs.mount.handlers.names import RENAME_WHITEOUT
+from fusefs.mount.operations import Operations
 from metadata.api import RENAME_EXCHANGE, RENAME_NOREPLACE, TIME_NOW, Attr, VolumeStat
 from node.wire.errors import Code, FsError
 from node.wire.limits import STORED_BYTES_MAX

@@ -1,0 +1,142 @@
+"""Handlers of attributes and extended attributes."""
+
+from __future__ import annotations
+
+import os
+import stat
+
+import pyfuse3
+
+from fusefs.client.fileio import is_setid
+from fusefs.mount.attributes import entry_of, permitted, storable_time
+from fusefs.mount.errors import handler
+from fusefs.mount.handlers.base import Handlers
+from fusefs.mount.xattrs import ACLS, TRUSTED, check_xattr
+from metadata import acl
+from metadata.api import TIME_NOW
+from node.wire.errors import Code, FsError
+
+
+class AttributeHandlers(Handlers):
+    """They also decide when setuid and setgid go, where the kernel leaves that to us."""
+
+    @handler
+    async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
+        of_reader, asked_s = self.of_reader(), self._crossings.asked_s()  # before anything is awaited
+        self._heard(ctx)
+        if of_reader:
+            self.mappable.asking.enter(inode)
+        try:
+            attr = await self.volume.getattr(inode)
+        finally:
+            if of_reader:
+                self.mappable.asking.leave(inode)
+        cache = self.cache
+        if of_reader and cache is not None and (kept := cache.kept(attr, ctx.pid)) is not None:
+            return entry_of(kept)
+        if self.kernel.told(attr, crossed=self._crossings.crossed(inode, asked_s)):
+            await self._dropper.drop_now(inode)  # the read that asks must not find them
+        if cache is None:
+            return entry_of(attr)
+        return entry_of(attr, cache.asked_s(attr, ctx.pid) if of_reader else cache.attr_s(attr))
+
+    @handler
+    async def setattr(
+        self,
+        inode: int,
+        attr: pyfuse3.EntryAttributes,
+        fields: pyfuse3.SetattrFields,
+        fh: int | None,
+        ctx: pyfuse3.RequestContext,
+    ) -> pyfuse3.EntryAttributes:
+        self._changes(ctx)
+        drop_setid = await self._drops_setid(inode, fields, ctx.uid)
+        hands_over = not fields.update_mode and (drop_setid or fields.update_uid or fields.update_gid)
+        handle = self.files[fh] if fields.update_size and fh is not None else None
+        with self.mappable.truncating(inode, fields.update_size):
+            changed = await self.volume.setattr(
+                inode,
+                mode=attr.st_mode & 0o7777 if fields.update_mode else None,
+                uid=attr.st_uid if fields.update_uid else None,
+                gid=attr.st_gid if fields.update_gid else None,
+                size=attr.st_size if fields.update_size else None,
+                atime_ns=storable_time(attr.st_atime_ns) if fields.update_atime else None,
+                mtime_ns=storable_time(attr.st_mtime_ns) if fields.update_mtime else None,
+                # chown(2) to nobody else comes without any field, and is a change all the same.
+                ctime_ns=storable_time(attr.st_ctime_ns) if fields.update_ctime else TIME_NOW,
+                drop_setid=drop_setid,
+                drop_setgid=bool(hands_over) and await self._loses_setgid(inode, ctx),
+                handle=handle,
+            )
+        unseen = self.kernel.told(changed, compared=False)
+        if fields.update_size:
+            self.kernel.cut(inode, changed.size)
+        if unseen:
+            self._dropper.drop(inode)  # without waiting: while it truncates, the kernel holds back writes of pages
+        if handle is not None:
+            await self.strip(handle, ctx.uid, ctx.pid)
+        return entry_of(changed)
+
+    async def _drops_setid(self, inode: int, fields: pyfuse3.SetattrFields, uid: int) -> bool:
+        """Whether setuid and setgid go with a change that does not name them: as the file is cut, or goes to no other
+        owner. That comes without any field, and so does what the kernel asks before others write, who take them then.
+        From others who cannot write it is refused, as a change of the mode is."""
+        if fields.update_size:
+            return uid != 0
+        owned = fields.update_mode or fields.update_uid or fields.update_gid
+        if owned or fields.update_atime or fields.update_mtime or fields.update_ctime:
+            return False
+        attr = await self.volume.getattr(inode)
+        if uid in (0, attr.uid):
+            return True
+        writes = any(handle.ino == inode and handle.flags & os.O_ACCMODE for handle in self.files)
+        if is_setid(attr) and not stat.S_ISDIR(attr.mode) and not writes:
+            raise FsError(Code.PERMISSION, f"inode {inode} belongs to another user")
+        return False
+
+    @handler
+    async def access(self, inode: int, mode: int, ctx: pyfuse3.RequestContext) -> bool:
+        self._heard(ctx)
+        # Only asked when the kernel does not check permissions itself.
+        attr = await self.volume.getattr(inode)
+        groups = {ctx.gid} | pyfuse3.get_sup_groups(ctx.pid)
+        return permitted(attr, mode, ctx.uid, groups)
+
+    @handler
+    async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: pyfuse3.RequestContext) -> None:
+        self._changes(ctx)
+        flags = self.only()  # before anything is awaited
+        check_xattr(name)
+        if self.incapable is not None:
+            self.incapable.forget((inode,))
+        drop_setgid = name == acl.ACCESS and await self._loses_setgid(inode, ctx)
+        await self.volume.setxattr(inode, name, value, flags, drop_setgid=drop_setgid)
+        if self.incapable is not None:  # who looked meanwhile may have found none
+            self.incapable.forget((inode,))
+
+    @handler
+    async def getxattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> bytes:
+        self._heard(ctx)
+        check_xattr(name)
+        try:
+            return await self.volume.getxattr(inode, name)
+        except FsError as error:
+            if error.code is Code.NO_ATTRIBUTE and self.incapable is not None:
+                self.incapable.look(inode)
+            raise
+
+    @handler
+    async def listxattr(self, inode: int, ctx: pyfuse3.RequestContext) -> list[bytes]:
+        self._heard(ctx)
+        names = await self.volume.listxattr(inode)
+        return names if ctx.uid == 0 else [name for name in names if not name.startswith(TRUSTED)]
+
+    @handler
+    async def removexattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
+        self._changes(ctx)
+        check_xattr(name)
+        try:
+            await self.volume.removexattr(inode, name)
+        except FsError as error:
+            if error.code is not Code.NO_ATTRIBUTE or name not in ACLS:  # a list that is not there is removed
+                raise

@@ -1,0 +1,79 @@
+"""Handlers of open directories."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pyfuse3
+
+from fusefs.mount.attributes import bare_entry, entry_of
+from fusefs.mount.errors import handler
+from fusefs.mount.handlers.base import Handlers
+from node.wire.errors import Code, FsError
+
+if TYPE_CHECKING:
+    from fusefs.client.directories import DirHandle
+
+# Directory offsets that the kernel sees: 0 the start, 1 after ".", 2 after "..", then the volume's own plus 2.
+DOT, DOTDOT = 1, 2
+# What follows an entry of which it is known that nothing does; the extension answers that by itself (_listing.c). Not a
+# higher bit: programs of 32 bits take positions of 31.
+END = 1 << 30
+
+
+class DirectoryHandlers(Handlers):
+    """A listing is a look-up of each entry, too."""
+
+    @handler
+    async def opendir(self, inode: int, ctx: pyfuse3.RequestContext) -> int:
+        self._heard(ctx)
+        self._directories.check_room()
+        handle = self.volume.opendir(inode)
+        number = self._directories.add(handle)
+        if handle.whole and self.keep_listing is not None and self.cache is not None and self.cache.lists(inode):
+            handle.kept = True
+            self.keep_listing(self.cache.keeps_listing(inode) and handle.unchanged)  # which counts for this very reply
+        return number
+
+    @handler
+    async def readdir(self, fh: int, start_id: int, token: pyfuse3.ReaddirToken) -> None:
+        directory = self._directories[fh]
+        if start_id & END:
+            return
+        for position, name in ((DOT, b"."), (DOTDOT, b"..")):
+            if start_id < position and not pyfuse3.readdir_reply(token, name, bare_entry(directory.ino), position):
+                return
+        with self.busy.during(directory.ino):
+            await self._list(directory, max(start_id - DOTDOT, 0), token)
+
+    async def _list(self, directory: DirHandle, start: int, token: pyfuse3.ReaddirToken) -> None:
+        """Reply with what is left of one page. Nothing is awaited until the kernel has it: what it may believe of these
+        entries could be recalled while the next page is waited for."""
+        cache, parent = self.cache, directory.ino
+        for name, attr, following in await self.volume.readdir(directory, start):
+            attr_s = name_s = 0.0
+            if cache is not None:
+                attr_s = cache.attr_s(attr)
+                name_s = cache.names.listed_s(parent, name, attr.ino) if attr_s else 0.0
+            position = following + DOTDOT
+            if position >= END:
+                if following > start + 1:
+                    return  # the next request is told
+                raise FsError(Code.FILE_TOO_BIG, f"entry {following} of directory {parent}")
+            if directory.ends(following):
+                position |= END
+            if not pyfuse3.readdir_reply(token, name, entry_of(attr, attr_s, name_s), position):
+                return
+            if self.kernel.looked_up(attr):
+                self._dropper.drop(attr.ino)
+
+    @handler
+    async def releasedir(self, fh: int) -> None:
+        handle = self._directories.remove(fh)
+        if handle.kept and self.cache is not None:
+            self.cache.closed_listing(handle.ino)
+        self.volume.releasedir(handle)
+
+    @handler
+    async def fsyncdir(self, fh: int, datasync: bool) -> None:
+        await self.volume.fsyncdir(self._directories[fh])

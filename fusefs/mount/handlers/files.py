@@ -1,0 +1,158 @@
+"""Handlers of open files."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import pyfuse3
+
+from fusefs.mount.errors import handler, locked
+from fusefs.mount.handlers.base import Handlers
+from node.wire.errors import Code, FsError
+from node.wire.limits import STORED_BYTES_MAX
+from node.wire.types import Buffer
+
+if TYPE_CHECKING:
+    from fusefs.client.handles import Handle
+
+FILLS_MAX = 8  # times that a recall may go on without a page before it is filled
+
+
+class FileHandlers(Handlers):
+    """They also decide what gets into the kernel's pages."""
+
+    @locked
+    async def create(
+        self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: pyfuse3.RequestContext
+    ) -> tuple[pyfuse3.FileInfo, pyfuse3.EntryAttributes]:
+        self._changes(ctx)
+        self.files.check_room()
+        self._creating(parent_inode, name)
+        handle, attr = await self.volume.create(parent_inode, name, mode, flags, ctx.uid, ctx.gid, self._umask(ctx))
+        handle.uid = ctx.uid
+        entry = await self._entry(parent_inode, name, attr)
+        if self.incapable is not None:
+            self.incapable.look(attr.ino)
+        return self._opened(handle, ctx.pid), entry
+
+    @handler
+    async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:
+        self.files.check_room()
+        (self._changes if flags & (os.O_ACCMODE | os.O_TRUNC) else self._heard)(ctx)
+        truncates = bool(flags & os.O_TRUNC)
+        with self.mappable.truncating(inode, truncates):
+            try:
+                drop_setgid = truncates and await self._loses_setgid(inode, ctx)
+                handle = await self.volume.open(inode, flags, ctx.uid, drop_setgid=drop_setgid)
+            except FsError as error:
+                if error.code is Code.STALE:
+                    self.reopening.stale(ctx.pid)
+                raise
+        if self.reopening:
+            await self.reopening.opened(ctx.pid)
+        handle.uid = ctx.uid
+        if truncates:
+            self.kernel.cut(inode, 0)
+        return self._opened(handle, ctx.pid)
+
+    def _opened(self, handle: Handle, thread: int) -> pyfuse3.FileInfo:
+        """Reply to an open. Where appended bytes land is told by the service or the lease, not by the size that the
+        kernel believes in: they must not get into its pages at that place (rule 9). Nor are pages filled that others
+        are changing at this moment, where programs can map the file all the same."""
+        untouched = self.kernel.untouched(handle.ino)
+        keep = self.kernel.opened(handle.ino)
+        cache = self.cache
+        direct_io = handle.append or (cache is not None and cache.contended(handle.ino) and self.maps_direct())
+        handle.direct = direct_io or bool(handle.flags & os.O_DIRECT)
+        number = self.files.add(handle, self.quiet if handle.flags & os.O_ACCMODE == os.O_RDONLY else 0)
+        if untouched is not None and not handle.direct and not handle.flags & os.O_ACCMODE:
+            keep = self._stored(handle, *untouched) or keep
+        self.mappable.opened(handle, thread, kept=keep)
+        return pyfuse3.FileInfo(fh=number, direct_io=direct_io, keep_cache=keep, nonseekable=False)
+
+    def _stored(self, handle: Handle, version: int, size: int) -> bool:
+        """Put the pages of a small file that is here already into the kernel, which then need not ask for them. Nothing
+        is awaited meanwhile, so this is as true as the answer to a read is."""
+        if self.store is None or size > STORED_BYTES_MAX:
+            return False
+        data = self.volume.at_hand(handle, version, size)
+        return data is not None and self.store(handle.ino, data)
+
+    @handler
+    async def read(self, fh: int, off: int, size: int) -> Any:
+        fills = None if self.paged is None else self.paged()  # before anything is awaited
+        handle, came_s = self.files[fh], self._crossings.now_s()
+        if fills or (fills is None and not handle.direct):
+            data = await self._fill(handle, off, size)
+        else:
+            data = await self.volume.read(handle, off, size)
+        if len(data) < size and not handle.direct:
+            if self.kernel.refuses(handle.ino, off, off + size, len(data), came_s):
+                raise FsError(Code.INTERRUPTED, "the file was made shorter meanwhile")
+        self.profile.operations["read"].bytes += len(data)
+        return data
+
+    async def _fill(self, handle: Handle, off: int, size: int) -> Buffer:
+        """Read what the kernel fills pages with, which it has locked meanwhile."""
+        held = self.mappable.holds(handle.ino, off, off + size, fills=True)
+        try:
+            for _ in range(FILLS_MAX):
+                data = await self.volume.read(handle, off, size, held=True)
+                if not held.overtaken:
+                    return data
+                held.overtaken = False
+        finally:
+            self.mappable.gives(handle.ino, held)
+        raise FsError(Code.TIMEOUT, "others changed the file again and again while it was read")
+
+    @handler
+    async def write(self, fh: int, off: int, buf: bytes) -> int:
+        handle = self.files[fh]
+        self.complaints.endured.again(handle.ino)
+        paged = self.paged is not None and self.paged()  # before anything is awaited
+        uid, thread, flags = (handle.uid, 0, handle.flags) if self.writer is None else self.writer()
+        held = None if handle.direct or paged else self.mappable.holds(handle.ino, off, off + len(buf), fills=False)
+        try:
+            told = None if self.paged is None else paged
+            written = await self.volume.write(handle, off, buf, flags=flags, paged=told)
+            self.kernel.grown(handle.ino, off + written, paged=not handle.direct)
+            if flags & os.O_APPEND and not handle.direct and not self.volume.ends(handle, off + written):
+                self._dropper.drop(handle.ino)  # the kernel has it in its pages where the file ended before
+            if not paged and (handle.direct or self.paged is not None):  # a recall would wait for what waits for this
+                await self.strip(handle, uid, thread)
+        finally:
+            if held is not None:
+                self.mappable.gives(handle.ino, held)
+        self.profile.operations["write"].bytes += written
+        if self.follow is not None and not paged and self.volume.follows(handle, flags):
+            self.follow(fh, uid, flags)
+        return written
+
+    def take(self, fh: int, pieces: Sequence[tuple[int, bytes]], count: int) -> None:
+        """So many writes have followed the last one to this file, and were answered."""
+        handle = self.files[fh]
+        self.volume.take(handle, pieces)
+        self.kernel.grown(handle.ino, max([offset + len(data) for offset, data in pieces]))
+        self.profile.operations["write"].add_quick(count, sum([len(data) for _, data in pieces]))
+
+    @handler
+    async def flush(self, fh: int) -> None:
+        owner = self.flusher()  # before anything is awaited
+        await self.volume.flush(self.files[fh], owner)
+
+    async def bring(self, ino: int) -> None:
+        """Return when nothing that programs have stored in mapped pages of this inode is known to the kernel only."""
+        if self.cache is not None:
+            await self.cache.bring(ino)
+
+    @handler
+    async def fsync(self, fh: int, datasync: bool) -> None:
+        await self.volume.fsync(self.files[fh], datasync)
+
+    @handler
+    async def release(self, fh: int) -> None:
+        handle = self.files.remove(fh)
+        self.mappable.released(handle)
+        await self.volume.release(handle)

@@ -1,0 +1,143 @@
+"""Handlers that look names up, make them and take them away."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pyfuse3
+
+from fusefs.mount.attributes import entry_of, missing_entry
+from fusefs.mount.errors import handler, locked
+from fusefs.mount.handlers.base import Handlers
+from metadata.api import RENAME_EXCHANGE, RENAME_NOREPLACE
+from node.wire.errors import Code, FsError
+from node.wire.limits import NAME_BYTES_MAX
+
+RENAME_WHITEOUT = 4  # linux/fs.h; pyfuse3 has no name for it
+
+
+class NameHandlers(Handlers):
+    """During most of them the kernel holds the lock of a directory."""
+
+    @locked
+    async def lookup(
+        self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext
+    ) -> pyfuse3.EntryAttributes:
+        cache = self.cache
+        self._heard(ctx)
+        if len(name) > NAME_BYTES_MAX:
+            raise FsError(Code.NAME_TOO_LONG, f"a name of {len(name)} bytes")
+        try:
+            attr = await self.volume.lookup(parent_inode, name)
+            while self.reopening and not await self.reopening.keeps(ctx.pid, attr):
+                attr = await self.volume.lookup(parent_inode, name)
+        except FsError as error:
+            missing_s = 0.0
+            if error.code is Code.NOT_FOUND and cache is not None:
+                missing_s = cache.names.missing_s(parent_inode, name)
+            if not missing_s:
+                raise
+            return missing_entry(missing_s)
+        known = self.kernel.knows(attr.ino)
+        if self.kernel.looked_up(attr):
+            await self._dropper.drop_now(attr.ino)
+        if cache is None:
+            return entry_of(attr)
+        attr_s = cache.attr_s(attr)
+        if not attr_s:
+            return entry_of(attr)
+        if known:
+            return entry_of(attr, attr_s, cache.names.name_again_s(parent_inode, name, attr.ino, ctx.pid))
+        return entry_of(attr, attr_s, cache.names.name_s(parent_inode, name, attr.ino))
+
+    async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
+        # Not wrapped, because nobody waits for an answer; it neither waits nor raises.
+        for ino in self.kernel.forget(inode_list):
+            self.volume.forgotten(ino)
+
+    @handler
+    async def readlink(self, inode: int, ctx: pyfuse3.RequestContext) -> bytes:
+        self._heard(ctx)
+        return await self.volume.readlink(inode)
+
+    @locked
+    async def mknod(
+        self, parent_inode: int, name: bytes, mode: int, rdev: int, ctx: pyfuse3.RequestContext
+    ) -> pyfuse3.EntryAttributes:
+        self._changes(ctx)
+        self._creating(parent_inode, name)
+        attr = await self.volume.mknod(parent_inode, name, mode, rdev, ctx.uid, ctx.gid, self._umask(ctx))
+        return await self._entry(parent_inode, name, attr)
+
+    @locked
+    async def mkdir(
+        self, parent_inode: int, name: bytes, mode: int, ctx: pyfuse3.RequestContext
+    ) -> pyfuse3.EntryAttributes:
+        self._changes(ctx)
+        self._creating(parent_inode, name)
+        attr = await self.volume.mkdir(parent_inode, name, mode, ctx.uid, ctx.gid, self._umask(ctx))
+        return await self._entry(parent_inode, name, attr)
+
+    @locked
+    async def unlink(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
+        self._changes(ctx)
+        await self.volume.unlink(parent_inode, name)
+        self._show(parent_inode)
+
+    @locked
+    async def rmdir(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
+        self._changes(ctx)
+        await self.volume.rmdir(parent_inode, name)
+        self._show(parent_inode)
+
+    @locked
+    async def symlink(
+        self, parent_inode: int, name: bytes, target: bytes, ctx: pyfuse3.RequestContext
+    ) -> pyfuse3.EntryAttributes:
+        self._changes(ctx)
+        self._creating(parent_inode, name)
+        attr = await self.volume.symlink(parent_inode, name, target, ctx.uid, ctx.gid)
+        return await self._entry(parent_inode, name, attr)
+
+    @locked
+    async def rename(
+        self,
+        parent_inode_old: int,
+        name_old: bytes,
+        parent_inode_new: int,
+        name_new: bytes,
+        flags: int,
+        ctx: pyfuse3.RequestContext,
+    ) -> None:
+        self._changes(ctx)
+        wanted = 0
+        if flags & pyfuse3.RENAME_NOREPLACE:
+            wanted |= RENAME_NOREPLACE
+        if flags & pyfuse3.RENAME_EXCHANGE:
+            wanted |= RENAME_EXCHANGE
+        whiteout = (ctx.uid, ctx.gid) if flags & RENAME_WHITEOUT else None
+        known = pyfuse3.RENAME_NOREPLACE | pyfuse3.RENAME_EXCHANGE | RENAME_WHITEOUT
+        if flags & ~known or (whiteout and wanted & RENAME_EXCHANGE):
+            raise FsError(Code.INVALID, f"rename flags {flags:#x}")
+        self._creating(parent_inode_new, name_new)
+        cache = self.cache
+        if cache is not None:
+            cache.names.renaming(parent_inode_old, name_old, parent_inode_new, name_new)
+        self.busy.enter(parent_inode_new)
+        try:
+            await self.volume.rename(parent_inode_old, name_old, parent_inode_new, name_new, wanted, whiteout)
+            self._show(parent_inode_old, parent_inode_new)
+        finally:
+            self.busy.leave(parent_inode_new)
+            if cache is not None:
+                cache.names.renamed(parent_inode_old, name_old, parent_inode_new, name_new)
+
+    @handler
+    async def link(
+        self, inode: int, new_parent_inode: int, new_name: bytes, ctx: pyfuse3.RequestContext
+    ) -> pyfuse3.EntryAttributes:
+        self._changes(ctx)
+        self._creating(new_parent_inode, new_name)
+        with self.busy.during(new_parent_inode):
+            attr = await self.volume.link(inode, new_parent_inode, new_name)
+            return await self._entry(new_parent_inode, new_name, attr)
