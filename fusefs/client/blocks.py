@@ -286,8 +286,8 @@ class Blocks:
     def statistics(self) -> dict[str, Any]:
         return {
             "cache_bytes": self.cache.bytes + self._pieces_here.bytes,
-            "cache_hits": self.cache.hits,
-            "cache_misses": self.cache.misses,
+            "cache_hits": self.cache.hits + self._pieces_here.hits,
+            "cache_misses": self.cache.misses + self._pieces_here.misses,
             "fetching": len(self._fetches),
             **self._fetcher.statistics(),
         }
