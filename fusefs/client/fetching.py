@@ -24,7 +24,7 @@ from fusefs.client.pace import Pace
 from fusefs.client.placement import Placement
 from fusefs.client.shortcircuit import ShortCircuit
 from node.host.sparing import Sparing, and_more
-from node.wire.errors import Code, FsError
+from node.wire.errors import TRANSIENT, Code, FsError
 from node.wire.limits import SUSPECTS_MAX
 from node.wire.types import Buffer
 from storage.api import BlockRange, Get, Suspect, name_block
@@ -36,10 +36,6 @@ PAUSE_S_MIN = 0.05
 PAUSE_S_MAX = 0.5
 SUSPECT_PAUSE_S = 0.2  # more may be found meanwhile
 NAMED_MAX = 4096  # bad copies that were logged and are not logged again
-
-PASSING = frozenset(
-    {Code.UNREACHABLE, Code.TIMEOUT, Code.OVERLOADED, Code.SHUTTING_DOWN, Code.RETRY, Code.STALE_EPOCH}
-)
 
 
 class Wanted(NamedTuple):
@@ -123,7 +119,7 @@ class Fetcher:
                 plain = await self._from_log(wanted, deadline)
                 if plain is not None:
                     return plain
-            passing = not race.failures or any(error.code in PASSING for _, error in race.failures)
+            passing = not race.failures or any(error.code in TRANSIENT for _, error in race.failures)
             late = trio.current_time() + pause_s >= deadline
             if late or (refreshed and not passing):
                 raise self._hopeless(wanted.block, race.failures, passing)
@@ -161,7 +157,7 @@ class Fetcher:
                 nursery.cancel_scope.cancel()
         if race.plain is not None:
             for server, error in race.failures:
-                if error.code not in PASSING:
+                if error.code not in TRANSIENT:
                     self._suspect(server, wanted.block)
         return race
 
@@ -278,7 +274,7 @@ class Fetcher:
 
     def _note(self, server: int, block: bytes, error: FsError) -> None:
         """Log a failure; that a copy is bad only once."""
-        if error.code in PASSING:
+        if error.code in TRANSIENT:
             log.info("block %s from %s: %s", block.hex(), self._placement.name_of(server), error)
             return
         self.bad += 1

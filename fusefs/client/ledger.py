@@ -10,15 +10,10 @@ from typing import Optional
 
 from msgspec import Struct
 
-from node.wire.errors import Code, FsError
+from node.wire.errors import TRANSIENT, Code, FsError
 
 # Errors of write-back after which others wait for the next attempt, instead of going on without the bytes
-PASSING = frozenset(
-    {
-        Code.OVERLOADED, Code.TIMEOUT, Code.RETRY, Code.UNREACHABLE, Code.NOT_LEADER, Code.SHUTTING_DOWN,
-        Code.STALE_EPOCH, Code.VERSION_MISMATCH, Code.LEASES_GONE,
-    }
-)  # fmt: skip
+PASSING = TRANSIENT | {Code.NOT_LEADER, Code.VERSION_MISMATCH, Code.LEASES_GONE}
 
 
 class Ledger(Struct, eq=False):

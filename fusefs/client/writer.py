@@ -25,7 +25,7 @@ from fusefs.client.codec import Encoded
 from fusefs.client.pace import Pace
 from fusefs.client.placement import Placement
 from fusefs.client.session import Session
-from node.wire.errors import Code, FsError
+from node.wire.errors import TRANSIENT, Code, FsError
 from node.wire.limits import KIB, MIB, PUT_BLOCKS_MAX, PUT_BYTES_MAX
 from storage.api import BlockInfo, Put
 
@@ -42,10 +42,6 @@ CHAIN_TIMEOUT_S = 3.0  # then its blocks are given to each server
 CHAIN_AVOIDED_S = 10.0
 PAUSE_S_MIN = 0.05
 PAUSE_S_MAX = 0.5
-
-TRANSIENT = frozenset(
-    {Code.UNREACHABLE, Code.TIMEOUT, Code.OVERLOADED, Code.SHUTTING_DOWN, Code.RETRY, Code.STALE_EPOCH}
-)
 
 
 Route = tuple[int, ...]  # one server, or a chain of them

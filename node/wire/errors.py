@@ -106,6 +106,10 @@ _ERRNO: dict[Code, int] = {
 }
 
 _RETRYABLE = frozenset({Code.NOT_LEADER, Code.OVERLOADED, Code.RETRY, Code.UNREACHABLE, Code.SHUTTING_DOWN})
+# A chunk server that says one of these has not said no: the same request may succeed there in a moment
+TRANSIENT = frozenset(
+    {Code.UNREACHABLE, Code.TIMEOUT, Code.OVERLOADED, Code.SHUTTING_DOWN, Code.RETRY, Code.STALE_EPOCH}
+)
 
 
 class FsError(Exception):
