@@ -10,12 +10,12 @@ from metadata import api
 from node.wire.errors import FsError
 
 if TYPE_CHECKING:
-    from fusefs.client.session import Session
+    from fusefs.client.registration import Registration
 
 log = logging.getLogger(__name__)
 
 
-async def end_dead_sessions(session: Session, gone: Callable[[str], bool]) -> None:
+async def end_dead_sessions(session: Registration, gone: Callable[[str], bool]) -> None:
     """End sessions of processes that are ``gone``, as far as this host knows; others are left to expire."""
     try:
         status = (await session.call(api.GetStatus())).body

@@ -19,7 +19,8 @@ from fusefs.client.holds import Holds
 from fusefs.client.local import Local
 from fusefs.client.prefetch import Prefetch
 from fusefs.client.results import expect
-from fusefs.client.session import ALONG_S, Session
+from fusefs.client.questions import ALONG_S
+from fusefs.client.session import Session
 from fusefs.client.writeback import WriteBack
 from metadata import api
 from metadata.api import Attr

@@ -13,7 +13,7 @@ from fusefs.client.facts import NO_END, Layout, Record
 from fusefs.client.handles import Handle
 from fusefs.client.learning import named, resolved
 from fusefs.client.prefetch import CREDIT_MAX
-from fusefs.client.session import ALONG_S
+from fusefs.client.questions import ALONG_S
 from fusefs.client.volume import Volume
 from metadata import api
 from metadata.state.logged import Logged

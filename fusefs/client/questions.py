@@ -1,0 +1,105 @@
+"""What a session asks of the metadata service, and which answers it may believe and remember."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Optional, TypeVar
+
+import trio
+
+from fusefs.client.learning import heard, named, resolved, subjects
+from fusefs.client.leases import Ticket
+from fusefs.client.merging import merging, older
+from fusefs.client.registration import ENDED, Registration
+from fusefs.client.results import data_of, expect, whole
+from metadata import api
+from node.wire.errors import Code, FsError
+
+ALONG_S = 0.5  # who asks waits no longer for what was asked for along, which somebody may have to give up first
+ASKED_AGAIN_MAX = 8  # an answer that a recall met on its way
+
+R = TypeVar("R")
+
+
+class Questions(Registration):
+    """The part of a session that changes nothing."""
+
+    async def read(
+        self, *queries: api.Query, deadline: Optional[float] = None, journal: bool = False, held: bool = False,
+        own: bool = False, teach: bool = False,
+    ) -> tuple[api.Result, ...]:
+        """Answer queries from one state, as new as any mutation acknowledged before. Results may be Failed.
+
+        ``journal``: on behalf of the journal, so without waiting for it. ``held``: the kernel holds a page until it has
+        the answer, and a recall of these inodes waits for that. ``own``: they are about to be changed here. ``teach``:
+        a listing is wanted for what is remembered of it, and may be returned without what was made here meanwhile."""
+        deadline = deadline or self.deadline()
+        if journal:
+            answer = await self._leader.call(api.Read(self.id, queries, journal=True), deadline)
+            return self._whole(answer.body, queries)
+        along = () if teach else self.leases.along(queries, self.now_s(), own=own)
+        if along:
+            with trio.move_on_after(ALONG_S):
+                results = await self._read(queries + along, deadline, held, own)
+                self.on_again(results[len(queries) :])
+                return results[: len(queries)]
+        return await self._read(queries, deadline, held, own, teach)
+
+    async def query(self, query: api.Query, kind: type[R], deadline: Optional[float] = None, **how: bool) -> R:
+        """Answer one query; raises what it failed with."""
+        return expect((await self.read(query, deadline=deadline, **how))[0], kind)
+
+    async def _read(
+        self, queries: tuple[api.Query, ...], deadline: float, held: bool, own: bool = False, teach: bool = False
+    ) -> tuple[api.Result, ...]:
+        again = 0
+        held_inos = tuple(named(queries)) if held else ()
+        while True:
+            await self.ready(deadline, changing=False)
+            merge = merging(self.leases, self.journal, queries, self.now_s(), listing=teach)
+            if merge is None and self.journal.concerns(named(queries)):
+                await self.journal.drain(deadline, patient=False)
+            asked = self.id
+            tickets: list[Ticket] = []
+            try:
+                answer = await self._ask(partial(self._reading, queries, own), deadline, None, tickets, held=held_inos)
+            except FsError as error:
+                if error.code not in ENDED:
+                    raise
+                if error.code is Code.UNKNOWN_SESSION or not self._refence(asked, error):
+                    self._lost(asked)
+                continue
+            reply: api.ReadReply = answer.body if merge is None else merge.known(answer.body)
+            results = self._whole(reply, queries)
+            ticket, about = tickets[-1], resolved(queries, results)
+            if merge.older(ticket, results) if merge else older(self.leases, self.journal, ticket, about, results):
+                await self.journal.drain(deadline, patient=False)
+                if not self.before(deadline):
+                    raise FsError(Code.TIMEOUT, "an inode was changed here again and again while it was asked for")
+                continue
+            again += 1
+            believed = self._learn(ticket, about, reply, held and self.leases.on)
+            # A recall that came after the question may be of a later lease, before which others have seen what is newer
+            if believed or (not self.leases.recalled_since(ticket, held_inos) and self.recalls.passes(held_inos)):
+                return results
+            if held and self.before(deadline):
+                await self.recalls.acknowledged(held_inos)
+            elif held or again > ASKED_AGAIN_MAX:
+                return results
+
+    def _reading(self, queries: tuple[api.Query, ...], own: bool) -> api.Read:
+        return api.Read(self.id, queries, self.leases.on, self.leases.term, self._fence, own=own)
+
+    def _whole(self, reply: api.ReadReply, queries: tuple[api.Query, ...]) -> tuple[api.Result, ...]:
+        """The results of a Read; bytes that came along are handed on."""
+        results = whole(reply.results, len(queries))
+        for block, plain in data_of(results):
+            self.on_data(block, plain)
+        return results
+
+    def _learn(self, ticket: Ticket, queries: tuple[api.Query, ...], reply: api.ReadReply, held: bool) -> bool:
+        """Remember what may be. False: a recall met the answer, which may be of a state that others must not see yet;
+        whoever asks again is answered when all have acknowledged. What is ``held`` stays mapped: it takes a lease."""
+        if heard(self.leases, ticket, queries, reply, self.now_s(), owning=self.journal.enabled):
+            return True
+        return not held and not self.leases.recalled_since(ticket, subjects(queries, reply.results))

@@ -1,0 +1,321 @@
+"""This mount's registration with the metadata service: how it is opened, kept and lost.
+
+A session that the service no longer knows is dead: what was bound to it fails, and a new one is opened at once, so
+that the mount serves again.
+"""
+
+from __future__ import annotations
+
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Optional
+
+import msgspec
+import trio
+
+from fusefs.client.brought import Brought
+from fusefs.client.caller import Answer, Caller
+from fusefs.client.dead import end_dead_sessions
+from fusefs.client.exclusive import Exclusive
+from fusefs.client.journal import Channel, Journal
+from fusefs.client.leader import PAUSE_S_MAX, PAUSE_S_MIN, Leader
+from fusefs.client.leases import Leases, Ticket
+from fusefs.client.options import ClientOptions
+from fusefs.client.recalls import Recalls
+from fusefs.client.window import Window
+from metadata import api
+from node.wire.errors import Code, FsError
+from node.wire.limits import LEASE_MARGIN_S, SESSION_LEASE_S, SESSION_RENEW_S
+
+log = logging.getLogger(__name__)
+
+WATCH_S = 0.25  # how often to look whether the connection to the leader still stands
+CLOSE_TIMEOUT_S = 2.0
+LEASE_S = SESSION_LEASE_S - LEASE_MARGIN_S  # by our clock, which may run slow
+
+ENDED = frozenset({Code.UNKNOWN_SESSION, Code.FENCED})  # nothing of this session will be executed any more
+
+
+class Registration(ABC):
+    """One mount's session. ``run`` keeps it; the other methods may be called from any task.
+
+    ``incarnation`` counts sessions; what belongs to one (open files, dirty data) names it in ``submit`` and is told
+    by ``on_lost`` (sync, called once for each session that died).
+    """
+
+    def __init__(
+        self,
+        members: Mapping[int, Caller],
+        *,
+        mount: str,
+        options: ClientOptions,
+        random_bytes: Callable[[int], bytes],
+        nursery: trio.Nursery,
+        clock_s: Callable[[], float] = trio.current_time,
+        awake_s: Callable[[], float] = trio.current_time,
+        gone: Callable[[str], bool] = lambda process: False,
+    ) -> None:
+        """``clock_s`` goes on while the machine sleeps, ``awake_s`` does not. ``nursery`` runs what recalls cause.
+        ``gone`` knows processes that certainly do not exist any more."""
+        self._leader = Leader(members)
+        self.leases = Leases(on=options.leases, lease_s=LEASE_S, bytes_max=options.lease_bytes_max)
+        self.journal = Journal(self._channel())
+        self.journal.enabled = options.leases and options.local_names
+        self.exclusive = Exclusive(self)
+        self.recalls = Recalls(self.leases, members, nursery, self.exclusive.recalled, self.now_s)
+        self._brought = Brought(self.leases, lambda ino: self.recalls.changing((ino,)))
+        self.journal.on_settled = self._brought.settled
+        self._leader.on_lost = self.leases.drop_all
+        self.elected = self._leader.elected
+        self._nursery = nursery
+        self._gone = gone
+        self._clock_s, self._awake_s = clock_s, awake_s
+        self._skew_s = clock_s() - awake_s()
+        self._mount = mount
+        self._options = options
+        self._random_bytes = random_bytes
+        self._window = Window()
+        self._opened = trio.Event()
+        self._nonce = random_bytes(16)  # of the next session, until that is known: nobody else would end it
+        self._closed = False
+        self._wake = trio.Event()
+        self._leader.on_elected = lambda: self._wake.set()  # it waits to hear from us
+        self._relied = 0  # the last session with which locks ended, or changes that were not brought
+        self._orphans_after = 0
+        self._fence = 0
+        self.room_bytes = 0
+        self.log_room_bytes = -1  # as in RenewSessionReply
+        self.id = self.incarnation = 0
+        self.gc_epoch = self.pg_epoch = 0
+        self.on_lost: Callable[[], bool] = lambda: False  # whether closed files have lost bytes
+        self.holds_locks: Callable[[], bool] = lambda: False  # programs believe in locks of this session
+        self.on_orphans: Callable[[Sequence[int]], None] = lambda inos: None
+        self.on_data: Callable[[bytes, bytes], None] = lambda block, plain: None  # bytes that came with extents
+        self.on_again: Callable[[Sequence[api.Result]], None] = lambda results: None  # of what was asked for along
+        self.guess: Callable[[int, bytes], int] = lambda parent, name: 0  # what a name may mean
+
+    @abstractmethod
+    def _channel(self) -> Channel:
+        """The way that the journal goes."""
+
+    # --- life -----------------------------------------------------------------------------------------------------
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Open the session (raises what the service refuses it with), then keep it until cancelled."""
+        await self._open()
+        await self.renew()  # learns the leader's term
+        if self._options.process:
+            self._nursery.start_soon(end_dead_sessions, self, self._gone)
+        task_status.started()
+        while True:
+            await self._pause()
+            if self._closed:
+                return
+            try:
+                if not self._opened.is_set():
+                    await self._open()
+                await self.renew()
+            except FsError as error:
+                log.warning("session of %s: %s", self._mount, error)
+                await trio.sleep(PAUSE_S_MAX)
+
+    async def _pause(self) -> None:
+        """Wait until it is time for a renewal: a lost connection is one, because a new leader waits to hear from us."""
+        end = trio.current_time() + SESSION_RENEW_S
+        connected = self._leader.connected
+        while trio.current_time() < end and not self._wake.is_set() and self._leader.connected >= connected:
+            connected = self._leader.connected
+            with trio.move_on_after(WATCH_S):
+                await self._wake.wait()
+            self.leases.held(self.now_s())
+        if self._leader.connected < connected:
+            self.leases.drop_all()
+        self._wake = trio.Event()
+
+    async def renew(self) -> None:
+        """Tell the service that this mount lives, and hear of its epochs and of removed inodes."""
+        asked, term = self.id, self.leases.term
+        tickets: list[Ticket] = []
+        try:
+            answer = await self._ask(
+                lambda: api.RenewSession(asked, self._orphans_after, self.leases.term, fence=self._fence),
+                self.deadline(),
+                tickets=tickets,
+            )
+        except FsError as error:
+            if error.code not in ENDED:
+                raise
+            if error.code is Code.UNKNOWN_SESSION or not self._refence(asked, error):
+                self._lost(asked)
+            else:
+                self._wake.set()  # to renew with the new fence
+            return
+        reply = answer.body
+        if asked != self.id:
+            return
+        self.room_bytes, self.log_room_bytes = reply.room_bytes, reply.log_room_bytes
+        self.leases.prolonged(tickets[-1], reply.lease_term, self.now_s())
+        self.leases.adopt(reply.lease_term)
+        self.take_epochs(reply.gc_epoch, reply.pg_epoch)
+        self._orphans_after = max(reply.orphans, default=0)
+        if reply.orphans:
+            self.on_orphans(reply.orphans)
+        if self.leases.term != term:
+            self._wake.set()  # tell the leader that its term is known, so that it need not wait for us
+
+    async def close(self) -> None:
+        """End the session, so that nothing waits for its expiry. Never raises for a service that is away."""
+        self._closed = True
+        if self._opened.is_set():
+            self._opened = trio.Event()
+            try:
+                await self._leader.call(api.CloseSession(self.id), trio.current_time() + CLOSE_TIMEOUT_S)
+            except FsError as error:
+                log.warning("session of %s is left to expire: %s", self._mount, error)
+
+    async def _open(self) -> None:
+        await self.recalls.forgotten(self.deadline())  # the leases of the former session end when this one is opened
+        mine = self._options
+        request = api.OpenSession(self._nonce, mine.host, self._mount, mine.version, mine.process, former=self.id)
+        reply = (await self.call(request)).body
+        self._nonce = self._random_bytes(16)
+        self.id = reply.session
+        self._fence = reply.fence
+        self.exclusive.term = 0
+        self._brought.clear()
+        self.leases.facts.restart()
+        self.leases.renounce()
+        self.incarnation += 1
+        self._orphans_after = 0
+        self.take_epochs(reply.gc_epoch, reply.pg_epoch)
+        self._window.restart()
+        self._opened.set()
+
+    def _lost(self, session: int) -> None:
+        """The service does not know this session any more; once for each."""
+        if session != self.id or not self._opened.is_set():
+            return
+        log.error("session %d of %s has expired; its open files and unwritten data are lost", session, self._mount)
+        self._opened = trio.Event()
+        self._wake.set()
+        relied = not self.exclusive.broken() or self.holds_locks()
+        self.leases.renounce()
+        self.journal.clear()
+        self.exclusive.term = 0
+        self._relied = session if self.on_lost() or relied else self._relied
+
+    def _refence(self, session: int, error: FsError) -> bool:
+        """Leases were broken while this mount was not heard of, and its locks ended. Where it had none, and has brought
+        what it had changed by itself, nothing is lost; it goes on with the new fence."""
+        if session != self.id or not self._opened.is_set():
+            return False
+        if error.hint <= self._fence:
+            return True  # another request has met it before
+        if self.holds_locks() or not self.exclusive.broken():
+            return False
+        log.warning("leases of %s were broken", self._mount)
+        self.leases.drop_all()
+        self._fence = error.hint
+        return True
+
+    @property
+    def standing(self) -> int:
+        """The session under which a request comes in now; 0: none is open."""
+        return self.id if self._opened.is_set() else 0
+
+    def believe(self, under: int) -> None:
+        """Raises IO where a change was asked for under a session that has ended with locks, in which whoever asked may
+        believe, or with earlier changes that were not brought: it would be made without them."""
+        if under and under == self._relied:
+            raise FsError(Code.IO, "locks, or earlier changes, have ended with the session")
+
+    async def keep(self, inos: Sequence[int], deadline: float) -> None:
+        """Name the newest term to the service, and tell it what was changed here and is not brought yet."""
+        told = api.RenewSession(self.id, self._orphans_after, self.leases.term, tuple(inos), self._fence)
+        await self._leader.call(told, deadline)
+
+    async def learn_epochs(self, deadline: float) -> None:
+        """Hear of the newest epochs; waits for nothing else."""
+        reply = (await self._leader.call(api.RenewSession(self.id, self._orphans_after), deadline)).body
+        self.take_epochs(reply.gc_epoch, reply.pg_epoch)
+
+    def take_epochs(self, gc_epoch: int, pg_epoch: int) -> None:
+        """Note the newest epochs that the service has told of."""
+        self.gc_epoch = max(self.gc_epoch, gc_epoch)
+        self.pg_epoch = max(self.pg_epoch, pg_epoch)
+
+    # --- requests -------------------------------------------------------------------------------------------------
+
+    def deadline(self) -> float:
+        """When a request that begins now must have ended."""
+        return trio.current_time() + self._options.request_timeout_s
+
+    def before(self, deadline: float) -> bool:
+        """Whether there is time left."""
+        return trio.current_time() < deadline
+
+    async def call(self, request: msgspec.Struct, deadline: Optional[float] = None) -> Answer:
+        """Ask the leader something that needs no session and may be asked twice."""
+        return await self._leader.call(request, deadline or self.deadline())
+
+    def now_s(self) -> float:
+        """The time that leases go by. A jump against the other clock means that the machine slept: the kernel's
+        time-outs did not go on then, so everything is dropped."""
+        now_s = self._clock_s()
+        if abs(now_s - self._awake_s() - self._skew_s) > LEASE_MARGIN_S:
+            self.leases.drop_all()
+            self._skew_s = now_s - self._awake_s()
+        return now_s
+
+    async def ready(self, deadline: float, *, changing: bool = False) -> None:
+        """Wait for a session, and to change something also for room in its window of results."""
+        while not self._opened.is_set() or (changing and self._window.full):
+            with trio.move_on_at(deadline) as scope:
+                if not self._opened.is_set():
+                    await self._opened.wait()
+                else:
+                    await self._window.changed()
+            if scope.cancelled_caught:
+                raise FsError(Code.TIMEOUT, "no session" if not self._opened.is_set() else "too much under way")
+
+    async def _ask(
+        self, request: Callable[[], msgspec.Struct], deadline: float, misses: Optional[list[FsError]] = None,
+        tickets: Optional[list[Ticket]] = None, changing: bool = False, held: Collection[int] = (),
+    ) -> Answer:
+        """Ask the leader, in the name of the term that we know; where that has passed, adopt the new one and ask again.
+
+        Naming the term is a promise that nothing is cached under an earlier leader's lease. A new leader waits for it
+        from every session before it answers anybody. ``tickets`` gets one for each request sent, the last one for what
+        was answered. ``changing``: not before what is recalled was brought. ``held``: as in ``Recalls.forgotten``.
+        """
+        while True:
+            self.leases.held(self.now_s())  # where they have run out the kernel has to forget, before we ask for more
+            await (self.recalls.quiet(deadline) if changing else self.recalls.forgotten(deadline, held))
+            named = self.leases.term
+            try:
+                if self.exclusive.term not in (0, named):
+                    await self.exclusive.renounce(deadline)
+                    continue
+                ticket = self.leases.ask(self.now_s())
+                if tickets is not None:
+                    tickets.append(ticket)
+                return await self._leader.call(request(), deadline, misses)
+            except FsError as error:
+                if error.code is not Code.LEASES_GONE or error.hint == named or not self.before(deadline):
+                    raise
+                self.leases.adopt(error.hint)
+                if error.hint < self.leases.term:  # from a leader that does not know yet that it is none any more
+                    await trio.sleep(PAUSE_S_MIN)
+
+    def statistics(self) -> dict[str, Any]:
+        return {
+            "id": self.id,
+            "incarnation": self.incarnation,
+            "in_flight": len(self._window),
+            "sequence": self._window.newest,
+            "term": self.leases.term,
+            "gc_epoch": self.gc_epoch,
+            "pg_epoch": self.pg_epoch,
+            "leader": self._leader.statistics(),
+        }
