@@ -149,13 +149,15 @@ class Closing:
         return self._session.leases.facts.erasing(file.ino)
 
     def _untold(self, file: File) -> Optional[int]:
-        """The time of a commit of which nothing can be told before it is made, because nothing is remembered of the
-        file any more: it was long ago, or the service has changed a name of it. It is ours all the same, and what is
-        written to it comes before what is done later."""
+        """The time of a commit of which nothing can be told before it is made: the file was looked at long ago, the
+        service has changed a name of it, or its lease is about to end. It is ours all the same, and what is written to
+        it comes before what is done later. What is still remembered of it would be told without these bytes."""
         if not (file.private and self._journal.open):
             return None
+        time_ns = self._written_ns(file)
+        self._session.leases.facts.recall(file.ino)
         self._session.leases.changed((file.ino,))  # what was asked before may be answered without it
-        return self._written_ns(file)
+        return time_ns
 
     def _written_ns(self, file: File) -> int:
         """When a file was changed last, as stat(2) has said, where that is known."""

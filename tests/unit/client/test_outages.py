@@ -11,6 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from fusefs.client.handles import Handle
+from fusefs.client.leases import OWN_MARGIN_S
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
@@ -327,3 +328,14 @@ async def test_an_append_that_a_full_disk_holds_up_counts_for_the_size(autojump_
         world.store.full = True
         assert (await volume.getattr(attr.ino)).size == len(b"the end")
         world.store.full = False
+
+
+async def test_a_file_that_is_closed_just_before_its_lease_ends_keeps_its_size(autojump_clock: object) -> None:
+    async with World(alone=True).mount(write_through=True) as volume:
+        handle, attr = await volume.create(await own_directory(volume), b"file", 0o600, os.O_RDWR, 0, 0)
+        await volume.fsync(handle)
+        await volume.write(handle, 0, b"written")
+        volume._session.leases.until_s = volume._session.now_s() + OWN_MARGIN_S / 2  # renewals have not come through
+        await volume.flush(handle)
+        await volume.release(handle)
+        assert (await volume.getattr(attr.ino)).size == len(b"written")
