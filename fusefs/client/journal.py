@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, Optional, Protocol
 
 import trio
 
+from fusefs.client import purges
 from fusefs.client.batching import BATCH_OPS, SAME, Data, Entry, Growth, Unit, gather
 from fusefs.client.ledger import PASSING
 from metadata import api
@@ -442,6 +443,9 @@ class Journal:
         """An operation that was answered as done failed at the service; what follows it goes on."""
         error = FsError(Code(result.code), result.detail)
         if error.code is Code.OVERLOADED:  # those before it were enough for one Submit: it is the first of the next
+            return
+        if error.code is Code.BUSY:  # see ``purges``
+            await trio.sleep(purges.PAUSE_S)
             return
         if entry.file is not None:
             if error.code is Code.TOO_BIG and entry.group is not None and self.data.refit(entry.file, entry.group):

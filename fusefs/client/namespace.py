@@ -5,6 +5,7 @@ from __future__ import annotations
 import stat
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Optional
 
 import trio
@@ -19,6 +20,7 @@ from fusefs.client.holds import Holds
 from fusefs.client.local import Local
 from fusefs.client.prefetch import Prefetch
 from fusefs.client.results import expect
+from fusefs.client.purges import between_purges
 from fusefs.client.questions import ALONG_S
 from fusefs.client.session import Session
 from fusefs.client.writeback import WriteBack
@@ -118,13 +120,9 @@ class Namespace:
             opened.check()
         file = self._files.get(op.ino)
         result = await self._here(op.ino, lambda: self._set_here(op, file))
-        if result is not None:
-            pass
-        elif file is None or _at_rest(file):
-            result = await self._session.change(op, api.AttrResult, None if opened is None else opened.incarnation)
-        else:
-            results = await self._writeback.flush(file, op, cut=op.size)
-            result = expect(results[0], api.AttrResult)
+        if result is None:
+            there = partial(self._set_there, op, file, opened.incarnation if opened else None, self._session.standing)
+            result = await between_purges(there, self._session.deadline())
         if file is not None and op.size is not None and file.dead is None:
             file.truncated(op.size)
         if file is not None:
@@ -253,6 +251,13 @@ class Namespace:
         if op.size is not None and file is not None and not _at_rest(file):
             return self._closing.erase(file, op.size, None, lambda gone: self._local.set_attr(op, gone))
         return self._local.set_attr(op) if self._free(file) else None
+
+    async def _set_there(
+        self, op: api.SetAttr, file: Optional[File], incarnation: Optional[int], under: int
+    ) -> api.AttrResult:
+        if file is None or _at_rest(file):
+            return await self._session.change(op, api.AttrResult, incarnation, under)
+        return expect((await self._writeback.flush(file, op, cut=op.size))[0], api.AttrResult)
 
     def _free(self, file: Optional[File]) -> bool:
         """Whether attributes of a file may be changed now. Where others wait to be granted a wish, behind them."""

@@ -17,6 +17,7 @@ from fusefs.client.dirty import Piece
 from fusefs.client.files import File
 from fusefs.client.handles import Handle
 from fusefs.client.local import CLONED_MAX, Local
+from fusefs.client.purges import between_purges
 from fusefs.client.reader import Reader
 from fusefs.client.results import expect, raise_failed
 from fusefs.client.session import Session
@@ -251,6 +252,9 @@ class Space:
 
     async def _change(self, file: File, *ops: Op) -> tuple[Result, ...]:
         """Have what is dirty committed and then ops executed, in one step; raises the first failure."""
+        return await between_purges(lambda: self._try(file, ops), self._session.deadline())
+
+    async def _try(self, file: File, ops: tuple[Op, ...]) -> tuple[Result, ...]:
         file.check()
         if file.idle_data:
             results = await self._session.submit(*ops, stop_on_error=True, incarnation=file.incarnation)
