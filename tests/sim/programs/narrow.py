@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -27,17 +28,47 @@ LIMITS: dict[str, dict[str, float]] = {
     "fusefs.client.local": {"ERASED_MAX": 12, "CLONED_MAX": 12, "COUNTED_MAX": 16},
     "fusefs.client.streaming": {"EAGER_BYTES": 2 * MIB},
 }  # fmt: skip
+# Each of these hides the usual way, so a schedule has only some of them (Groce et al., "Swarm testing", 2012)
+SOMETIMES: dict[str, dict[str, float]] = {
+    "node.wire.limits": {
+        "RESULT_WINDOW": 6, "COMMIT_EXTENTS_MAX": 64, "SUBMIT_EXTENTS_MAX": 64, "PURGES_MAX": 1, "WINDOW_GROUPS": 2,
+        "LOCAL_LOCKS_MAX": 1, "LOCAL_LOCKED_FILES_MAX": 1, "INODE_CACHE_MAX": 2, "ORPHANS_PAGE_MAX": 1,
+        "ROOM_BYTES_MAX": 16 * KIB,
+    },
+    "fusefs.client.commit": {"BOUNDS_KEPT_MAX": 1},
+    "fusefs.client.directories": {"MARKS_MAX": 1, "WHOLE_MAX": 2, "RENEWED_MAX": 1},
+    "fusefs.client.facts": {"RECALLED_MAX": 1},
+    "fusefs.client.files": {"BOUNDS_MAX": 1},
+    "fusefs.client.holds": {"RELEASED_MAX": 2, "RELEASE_BATCH": 1},
+    "fusefs.client.journal": {"ENTRIES_MAX": 5, "INOS": 2},
+    "fusefs.client.leases": {"OWN_MARGIN_S": 8.0, "STEPS_MAX": 2},
+    "fusefs.client.merging": {"PENDING_MAX": 1},
+    "fusefs.client.parcels": {"PARCEL_GROUPS": 2},
+    "fusefs.client.prefetch": {"MISSES": 1, "PAGES_MAX": 1},
+    "fusefs.client.reader": {"EXTENTS_KNOWN_MAX": 8, "CHUNKS_AT_ONCE": 1},
+    "fusefs.client.writer": {"IN_FLIGHT_MAX": 1, "LAG_BYTES_MAX": 8 * KIB, "STUCK_BYTES_MAX": 32 * KIB},
+}  # fmt: skip
+SHARE = 0.3  # of the schedules, for each
+
+
+def chosen(seed: int) -> list[tuple[str, str, float]]:
+    """The limits of one schedule: module, name, value."""
+    rng = random.Random(f"limits {seed}")
+    always, sometimes = [
+        [(home, name, value) for home, limits in table.items() for name, value in limits.items()]
+        for table in (LIMITS, SOMETIMES)
+    ]
+    return always + [one for one in sometimes if rng.random() < SHARE]
 
 
 @contextmanager
-def narrowed() -> Iterator[None]:
-    """These limits hold, also for the modules that have imported them."""
+def narrowed(seed: int) -> Iterator[None]:
+    """They hold, also for the modules that have imported them."""
     modules = [module for name, module in sys.modules.items() if name.startswith(PACKAGES)]
     with ExitStack() as patches:
-        for home, limits in LIMITS.items():
-            for name, value in limits.items():
-                usual = getattr(import_module(home), name)
-                for module in modules:
-                    if vars(module).get(name) is usual:
-                        patches.enter_context(mock.patch.object(module, name, value))
+        for home, name, value in chosen(seed):
+            usual = getattr(import_module(home), name)
+            for module in modules:
+                if vars(module).get(name) is usual:
+                    patches.enter_context(mock.patch.object(module, name, value))
         yield

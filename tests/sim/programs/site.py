@@ -18,12 +18,12 @@ from fusefs.client.handles import Handle
 from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
 from metadata.server.locking import LockNotices
-from metadata.state.command import CommandKind, ExpireSession, encode_command
+from metadata.state.command import CommandKind, ExpireSession, Reclaim, encode_command
 from metadata.state.machine import Outcome
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
-    DIRTY_BYTES_MAX, KIB, LEASE_CACHE_BYTES, LEASES_PER_SESSION_MAX, MIB, RECLAIM_AFTER_S, REQUEST_TIMEOUT_S,
-    SESSION_LEASE_S,
+    DIRTY_BYTES_MAX, KIB, LEADER_DUTY_S, LEASE_CACHE_BYTES, LEASES_PER_SESSION_MAX, MIB, RECLAIM_AFTER_S, RECLAIM_ROWS,
+    REQUEST_TIMEOUT_S, SESSION_LEASE_S,
 )  # fmt: skip
 from node.wire.types import ROOT_INO
 from tests.sim.checkers import require
@@ -219,6 +219,15 @@ class Site(Troubled, ABC):
         self._heard_s[int(call.peer)] = trio.current_time()
         super().serve(call)
 
+    async def reclaim(self) -> None:
+        """The leader removes what is left of large ranges and ended sessions."""
+        while True:
+            await trio.sleep(LEADER_DUTY_S * self.rng.random())
+            if self.world.machine.reclaim_pending():
+                self.counts["reclaims"] += 1
+                rows = self.rng.choice((1, RECLAIM_ROWS))
+                self.node.propose(encode_command(CommandKind.RECLAIM, self.world.clock(), Reclaim(rows)), _ignore)
+
     # --- troubles of mounts -------------------------------------------------------------------------------------
 
     async def cut_some(self) -> None:
@@ -328,8 +337,11 @@ def _ignore(outcome: object, error: object) -> None:
 async def _play(kind: type[Site], number: int, harsh: bool) -> Counter[str]:
     async with trio.open_nursery() as nursery:
         site = kind(random.Random(number), nursery, harsh)
+        loss, site.loss = site.loss, 0.0
         await site.prepare()
+        site.loss = loss
         nursery.start_soon(site.tick)
+        nursery.start_soon(site.reclaim)
         with trio.fail_after(WORK_S):
             await site.work()
         with trio.fail_after(SETTLE_S):
@@ -341,5 +353,5 @@ async def _play(kind: type[Site], number: int, harsh: bool) -> Counter[str]:
 def play(kind: type[Site], number: int, harsh: bool = False) -> Counter[str]:
     """Play one schedule, a harsh one within narrow limits; return how often things happened. Raises Violation."""
     with mock.patch.object(codec, "THREAD_BYTES_MIN", 1 << 30):  # the clock would jump ahead of a thread
-        with narrowed() if harsh else nullcontext():
+        with narrowed(number) if harsh else nullcontext():
             return judged(number, _play, kind, number, harsh)
