@@ -575,7 +575,7 @@ async def test_a_file_has_its_size_while_a_full_disk_refuses_its_data_and_afterw
 
 async def test_what_failed_later_is_not_shown_any_more(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_op: object, _turn: object) -> None:
-        raise FsError(Code.BUSY, "injected")
+        raise FsError(Code.OVER_QUOTA, "injected")
 
     world = World(alone=True)
     async with world.mount() as volume:
@@ -585,7 +585,7 @@ async def test_what_failed_later_is_not_shown_any_more(monkeypatch: pytest.Monke
         assert (await volume.setattr(attr.ino, mode=0o600)).mode & 0o777 == 0o600
         with pytest.raises(FsError) as raised:
             await volume.fsync(handle)
-        assert raised.value.code is Code.BUSY
+        assert raised.value.code is Code.OVER_QUOTA
         assert (await volume.getattr(attr.ino)).mode & 0o777 == 0o644
         await volume.release(handle)
 
