@@ -96,7 +96,7 @@ class Closing:
     def close(self, file: File) -> bool:
         """Have what is dirty committed by the journal, soon; False where the caller has to wait for that himself: it
         is not leased exclusively, or there may be no room for it (rule 13)."""
-        if self._unwritten.bytes > self._session.room_bytes:
+        if self._unwritten.bytes > self._session.room_bytes or (file.unsealed and not self._journal.open):
             return False
         if not self.seal(file, carry=file.watched):
             return False
@@ -152,7 +152,7 @@ class Closing:
         """The time of a commit of which nothing can be told before it is made: the file was looked at long ago, the
         service has changed a name of it, or its lease is about to end. It is ours all the same, and what is written to
         it comes before what is done later. What is still remembered of it would be told without these bytes."""
-        if not (file.private and self._journal.open):
+        if not (file.private and self._journal.takes_data):
             return None
         time_ns = self._written_ns(file)
         self._session.leases.facts.recall(file.ino)

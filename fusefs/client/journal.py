@@ -118,6 +118,12 @@ class Journal:
         return self.enabled and not self._suspended and len(self._entries) < ENTRIES_MAX
 
     @property
+    def takes_data(self) -> bool:
+        """Whether bytes that were written may come in now. Also when it is full, or what is done later would overtake
+        them; they have a bound of their own."""
+        return self.enabled and not self._suspended
+
+    @property
     def newest(self) -> int:
         """The number of the newest entry."""
         return self._number
@@ -196,7 +202,7 @@ class Journal:
 
     def complete(self) -> None:
         """Something is about to be changed that is not in here: what was written to open files comes first."""
-        if self.open:
+        if self.takes_data:
             self._end_unit(hurried=True)
 
     def hurry(self) -> None:
