@@ -310,7 +310,7 @@ class Committer:
         try:
             return await self._session.finish(mutation, deadline)
         except FsError as error:
-            if file.dirty and error.code in _UNDECIDED and (mutation.doubtful or error.code is Code.TIMEOUT):
+            if file.dirty and error.code in _UNDECIDED and mutation.doubtful:
                 self._doubtful[file] = mutation, groups
             raise
         finally:

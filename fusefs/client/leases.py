@@ -527,7 +527,7 @@ class Leases:
             self.facts.drop(ino)
 
     def disown(self, change: Change) -> None:
-        """It belongs to a session that has ended, so it will not be executed any more."""
+        """It will not be executed any more: it was never sent, or belongs to a session that has ended."""
         self._uncount(change)
 
     def certain(self, lowest: int) -> None:

@@ -11,12 +11,12 @@ from metadata import api
 
 @dataclass(slots=True)
 class Mutation:
-    """Numbered operations of one session. ``doubtful``: a try failed in a way that leaves open if it was executed."""
+    """Operations of one session. ``doubtful``: a try failed in a way that leaves open if it was executed."""
 
     session: int
-    sequence: int
     ops: tuple[api.Op, ...]
     stop_on_error: bool
+    sequence: int = 0  # 0: its turn has not come
     doubtful: bool = False
     change: Optional[Change] = None  # under way, as far as what is remembered is concerned
     journal: bool = False  # of what is leased exclusively

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import Optional, TypeVar
+from typing import Optional, TypeVar, cast
 
 from fusefs.client.channel import SessionChannel
 from fusefs.client.journal import Channel
@@ -75,47 +75,33 @@ class Session(Questions):
         self, *ops: api.Op, stop_on_error: bool = False, incarnation: Optional[int] = None, deadline: float,
         journal: Callable[[], bool] | bool = False,
     ) -> Mutation:
-        """Number a mutation. Until answered or abandoned it may be finished again and again; it executes once."""
-        await self.ready(deadline, changing=True)
+        """Make a mutation. Until answered or abandoned it may be finished again and again; it executes once."""
+        await self.ready(deadline)
         if incarnation is not None and incarnation != self.incarnation:
             raise FsError(Code.UNKNOWN_SESSION, "the session that this belongs to has ended")
         in_journal = journal if isinstance(journal, bool) else journal()
-        return Mutation(self.id, self._window.next(), ops, stop_on_error, journal=in_journal)
+        return Mutation(self.id, ops, stop_on_error, journal=in_journal)
 
     async def finish(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
         """Have a mutation executed and return its results. After TIMEOUT it may be tried again."""
         if mutation.journal:
             return await self._bring(mutation, deadline)
-        if not self.journal.open:  # as while a recall is served
+        if not mutation.sequence and not self.journal.open:  # as while a recall is served
             await self.recalls.quiet(deadline)
         self._check_session(mutation)
-        self.journal.complete()
-        self._begin_change(mutation)  # before anything is awaited: from here on nothing of it is changed by ourselves
         # What a name leads to may not be known here, and must not be changed by ourselves while it is taken away
         unnames = any(isinstance(op, (api.Remove, api.Rename)) for op in mutation.ops)
-        if self.journal:
-            data = any(isinstance(op, api.Commit) for op in mutation.ops)  # is given up where there is no room
-            with self.journal.suspended() if unnames else nullcontext():
-                await self.journal.drain(deadline, patient=data)
-            self._check_session(mutation)  # it may have ended meanwhile: the window is another's then
-        lowest = self._window.lowest()
-        misses: list[FsError] = []
+        if not mutation.sequence:
+            self.journal.complete()
+            self._begin_change(mutation)  # from here on nothing of it is changed by ourselves
         tickets: list[Ticket] = []
-        while True:
-            try:
-                with self.journal.suspended() if unnames else nullcontext():
-                    answer = await self._ask(
-                        partial(self._submission, mutation, lowest), deadline, misses, tickets, changing=True
-                    )
-                break
-            except FsError as error:
-                if error.code is Code.FENCED and self._refence(mutation.session, error):
-                    continue
-                mutation.doubtful = mutation.doubtful or bool(misses)
-                if error.code in ENDED:
-                    self._lost(mutation.session)
-                raise
-        reply = answer.body
+        with self.journal.suspended() if unnames else nullcontext():
+            if not mutation.sequence:
+                if self.journal:  # data would be given up where there is no room
+                    await self.journal.drain(deadline, patient=any(isinstance(op, api.Commit) for op in mutation.ops))
+                await self._number(mutation, deadline)
+            lowest = self._window.lowest()
+            reply = await self._send(mutation, lowest, deadline, tickets)
         results = whole(reply.results, len(mutation.ops))
         change, mutation.change = mutation.change, None
         if change is not None:
@@ -130,10 +116,33 @@ class Session(Questions):
         self.abandon(mutation)
         return results
 
+    async def _number(self, mutation: Mutation, deadline: float) -> None:
+        """As late as can be: the journal must not run out of numbers because of one that waits for it."""
+        if self._window.full:
+            await self.ready(deadline, changing=True)
+        self._check_session(mutation)  # it may have ended meanwhile: the window is another's then
+        mutation.sequence = self._window.next()
+
+    async def _send(self, mutation: Mutation, lowest: int, deadline: float, tickets: list[Ticket]) -> api.SubmitReply:
+        """One that may have arrived waits for no recall any more, which may wait for the journal."""
+        misses: list[FsError] = []
+        request = partial(self._submission, mutation, lowest)
+        while True:
+            try:
+                answer = await self._ask(request, deadline, misses, tickets, changing=not mutation.doubtful)
+                return cast(api.SubmitReply, answer.body)
+            except FsError as error:
+                if error.code is Code.FENCED and self._refence(mutation.session, error):
+                    continue
+                mutation.doubtful = mutation.doubtful or bool(misses)
+                if error.code in ENDED:
+                    self._lost(mutation.session)
+                raise
+
     def abandon(self, mutation: Mutation) -> None:
         """Nobody asks for this one again. Where it was not executed yet it never will be."""
         change, mutation.change = mutation.change, None
-        if mutation.session != self.id or not self._opened.is_set():
+        if mutation.session != self.id or not self._opened.is_set() or not mutation.sequence:
             if change is not None:
                 self.leases.disown(change)
             return
@@ -159,6 +168,8 @@ class Session(Questions):
 
     async def _bring(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
         """Have a part of the journal executed. Waits for no recall and names no new leader's term."""
+        if not mutation.sequence:
+            await self._number(mutation, deadline)
         term = self.leases.term if self.exclusive.term == self.leases.term else 0
         misses: list[FsError] = []
         while True:

@@ -10,6 +10,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from fusefs.client import batching, journal, window
 from fusefs.client.handles import Handle
 from fusefs.client.leases import OWN_MARGIN_S
 from fusefs.client.volume import Volume
@@ -339,3 +340,50 @@ async def test_a_file_that_is_closed_just_before_its_lease_ends_keeps_its_size(a
         await volume.flush(handle)
         await volume.release(handle)
         assert (await volume.getattr(attr.ino)).size == len(b"written")
+
+
+@pytest.mark.parametrize("sent", [False, True], ids=["behind the journal", "unanswered"])
+async def test_an_append_in_doubt_and_a_long_journal_do_not_wait_for_each_other(
+    sent: bool, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The journal needs more numbers than there are behind that of the append."""
+    monkeypatch.setattr(window, "RESULT_WINDOW", 4)
+    monkeypatch.setattr(batching, "BATCH_OPS", 1)
+
+    def silent(request: Any) -> None:
+        if isinstance(request, api.Submit) and request.journal != sent:
+            raise FsError(Code.TIMEOUT, "injected")
+
+    world = World(alone=True)
+    async with world.mount(write_through=True, flush_after_s=1.0) as volume:
+        home = await own_directory(volume)
+        log, attr = await volume.create(home, b"log", 0o600, APPEND, 0, 0)
+        await volume.fsync(log)
+        volume._session.leases.facts.drop(attr.ino)  # as if others saw it
+        (world.member.after if sent else world.member.before).append(silent)
+        for number in range(0 if sent else 10):
+            await volume.mkdir(home, b"before %d" % number, 0o700, 0, 0)
+        with pytest.raises(FsError, match="TIMEOUT"):
+            await volume.write(log, 0, b"line")
+        for number in range(10):
+            await volume.mkdir(home, b"after %d" % number, 0o700, 0, 0)
+        await trio.sleep(2 * REQUEST_TIMEOUT_S)
+        world.member.before[:] = world.member.after[:] = []
+        await volume.syncfs()
+        assert await contents(volume, attr.ino) in ((b"line",) if sent else (b"", b"line"))
+
+
+async def test_what_is_written_comes_before_what_is_done_later_also_with_a_full_journal(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(journal, "ENTRIES_MAX", 3)
+    world = World(alone=True)
+    async with world.mount() as volume:
+        home = await own_directory(volume)
+        handle, attr = await volume.create(home, b"data", 0o600, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"all of it")
+        for name in (b"one", b"two", b"done"):  # the last one is too much
+            await volume.mkdir(home, name, 0o700, 0, 0)
+        done, data = world.machine.query([api.Lookup(home, b"done"), api.GetAttr(attr.ino)])
+        assert isinstance(done, api.AttrResult) and isinstance(data, api.AttrResult)
+        assert data.attr.size == len(b"all of it")
