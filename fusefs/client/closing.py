@@ -16,7 +16,7 @@ from fusefs.client.local import Local, Run
 from fusefs.client.session import Session
 from fusefs.client.turns import Turns
 from fusefs.client.unwritten import Unwritten
-from metadata.api import AttrResult
+from metadata.api import AttrResult, GetAttr
 from node.wire.limits import GROUP_BYTES_MAX, JOURNAL_STILL_S, LOG_DATA_ENTRY_BYTES
 
 CARRIED_BYTES_MAX = LOG_DATA_ENTRY_BYTES // 2  # of all open files: they must fit into one entry, with what is synced
@@ -71,6 +71,11 @@ class Closing:
         """How long a file is that nobody else changes; None where that cannot be told."""
         record = self._local.owned(ino)
         return None if record is None or record.attr is None else record.attr.size
+
+    async def remember(self, ino: int) -> None:
+        """Ask for what that takes, where no lease tells it."""
+        if self._session.leases.attr(ino, self._session.now_s()) is None:
+            await self._session.read(GetAttr(ino), own=True)
 
     def written(self, file: File, count: int) -> None:
         """So many bytes come that are not in the journal: what was done before, and no more, is before them. When they

@@ -74,9 +74,11 @@ class WriteBack:
         if self._unwritten.full:
             await self._wait_for_room(handle)
         await self._turn(handle, append, offset, paged is False)
+        if append and not self._find_end(file) and file.private:
+            await self._ask_end(handle)
+            await self._turn(handle, append, offset, paged is False)
+            self._find_end(file)
         if file.append_base is not None:
-            if not file.dirty:
-                self._find_end(file, file.append_base)
             offset = file.dirty.end or file.append_base
         if offset + len(data) > FILE_BYTES_MAX:
             raise FsError(Code.FILE_TOO_BIG, f"a write up to byte {offset + len(data)}")
@@ -89,15 +91,28 @@ class WriteBack:
             else:
                 await self._through(handle, written if paged is False else 0)
             return
+        if append and file.private and not file.placed:  # no batch can take it along, so it needs a place of its own
+            self._closing.seal(file)
         self._stream(file, offset, offset + len(data))
 
-    def _find_end(self, file: File, believed: int) -> None:
+    def _find_end(self, file: File) -> bool:
         """Where appended bytes land, as far as a lease says so: others may have appended or truncated since we did.
-        While something of the file is on its way the lease may lag behind, and only what was counted here holds."""
+        While something of the file is on its way the lease may lag behind, and only what was counted here holds. Return
+        whether it is known."""
+        believed = file.append_base
+        if file.dirty or believed is None:
+            return file.end_known
         size, under_way = self._closing.size(file.ino), file.running or file.journaled
         file.end_known = file.end_known and file.private
         if size is not None and (file.end_known or not under_way):
             file.append_base, file.end_known = max(size, believed) if under_way else size, True
+        return file.end_known
+
+    async def _ask_end(self, handle: Handle) -> None:
+        """The file is ours, but nothing is remembered of it: else each append would be an entry of the log."""
+        await self.flush(handle.file)
+        await self._closing.remember(handle.ino)
+        self.check(handle)
 
     def follows(self, handle: Handle, flags: int) -> bool:
         """Whether another write with these flags would neither wait nor be refused now, so that ``take`` may have it,
@@ -105,7 +120,7 @@ class WriteBack:
         file, append = handle.file, bool(flags & os.O_APPEND)
         if flags & os.O_DSYNC or (append and not handle.direct) or append != (file.append_base is not None):
             return False  # without direct I/O the kernel may have put it elsewhere in its pages
-        waits = file.late or file.recalls or self._unwritten.full or self._closing.ahead(file)
+        waits = file.late or file.recalls or self._unwritten.full or self._closing.ahead(file) or not file.placed
         return file.exclusive and file.dead is None and not waits
 
     def take(self, file: File, pieces: Sequence[tuple[int, bytes]]) -> None:

@@ -834,3 +834,27 @@ async def test_who_waits_for_what_the_service_has_no_room_for_is_told_so(autojum
         await volume.release(handle)
         assert await contents(volume, attr.ino) == b"data"
     world.check()
+
+
+@pytest.mark.parametrize("told", [True, False], ids=["when asked for", "not even then"])
+async def test_an_append_comes_before_what_is_done_later_though_the_end_of_the_file_is_not_known(
+    told: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        home = await own_directory(volume)
+        handle, attr = await volume.create(home, b"log", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"first ")
+        await volume.fsync(handle)
+        volume._session.leases.facts.drop(attr.ino)
+        if not told:
+            monkeypatch.setattr(volume._closing, "size", lambda ino: None)
+        for word in (b"second ", b"third"):
+            await volume.write(handle, 0, word, flags=os.O_WRONLY | os.O_APPEND)
+        await volume.mknod(home, b"later", 0o100644, 0, 0, 0)
+        before = len(world.member.requests)
+        await volume.syncfs()
+        entries = [request.ops for request in world.member.requests[before:] if isinstance(request, api.Submit)]
+        assert any(isinstance(op, api.Make) for op in entries[-1]), "nothing comes after it"
+        assert len(entries) == 1 or not told
+        assert await contents(volume, attr.ino) == b"first second third"
