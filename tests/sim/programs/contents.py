@@ -19,6 +19,7 @@ from node.wire.errors import Code, FsError
 from node.wire.limits import BLOCK_BYTES_MAX, KIB, MIB
 from tests.sim.checkers import require
 from tests.sim.mounts_kernel import Wire
+from tests.sim.programs import durable
 from tests.sim.programs.contents_model import Contents, Log, cut, laid
 from tests.sim.programs.site import ALL_BYTES, Machine, Model, Site
 
@@ -198,7 +199,7 @@ class Desk(Machine):
     async def _sync(self, book: Book, handle: Handle) -> None:
         contents, sound = book.contents, self.since()
         number, sure = contents.floor, not contents.unsure
-        await self.volume.fsync(handle)
+        await (self.volume.fsync(handle) if self.rng.random() < 0.8 else self.volume.syncfs())
         if sure and sound():
             contents.synced(self.number, number)
 
@@ -410,6 +411,11 @@ class Shelf(Site):
 
     def models(self) -> Iterable[Model]:
         return [*[book.contents for book in self.all_books], *[log for _, log in self.logs]]
+
+    def changed(self, inos: Sequence[int], where: str) -> None:
+        for book in self.all_books:
+            if book.ino in inos and (data := durable.contents(self.world, book.ino)) is not None:
+                book.contents.arrived(data, self.refusals, f"{where}, inode {book.ino}")
 
     def fenced(self, machine: Machine) -> None:
         super().fenced(machine)

@@ -33,6 +33,9 @@ class Contents(States[bytes]):
             between = min(sizes) <= size <= max(sizes)
             require(between, "a file is as long as it was made", where, size, sizes, self.story(floor))
 
+    def _ordered(self, first: int) -> bool:
+        return not self.loose and super()._ordered(first)
+
     def saw_hole(self, floor: int, start: int, end: int, where: str) -> None:
         """A range was said to be without data."""
         states = self.since(floor)

@@ -17,6 +17,7 @@ from fusefs.client import codec
 from fusefs.client.handles import Handle
 from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
+from metadata.api import Failed
 from metadata.server.locking import LockNotices
 from metadata.state.command import CommandKind, ExpireSession, Reclaim, encode_command
 from metadata.state.machine import Outcome
@@ -75,7 +76,15 @@ class Machine(ABC):
         self.session = self.volume._session
         self.session.journal.delay_s = self.rng.choice((0.01, 0.1, 1.0, 5.0))
         self.session.exclusive.reclaim_after_s = self.rng.choice((0.0, 0.0, RECLAIM_AFTER_S))
+        self.volume._writer.put = partial(self._put_counted, self.volume._writer.put)
         site.nursery.start_soon(wire.deliver)
+
+    async def _put_counted(self, put: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+        try:
+            return await put(*arguments)
+        except FsError:
+            self.site.refusals += 1
+            raise
 
     @abstractmethod
     def acts(self) -> Sequence[Callable[[], Awaitable[None]]]:
@@ -168,6 +177,7 @@ class Site(Troubled, ABC):
         self._haste = 6.0 if harsh else 1.0  # how much sooner the troubles of chunk servers come and go
         self.home = 0  # the directory that all work in
         self.full_servers = False  # there have been some
+        self.refusals = 0  # of puts and commits: what was done later may overtake them
         self._away: list[Store] = []
         self._heard_s = [0.0] * len(self.wires)
         self._notices = LockNotices(self.leasing.push)
@@ -179,6 +189,10 @@ class Site(Troubled, ABC):
     @abstractmethod
     def given_up(self, machine: Machine, ino: int) -> None:
         """A sound mount has given up bytes that it had taken."""
+
+    @abstractmethod
+    def changed(self, inos: Sequence[int], where: str) -> None:
+        """An entry of the log has changed these."""
 
     async def prepare(self) -> None:
         for machine in self.machines:
@@ -193,6 +207,10 @@ class Site(Troubled, ABC):
         for machine in self.machines:
             if machine.session.id in outcome.fenced or machine.session.standing in outcome.ended:
                 self.fenced(machine)
+        if outcome.journal and any(isinstance(one, Failed) for one in getattr(outcome.reply, "results", ())):
+            self.refusals += 1
+        if outcome.touched and self.home:
+            self.changed(outcome.touched, f"{trio.current_time():.4f} s, {outcome.session}/{outcome.sequence}")
         return outcome
 
     def fenced(self, machine: Machine) -> None:

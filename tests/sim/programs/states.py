@@ -31,6 +31,8 @@ class States(Generic[T]):
         self._makers = [maker]
         self._known_from = 0  # who began to look before may have been shown what was unknown
         self._safe = 0  # no fence takes this one back
+        self._arrived: Optional[int] = None  # the state that the service has; None: none, for a reason
+        self._refusals = 0  # as counted when it had the last one
         self._keeping = {maker}  # mounts that were not fenced since their last change
         self._changing: Optional[tuple[int, Callable[[T], T]]] = None
 
@@ -66,7 +68,28 @@ class States(Generic[T]):
     def synced(self, mount: int, number: int) -> None:
         """A sound mount was told that this is durable."""
         if self._makers[number] == mount:
+            at = None if self.spoiled else self._arrived
+            there = at is None or at >= number or self.states[at] in self.states[number:]
+            require(there, "what is synced is durable", f"state {at} of {number}", self.story(at or 0))
             self._secure(number)
+
+    def arrived(self, state: T, refusals: int, where: str) -> None:
+        """An entry of the log has left this, and a crash of all mounts would. ``refusals``: of puts and commits so far;
+        what was done later may overtake such."""
+        first, self._arrived = self._arrived, None
+        if self.unsure or self.spoiled:
+            return
+        if state == self.states[-1]:
+            self._arrived = self.states.index(state, self._safe if first is None else first)
+            if self._changing is None and self._arrived == len(self.states) - 1:
+                self._refusals = refusals
+        elif first is not None and refusals == self._refusals and self._ordered(first):
+            require(state in self.states[first:], "each entry leaves a moment", where, self.story(first))
+            self._arrived = self.states.index(state, first)
+
+    def _ordered(self, first: int) -> bool:
+        """Whether the changes after a state have to arrive one after the other."""
+        return len(set(self._makers[first + 1 :])) == 1
 
     def _secure(self, number: int) -> None:
         self._safe = max(self._safe, number)
@@ -82,7 +105,7 @@ class States(Generic[T]):
         self._keeping.discard(mount)
         if mount not in self._exposed:
             return
-        self.floor, self.unsure = self._safe, True
+        self.floor, self.unsure, self._arrived = self._safe, True, None
         if self._changing is not None and self.spoiled:  # it may be made to whatever is left, again and again
             self.unknown = True
         elif self._changing is not None and self._changing[0] != mount:

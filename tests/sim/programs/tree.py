@@ -17,12 +17,12 @@ from node.wire.errors import Code, FsError
 from node.wire.limits import REQUEST_TIMEOUT_S, SESSION_LEASE_S
 from tests.sim.checkers import require
 from tests.sim.mounts_kernel import Wire
+from tests.sim.programs import durable
 from tests.sim.programs.contents_model import cut, laid
 from tests.sim.programs.site import ALL_BYTES, Machine, Model, Site
-from tests.sim.programs.tree_model import HOME, Node, Nodes, Tree, below, changed, child, look, look_of, named
+from tests.sim.programs.tree_model import HOME, XATTR, Node, Nodes, Tree, below, changed, child, look, look_of, named
 
 NAMES = tuple(b"%d" % number for number in range(6))
-XATTR = b"user.note"
 LENGTHS = (1, 100, 5000, 20_000)
 NODES_MAX = 24
 LINK = Node(stat.S_IFLNK | 0o777, b"target")
@@ -157,7 +157,7 @@ class Gardener(Machine):
 
     async def tend(self) -> None:
         acts = [self._make] * 4 + [self._write] * 4 + [self._rename] * 3 + [self._remove] * 2
-        acts += [self._link, self._cut, self._chmod, self._note, self._close, self._sync]
+        acts += [self._link, self._cut, self._chmod, self._note, self._close, self._sync, self._sync_all]
         async with self.garden.turn, self._closing:
             self._open = {}
             if self._tree.spoiled:
@@ -329,6 +329,12 @@ class Gardener(Machine):
         if sure and sound():
             self._tree.synced(self.number, number)
 
+    async def _sync_all(self) -> None:
+        number, sound = len(self._tree.states) - 1, self.since()
+        await self.volume.syncfs()
+        if sound() and not self._tree.unsure:
+            self._tree.synced(self.number, number)
+
 
 def _same(before: Nodes, after: Nodes, tag: int) -> bool:
     return before[tag] == after[tag] and look(before, tag) == look(after, tag)
@@ -357,6 +363,9 @@ class Garden(Site):
     def new_tag(self) -> int:
         self._tags += 1
         return self._tags
+
+    def changed(self, inos: Sequence[int], where: str) -> None:
+        self.tree.arrived(durable.tree(self.world, self.home), self.refusals, where)
 
     def _refused(self) -> bool:
         return any(self.counts[trouble] for trouble in ("away", "epochs", "full"))

@@ -12,6 +12,7 @@ from tests.sim.checkers import require
 from tests.sim.programs.states import States
 
 HOME = 0
+XATTR = b"user.note"
 
 
 @dataclass(frozen=True)
