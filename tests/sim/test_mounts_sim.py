@@ -117,7 +117,11 @@ RARE: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
 }
 
 
-FIRST = {"tell a new leader what is kept": 60}  # where it does not take long
+# Where it does not take long
+FIRST = {
+    "recall what a journal has made": 13, "grace": 14, "tell a new leader what is kept": 86,
+    "show what is written when it is committed": 101,
+}  # fmt: skip
 
 
 @pytest.mark.timeout(600)

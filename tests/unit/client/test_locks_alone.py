@@ -415,7 +415,7 @@ def _owner_unnoted(self: Locking, ino: int, key: tuple[bool, int]) -> Any:
     return known
 
 
-FIRST = {"take no older word": 175, "locks end with a fence": 740}  # where it does not take long; one run of 200 does
+FIRST = {"take no older word": 179, "locks end with a fence": 862}  # where it does not take long; one run of 200 does
 
 
 @pytest.mark.parametrize("without", WEAKENINGS)
