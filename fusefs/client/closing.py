@@ -73,7 +73,7 @@ class Closing:
         return None if record is None or record.attr is None else record.attr.size
 
     async def remember(self, ino: int) -> None:
-        """Ask for what that takes, where no lease tells it."""
+        """Ask for the attributes of a file where no lease tells them, so that ``size`` may."""
         if self._session.leases.attr(ino, self._session.now_s()) is None:
             await self._session.read(GetAttr(ino), own=True)
 
@@ -100,7 +100,7 @@ class Closing:
 
     def close(self, file: File) -> bool:
         """Have what is dirty committed by the journal, soon; False where the caller has to wait for that himself: it
-        is not leased exclusively, or there may be no room for it (rule 13)."""
+        is not leased exclusively, the journal is full, or there may be no room for it (rule 13)."""
         if self._unwritten.bytes > self._session.room_bytes or (file.unsealed and not self._journal.open):
             return False
         if not self.seal(file, carry=file.watched):

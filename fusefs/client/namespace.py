@@ -19,9 +19,9 @@ from fusefs.client.files import File, Files
 from fusefs.client.holds import Holds
 from fusefs.client.local import Local
 from fusefs.client.prefetch import Prefetch
-from fusefs.client.results import expect
 from fusefs.client.purges import between_purges
 from fusefs.client.questions import ALONG_S
+from fusefs.client.results import expect
 from fusefs.client.session import Session
 from fusefs.client.writeback import WriteBack
 from metadata import api

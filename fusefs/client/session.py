@@ -86,17 +86,18 @@ class Session(Questions):
         """Have a mutation executed and return its results. After TIMEOUT it may be tried again."""
         if mutation.journal:
             return await self._bring(mutation, deadline)
-        if not mutation.sequence and not self.journal.open:  # as while a recall is served
+        first = not mutation.sequence  # else it has had its turn behind the journal
+        if first and not self.journal.open:  # as while a recall is served
             await self.recalls.quiet(deadline)
         self._check_session(mutation)
         # What a name leads to may not be known here, and must not be changed by ourselves while it is taken away
         unnames = any(isinstance(op, (api.Remove, api.Rename)) for op in mutation.ops)
-        if not mutation.sequence:
+        if first:
             self.journal.complete()
-            self._begin_change(mutation)  # from here on nothing of it is changed by ourselves
+            self._begin_change(mutation)  # before the journal is awaited: from here on we change nothing of it
         tickets: list[Ticket] = []
         with self.journal.suspended() if unnames else nullcontext():
-            if not mutation.sequence:
+            if first:
                 if self.journal:  # data would be given up where there is no room
                     await self.journal.drain(deadline, patient=any(isinstance(op, api.Commit) for op in mutation.ops))
                 await self._number(mutation, deadline)

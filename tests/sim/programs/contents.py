@@ -279,14 +279,16 @@ class Desk(Machine):
         )  # fmt: skip
 
     async def _cut(self, book: Book, handle: Handle) -> None:
-        size, book.erased = self.rng.choice((0, self._place(book), self._place(book))), True
+        size = self.rng.choice((0, self._place(book), self._place(book)))
+        book.erased = True
         await self._change(
             book, handle, f"cut at {size}", lambda state: cut(state, size),
             lambda: self.volume.setattr(book.ino, size=size, handle=handle),
         )  # fmt: skip
 
     async def _punch(self, book: Book, handle: Handle) -> None:
-        offset, length, book.erased = self._place(book), self.rng.choice(LENGTHS), True
+        offset, length = self._place(book), self.rng.choice(LENGTHS)
+        book.erased = True
         mode = self.rng.choice((PUNCH_HOLE | KEEP_SIZE, PUNCH_HOLE | KEEP_SIZE, ZERO_RANGE | KEEP_SIZE, 0))
 
         def foretell(state: bytes) -> bytes:

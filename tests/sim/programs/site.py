@@ -302,7 +302,8 @@ class Site(Troubled, ABC):
         """Now and then some are full, of which mounts were not warned."""
         while True:
             await trio.sleep(self.rng.expovariate(0.2) / self._haste)
-            full, self.full_servers = self._some_servers(), True
+            full = self._some_servers()
+            self.full_servers = True
             self.counts["full"] += 1
             for store in full:
                 store.full = True

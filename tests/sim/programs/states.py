@@ -62,7 +62,8 @@ class States(Generic[T]):
         """It has failed, or its mount was not sound. ``ended``: it will not be made later."""
         self.spoiled |= not ended
         self.fenced(mount)
-        self._keeping |= set() if ended else {mount}
+        if not ended:  # that was no fence
+            self._keeping.add(mount)
         self._changing = self._changing if self.spoiled else None
 
     def synced(self, mount: int, number: int) -> None:
