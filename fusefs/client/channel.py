@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from fusefs.client.leader import PAUSE_S_MAX
+from fusefs.client.mutation import Mutation
 from metadata import api
 from node.wire.errors import Code, FsError
 
@@ -36,10 +37,15 @@ class SessionChannel:
         gives: tuple[int, ...],
     ) -> tuple[api.Result, ...]:
         session = self._session
-        mutation = await session.begin(
-            *ops, stop_on_error=True, incarnation=session.incarnation, deadline=session.deadline(), journal=True
-        )
-        mutation.times_ns, mutation.bases, mutation.gives = times_ns, bases, gives
+        with session.recalls.giving_back(gives):
+            mutation = await session.begin(
+                *ops, stop_on_error=True, incarnation=session.incarnation, deadline=session.deadline(), journal=True
+            )
+            mutation.times_ns, mutation.bases, mutation.gives = times_ns, bases, gives
+            return await self._insist(mutation)
+
+    async def _insist(self, mutation: Mutation) -> tuple[api.Result, ...]:
+        session = self._session
         try:
             while True:
                 try:

@@ -60,23 +60,10 @@ class _Task:
 
     def __init__(self, inos: Collection[int]) -> None:
         self.inos = inos  # that are recalled
+        self.claims: set[int] = set()  # of these nobody is shown anything newer before it is acknowledged
         self.forgotten = trio.Event()  # by the kernel
         self.done = trio.Event()
         self.patience = trio.current_time() + SURRENDER_S_MAX  # until then others wait for what is brought
-
-
-@contextmanager
-def _counted(counts: dict[int, int], inos: Collection[int]) -> Iterator[None]:
-    """Count these inodes meanwhile."""
-    for ino in inos:
-        counts[ino] = counts.get(ino, 0) + 1
-    try:
-        yield
-    finally:
-        for ino in inos:
-            counts[ino] -= 1
-            if not counts[ino]:
-                del counts[ino]
 
 
 async def _happens(event: trio.Event, deadline: float) -> None:
@@ -107,10 +94,9 @@ class Recalls:
         self._now_s = now_s
         self._running: dict[int, _Task] = {}
         self._serving: set[tuple[int, int]] = set()  # (session, number) of recalls
-        self._giving: dict[int, int] = {}  # inode -> recalls for which the kernel still forgets it
-        self._owing: dict[int, int] = {}  # inode -> recalls that are not being acknowledged yet
-        self._passed: dict[int, int] = {}  # how often the kernel was shown something of it meanwhile
-        self.giving_all = 0  # losses of all leases for which it does
+        self._given: Collection[int] = ()  # back, with the batch that is on its way
+        self._passed: dict[int, int] = {}  # inode that is claimed -> how often the kernel was shown something of it
+        self.giving_all = 0  # losses of all leases for which the kernel still forgets
         self._number = 0
         self._failed = 0
         leases.on_drop = self._dropped
@@ -131,8 +117,22 @@ class Recalls:
         return self.kernel is None or self.kernel.expire(inos, names)
 
     def yields(self, ino: int) -> bool:
-        """Whether the kernel shows nothing of this inode, so that its lease may be given back at once."""
-        return self.kernel is None or self.kernel.yields(ino)
+        """Whether the kernel shows nothing of this inode, and may not by right of a recall, so that its lease may be
+        given back at once."""
+        return not self._claimed(ino) and (self.kernel is None or self.kernel.yields(ino))
+
+    @contextmanager
+    def giving_back(self, inos: Collection[int]) -> Iterator[None]:
+        """A batch that gives these back is on its way meanwhile. The service takes it for the answer to recalls that
+        cross it, so others may go on while such a one is still served: it has no claim."""
+        self._given = inos
+        try:
+            yield
+        finally:
+            self._given = ()
+
+    def _claimed(self, ino: int) -> bool:
+        return any([ino in task.claims for task in self._running.values()])
 
     def doubted(self, inos: Collection[int]) -> None:
         """The kernel may show of these what is not true, or will not be recalled: have it forget."""
@@ -144,12 +144,12 @@ class Recalls:
         before that is acknowledged (rule 8), and nobody is shown the inode sooner, so they do not wait.
 
         Not so where all is forgotten, because leases are gone: who has acknowledged a recall before has no claim."""
-        return ino in self._giving
+        return any([ino in task.claims and not task.forgotten.is_set() for task in self._running.values()])
 
     def passes(self, held: Collection[int]) -> bool:
         """Whether an answer about what is ``held``, which no lease covers, is good enough, because a recall of it is
         not acknowledged yet, so that nobody sees anything newer: then the kernel forgets it once more before."""
-        passed = [ino for ino in held if ino in self._owing]
+        passed = [ino for ino in held if self._claimed(ino)]
         for ino in passed:
             self._passed[ino] = self._passed.get(ino, 0) + 1
         return bool(passed)
@@ -198,7 +198,8 @@ class Recalls:
 
     def _begin(self, recalled: Collection[int] = ()) -> int:
         self._number += 1
-        self._running[self._number] = _Task(recalled)
+        task = self._running[self._number] = _Task(recalled)
+        task.claims.update([ino for ino in recalled if ino not in self._given])
         return self._number
 
     def _end(self, number: int) -> None:
@@ -221,16 +222,16 @@ class Recalls:
             self._end(number)
 
     async def _recalled(self, member: int, message: api.Recall, number: int) -> None:
+        task = self._running[number]
         try:
-            with _counted(self._owing, message.inos):
-                with _counted(self._giving, message.inos):
-                    seen = await self._forget_recalled(message.inos)
-                self._running[number].forgotten.set()
-                await self._surrender(message.inos)
-                await self._forget_recalled(message.inos, seen)
+            seen = await self._forget_recalled(message.inos)
+            task.forgotten.set()
+            await self._surrender(message.inos)
+            await self._forget_recalled(message.inos, seen)
+            task.claims.clear()
             for ino in message.inos:
-                if ino not in self._owing:
-                    self._passed.pop(ino, None)
+                if ino in self._passed and not self._claimed(ino):
+                    del self._passed[ino]
             caller = self._members.get(member)
             if caller is not None:  # else it is a member no more, and cannot lead
                 await self._acknowledge(caller, message)

@@ -111,7 +111,7 @@ RARE: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "forget before the term is named": lambda patch: patch.setattr(Recalls, "forgotten", nothing),
     "look what the kernel shows": lambda patch: patch.setattr(Kernel, "expire", without_a_look(Kernel.expire)),
     "forget once more what was read meanwhile": lambda patch: patch.setattr(
-        Recalls, "passes", lambda self, held: any(ino in self._owing for ino in held)
+        Recalls, "passes", lambda self, held: any(map(self._claimed, held))
     ),
     "end by a fence": lambda patch: patch.setattr(LeaseTable, "_silence", LeaseTable.drop),
 }

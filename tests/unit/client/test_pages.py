@@ -286,3 +286,47 @@ def test_a_page_that_is_filled_with_what_is_not_brought_yet_does_not_stay(when: 
         assert kernel.page is None
 
     with_two_mounts(scene)
+
+
+class Yielding(Slow):
+    """One that shows nothing, and takes its time all the same."""
+
+    def yields(self, ino: int) -> bool:
+        return True
+
+
+@pytest.mark.parametrize("recall", ["before", "crossing"])
+def test_a_recall_that_a_batch_has_answered_lets_no_page_stay(recall: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """What is given back with a batch the service hands on at once, also where a recall of it is still served. A page
+    that went with the journal then would arrive before what the next owner has written earlier."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 0.0
+        handle, attr = await first.create(ROOT_INO, b"f", 0o600, os.O_RDWR, 0, 0)
+        await first.fsync(handle)
+        first.caches(Yielding())
+        session, go_on = first._session, trio.Event()
+        begin = session.begin
+
+        async def held_up(*ops: Any, **how: Any) -> Any:
+            await go_on.wait()
+            return await begin(*ops, **how)
+
+        monkeypatch.setattr(session, "begin", held_up)
+        handle.file.watched = True
+        await first.write(handle, 0, b"old")
+        if recall == "crossing":
+            await first.flush(handle)
+            await trio.sleep(0.1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(second.getattr, attr.ino)
+            await trio.sleep(0.1)
+            go_on.set()
+            await first.flush(handle)
+        theirs = await second.open(attr.ino, os.O_RDWR)
+        await second.write(theirs, 0, b"one")
+        await first.write(handle, 0, b"two", paged=True)
+        await first.fsync(handle)
+        assert bytes(await second.read(theirs, 0, 5)) == b"two"
+
+    with_two_mounts(scene)
