@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
 from msgspec import Struct
 
 from metadata import api
+from node.wire.errors import Code
 from node.wire.limits import LOG_DATA_ENTRY_BYTES, SUBMIT_EXTENTS_MAX
 
 if TYPE_CHECKING:
@@ -83,7 +84,9 @@ class Data(Protocol):
 
     def unreserve(self, file: File) -> None: ...
 
-    def log_full(self) -> None: ...
+    async def put_again(self, file: File, group: Group, refusal: Code) -> bool:
+        """The service has refused a group for another reason. Return whether it may be sent once more now."""
+        ...
 
     async def flush_for_journal(self, file: File, generation: int, carry: bool) -> None: ...
 

@@ -76,9 +76,18 @@ class Committer:
                 group.encoded = await self._codec.encode([run.parts for run in group.runs])
                 await self._store(group, deadline)
 
-    def log_full(self) -> None:
-        """The service has no room for what was to travel with commits."""
-        self._logdata.refused()
+    async def put_again(self, groups: Sequence[Group], refusal: Code, deadline: float) -> bool:
+        """The service has refused a commit of these. Put them where that helps, and return whether it does."""
+        if refusal is Code.LOG_FULL:
+            self._logdata.refused()
+            await self.uncarry(groups, deadline)
+            return True
+        if refusal is not Code.STALE_EPOCH or trio.current_time() >= deadline:
+            return False
+        await self._session.learn_epochs(deadline)
+        for group in groups:  # a put of what is there is a touch
+            await self._store(group, deadline)
+        return True
 
     async def put(self, file: File, group: Group, deadline: float, *, carry: bool = False) -> None:
         """Make the blocks of a group durable; find out meanwhile whether its chunks get crowded. With ``carry`` it may
@@ -262,15 +271,8 @@ class Committer:
             first = results[0]
             if not isinstance(first, Failed):
                 break
-            if first.code == Code.LOG_FULL:
-                self.log_full()
-                await self.uncarry(groups, deadline)
-                continue
-            if first.code != Code.STALE_EPOCH or trio.current_time() >= deadline:
+            if not await self.put_again(groups, Code(first.code), deadline):
                 raise_failed(first)
-            await self._session.learn_epochs(deadline)
-            for group in groups:  # a put of what is there is a touch
-                await self._store(group, deadline)
         self.commits += 1
         self.landed(file, groups, expect(first, Committed))
         if ops and isinstance(results[1], Failed) and results[1].code == Code.OVERLOADED:

@@ -8,23 +8,24 @@ far as the bounds say that the service will take them, which is further than a c
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import trio
 
 from fusefs.client.commit import Committer
 from fusefs.client.files import File
+from fusefs.client.flushing import Flushing
 from fusefs.client.groups import Group, failing
+from fusefs.client.leader import PAUSE_S_MAX
+from node.wire.errors import Code, FsError
 from node.wire.limits import CHUNK_EXTENTS_MAX, REWRITTEN_CHUNKS_MAX
 
 
 class Crowding:
-    """``step`` gives the deadline of a step that begins now, by file."""
+    """Makes room for groups in their chunks."""
 
-    def __init__(self, committer: Committer, nursery: trio.Nursery, step: Callable[[File], float]) -> None:
+    def __init__(self, committer: Committer, nursery: trio.Nursery, flushing: Flushing) -> None:
         self._committer = committer
         self._nursery = nursery
-        self._step = step
+        self._flushing = flushing
         self._rewriting = trio.CapacityLimiter(REWRITTEN_CHUNKS_MAX)  # files, each with one chunk in memory
 
     def next(self, file: File, group: Group) -> None:
@@ -50,10 +51,23 @@ class Crowding:
     async def _fit(self, file: File, group: Group, fitted: trio.Event) -> None:
         try:
             with failing([group]):
-                await self._committer.count(file, group, self._step(file))
+                await self._count(file, group)
                 await group.done.wait()
                 if group.crowded and group.error is None and file.exclusive:
                     async with self._rewriting:
-                        await self._committer.merge(file, group, lambda: self._step(file))
+                        await self._committer.merge(file, group, lambda: self._flushing.step(file))
         finally:
             fitted.set()
+
+    async def _count(self, file: File, group: Group) -> None:
+        """Ask for as long as the service is away: the journal waits for it anyway, and without its group an entry would
+        bring only what was not replaced or erased since. Asking again is no step, for which programs would wait on."""
+        deadline = self._flushing.step(file)
+        while True:
+            try:
+                return await self._committer.count(file, group, deadline)
+            except FsError as error:
+                if error.code is not Code.TIMEOUT or file.dead is not None:
+                    raise
+            await trio.sleep(PAUSE_S_MAX)
+            deadline = self._flushing.deadline()

@@ -49,6 +49,7 @@ class Group:
         self.unsure: Optional[list[int]] = None  # chunks where the bound of extents does not settle it
         self.crowded: set[int] = set()  # chunks that would have too many extents
         self.refused = False  # by the service, for that reason
+        self.again = False  # it was put again, because its put was too old or the log had no room for it
         self.placed = False  # it goes where it lies, though the file is appended to: nobody else moves its end
         self.done = trio.Event()  # it is put, or has its error
         self.fitted = self.done  # and its chunks have room for it

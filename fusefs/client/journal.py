@@ -379,8 +379,8 @@ class Journal:
     async def _send_some(self) -> None:
         head = list(islice(self._entries, SUBMIT_OPS_MAX))
         batch = await gather(head, iter(list(self._units)), self.data, lambda: self._waiting > 0)
-        if not self._entries or self._entries[0] is not head[0]:
-            return  # cleared meanwhile
+        if not self._first(head[0]):
+            return
         if not batch:
             await self._bring_data(head[0])
             return
@@ -390,8 +390,8 @@ class Journal:
         with self._sent_now():
             results = await self._channel.bring(ops, times_ns, self._bases(batch), gives)
         self._full_since_s = None
-        if not self._entries or self._entries[0] is not batch[0]:
-            return  # cleared meanwhile
+        if not self._first(batch[0]):
+            return
         self._batches += 1
         failed: Optional[tuple[Entry, api.Failed]] = None
         for entry, op, result in zip(batch, ops, results):
@@ -407,6 +407,10 @@ class Journal:
         if failed is not None:
             await self._fell(*failed)
         self._answered.unpark_all()
+
+    def _first(self, entry: Entry) -> bool:
+        """Whether the entry at the head is there still: during any await the journal may be cleared."""
+        return bool(self._entries) and self._entries[0] is entry
 
     def _gives(self, batch: Sequence[Entry]) -> tuple[int, ...]:
         """The files in a batch that are given back with it: of these nothing is left behind."""
@@ -441,7 +445,7 @@ class Journal:
                     file.exclusive = True  # also where the lease was to be given back with it
                     if error.code in PASSING:
                         file.written = file.dirty.bytes  # names need not wait for it any longer, but a recall does
-        if self._entries and self._entries[0] is entry:
+        if self._first(entry):
             self._leave(entry)
             self._answered.unpark_all()
 
@@ -454,12 +458,12 @@ class Journal:
             await trio.sleep(purges.PAUSE_S)
             return
         if entry.file is not None:
-            if error.code is Code.TOO_BIG and entry.group is not None and self.data.refit(entry.file, entry.group):
+            assert entry.group is not None
+            if error.code is Code.TOO_BIG and self.data.refit(entry.file, entry.group):
                 return
             entry.carry = False
-            if error.code is Code.LOG_FULL:
-                self.data.log_full()
-            await self._bring_data(entry)  # once more, with everything that can be done about it
+            if not await self.data.put_again(entry.file, entry.group, error.code) and self._first(entry):
+                await self._bring_data(entry)  # once more, with everything that can be done about it
             return
         log.error("a change of inodes %s that was made here failed at the service: %s", list(entry.inos), error)
         self._lost += 1

@@ -13,6 +13,7 @@ from fusefs.client.groups import Group, one_group
 from fusefs.client.parcels import Parcels
 from fusefs.client.unwritten import Unwritten
 from metadata.api import Commit, Committed
+from node.wire.errors import Code, FsError
 
 
 class Reserving:
@@ -77,9 +78,16 @@ class Reserving:
         self._files.settle(file)
         self._unwritten.wake()
 
-    def log_full(self) -> None:
-        """What was to travel with a commit found no room."""
-        self._committer.log_full()
+    async def put_again(self, file: File, group: Group, refusal: Code) -> bool:
+        """The service has refused a group. Return whether it was put again and may stay, which is tried once: only the
+        group still has those of its bytes that were replaced or erased since."""
+        if group.again or not all([run.parts for run in group.runs]):
+            return False
+        group.again = True
+        try:
+            return await self._committer.put_again([group], refusal, self._flushing.step(file))
+        except FsError:  # the file's own task tries next, and tells
+            return False
 
     async def flush_for_journal(self, file: File, generation: int, carry: bool) -> None:
         """Commit what was written up to a generation, by the file's own task: what came later comes after what else was

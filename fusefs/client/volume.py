@@ -157,7 +157,7 @@ class Volume:
         self._tell_loss: Callable[[int], None] = lambda ino: None
         self.times_lost = 0  # how often something was lost that had returned: with a session, or refused by the service
         self._session.journal.data = Reserving(
-            self._files, committer, parcels, unwritten, flushing, closing, Crowding(committer, nursery, flushing.step)
+            self._files, committer, parcels, unwritten, flushing, closing, Crowding(committer, nursery, flushing)
         )
         self._session.journal.on_failed = self._failed
 

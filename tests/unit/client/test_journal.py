@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 
 import pytest
@@ -10,15 +11,19 @@ import trio
 import trio.testing
 
 from fusefs.client.batching import BATCH_OPS
+from fusefs.client.commit import Committer
 from fusefs.client.files import File
 from fusefs.client.journal import HURRY_OPS, Journal
+from fusefs.client.reader import Reader
 from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
+from fusefs.client.volume import Volume
 from metadata import api
-from metadata.state import shard
-from node.wire.errors import Code
+from metadata.state import logged, shard
+from node.wire.errors import Code, FsError
 from node.wire.limits import MIB
 from node.wire.types import ROOT_INO
 
+from .test_leases import Truth, with_two_mounts
 from .world import World
 
 
@@ -216,3 +221,60 @@ async def test_holes_that_come_with_a_later_batch_are_known_until_then(monkeypat
         for handle in (one, two):
             await volume.release(handle)
     world.check()
+
+
+@pytest.mark.parametrize("trouble", ["service away", "epochs pass", "log full"])
+def test_a_write_arrives_whole_where_its_commit_has_to_be_made_again(
+    trouble: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The file's buffer has lost what a later hole erases; only the journal's entry still has all of the write."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        world = truth.world
+        world.log_data = trouble == "log full"
+        monkeypatch.setattr(truth, "check_journal", lambda outcome: None)  # which fails here
+        handle, _ = await first.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await first.write(handle, 0, b"a" * 300)
+        await first.fsync(handle)
+        await trio.sleep(1.0)
+        handle.file.forget_bounds()  # so its extents have to be counted
+        commits: list[api.Commit] = []
+        monkeypatch.setattr(Committer, "message", noting(Committer.message, commits))
+        first._session.journal.delay_s = 0.5
+        await first.write(handle, 0, b"b" * 300)
+        await first.allocate(handle, KEEP_SIZE | PUNCH_HOLE, 0, 100)
+        if trouble == "service away":
+            monkeypatch.setattr(Reader, "chunks", failing_once(Reader.chunks))
+        elif trouble == "epochs pass":
+            await trio.sleep(0.1)
+            world.advance_epoch()
+            world.advance_epoch()
+        else:
+            handle.file.extents[0] = 1
+            monkeypatch.setattr(logged, "LOG_DATA_STATE_BYTES", 1)
+        await first.fsync(handle)
+        assert len(commits) == (1 if trouble == "service away" else 2)
+        assert all([(one.offset, one.length) for one in commit.extents] == [(0, 300)] for commit in commits)
+        theirs = await second.open(handle.ino, os.O_RDONLY)
+        assert bytes(await second.read(theirs, 0, 400)) == bytes(100) + b"b" * 200
+
+    with_two_mounts(scene)
+
+
+def noting(make: Callable[..., api.Commit], made: list[api.Commit]) -> Callable[..., api.Commit]:
+    def noted(*arguments: object) -> api.Commit:
+        made.append(make(*arguments))
+        return made[-1]
+
+    return noted
+
+
+def failing_once(ask: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
+    errors = [FsError(Code.TIMEOUT, "no metadata member answered in time")]
+
+    async def asked(*arguments: object) -> object:
+        if errors:
+            raise errors.pop()
+        return await ask(*arguments)
+
+    return asked
