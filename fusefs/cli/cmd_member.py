@@ -9,8 +9,6 @@ from typing import Any
 import click
 import msgspec
 import trio
-from rich.console import Console
-from rich.table import Table
 
 from fusefs.cli.create import PEER_SUFFIX, peer_of
 from fusefs.cli.layout import MEMBER_PREFIX, Layout, config_path_of, layout_of
@@ -25,8 +23,6 @@ from node.host.exitcodes import Exit, UsageError
 from node.host.keys import create_keys, key_path, load_keys
 from node.host.paths import ipc_address
 from node.wire.errors import Code, FsError
-
-WIDTH_MIN = 160
 
 
 @click.group(short_help="Add, promote, remove and list metadata members.")
@@ -143,14 +139,9 @@ def _row(config: ClusterConfig, answers: Answers, row: dict[str, Any]) -> dict[s
 
 
 def _print(output: Output, rows: list[dict[str, Any]]) -> None:
-    console = Console(highlight=False)
-    console.width = max(console.width, WIDTH_MIN)
-    table = Table("ID", "MEMBER", "ROLE", "STATE", "MATCH", "APPLIED", "LAG", "ADDRESS", box=None, pad_edge=False)
-    for row in rows:
-        shown = ["-" if row[column] is None else str(row[column])
-                 for column in ("id", "name", "role", "state", "match", "applied", "lag", "address")]
-        table.add_row(*shown)
-    console.print(table)
+    keys = "id", "name", "role", "state", "match", "applied", "lag", "address"
+    heads = "ID", "MEMBER", "ROLE", "STATE", "MATCH", "APPLIED", "LAG", "ADDRESS"
+    output.table(heads, [[row[key] for key in keys] for row in rows])
 
 
 # --- inside -----------------------------------------------------------------------------------------------------------

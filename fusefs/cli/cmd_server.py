@@ -9,8 +9,6 @@ from typing import Any
 import click
 import msgspec
 import trio
-from rich.console import Console
-from rich.table import Table
 
 from fusefs.cli.layout import SERVER_PREFIX, Layout, config_path_of, layout_of
 from fusefs.cli.leading import asking_leader
@@ -25,8 +23,6 @@ from node.host.keys import create_keys, key_path, load_keys
 from node.host.paths import ipc_address
 from node.host.units import format_size
 from node.wire.errors import Code, FsError
-
-WIDTH_MIN = 160
 
 
 @click.group()
@@ -146,7 +142,7 @@ def list_servers(context: click.Context, cluster: str, key: Path | None) -> None
         "waiting_moves": reply.waiting, "lacking_bytes": reply.lacking_bytes,
     })
     if not output.as_json:
-        _print(reply, rows)
+        _print(output, reply, rows)
 
 
 def _document(found: ServerHealing) -> dict[str, Any]:
@@ -159,23 +155,21 @@ def _document(found: ServerHealing) -> dict[str, Any]:
     }
 
 
-def _print(reply: HealingReply, rows: list[dict[str, Any]]) -> None:
-    console = Console(highlight=False)
-    console.width = max(console.width, WIDTH_MIN)
+def _cells(row: dict[str, Any]) -> tuple[object, ...]:
+    state = f"{row['state']} ({row['note']})" if row["note"] else row["state"]
+    return (
+        row["id"], row["name"], state, "yes" if row["alive"] else "no", row["groups"], row["target_groups"],
+        format_size(row["used_bytes"]), format_size(row["capacity_bytes"]), row["blocks"], row["address"],
+    )
+
+
+def _print(output: Output, reply: HealingReply, rows: list[dict[str, Any]]) -> None:
     heads = ("ID", "SERVER", "STATE", "ALIVE", "GROUPS", "TARGET", "USED", "CAPACITY", "BLOCKS", "ADDRESS")
-    table = Table(*heads, box=None, pad_edge=False)
-    for row in rows:
-        state = f"{row['state']} ({row['note']})" if row["note"] else row["state"]
-        table.add_row(
-            str(row["id"]), row["name"], state, "yes" if row["alive"] else "no", str(row["groups"]),
-            str(row["target_groups"]), format_size(row["used_bytes"]), format_size(row["capacity_bytes"]),
-            str(row["blocks"]), row["address"],
-        )
-    console.print(table)
+    output.table(heads, map(_cells, rows))
     if reply.changing or reply.waiting:
-        console.print(f"{reply.changing} groups are changing, {reply.waiting} more will move")
+        output.line(f"{reply.changing} groups are changing, {reply.waiting} more will move")
     if reply.under_replicated_blocks:
-        console.print(f"{reply.under_replicated_blocks} copies of blocks are missing")
+        output.line(f"{reply.under_replicated_blocks} copies of blocks are missing")
 
 
 # --- inside -----------------------------------------------------------------------------------------------------------

@@ -7,8 +7,6 @@ from typing import Any
 
 import click
 import trio
-from rich.console import Console
-from rich.table import Table
 
 from fusefs.cli.layout import config_path_of
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
@@ -22,7 +20,6 @@ from node.host.units import format_size
 from node.wire.errors import FsError
 from storage.api import ServerStatus
 
-WIDTH_MIN = 200
 HEALTH_EXIT = {"healthy": Exit.OK, "degraded": Exit.FINDINGS, "down": Exit.UNREACHABLE}
 
 
@@ -134,22 +131,21 @@ def _health(
     return "healthy" if well and not volume["under_replicated_blocks"] else "degraded"
 
 
+def _member_cells(row: dict[str, Any]) -> tuple[object, ...]:
+    numbers = [None if row["role"] == DOWN else row[key] for key in ("term", "commit", "applied", "lag")]
+    return row["name"], row["role"], *numbers, row["address"]
+
+
+def _server_cells(row: dict[str, Any]) -> tuple[object, ...]:
+    sizes = format_size(row["used_bytes"]), format_size(row["capacity_bytes"])
+    return row["name"], row["state"], *sizes, row["blocks"], row["address"]
+
+
 def _print(output: Output, report: dict[str, Any]) -> None:
-    console = Console(highlight=False)
-    console.width = max(console.width, WIDTH_MIN)  # an address that is cut off helps nobody
+    members, servers = map(_member_cells, report["members"]), map(_server_cells, report["servers"])
     output.line(f"{report['health']}")
-    table = Table("MEMBER", "ROLE", "TERM", "COMMIT", "APPLIED", "LAG", "ADDRESS", box=None, pad_edge=False)
-    for row in report["members"]:
-        known = row["role"] != DOWN
-        numbers = [str(row[key]) if known and row[key] is not None else "-"
-                   for key in ("term", "commit", "applied", "lag")]
-        table.add_row(row["name"], row["role"], *numbers, row["address"])
-    console.print(table)
-    table = Table("SERVER", "STATE", "USED", "CAPACITY", "BLOCKS", "ADDRESS", box=None, pad_edge=False)
-    for row in report["servers"]:
-        sizes = format_size(row["used_bytes"]), format_size(row["capacity_bytes"])
-        table.add_row(row["name"], row["state"], *sizes, str(row["blocks"]), row["address"])
-    console.print(table)
+    output.table(("MEMBER", "ROLE", "TERM", "COMMIT", "APPLIED", "LAG", "ADDRESS"), members)
+    output.table(("SERVER", "STATE", "USED", "CAPACITY", "BLOCKS", "ADDRESS"), servers)
     volume = report["volume"]
     if volume["files"] is not None:
         stored = format_size(volume["stored_bytes"])

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import signal
 
+from node.host.loading import load
+
 
 def main() -> int:
     """Run one command; return the exit code. Ctrl-C while Python still loads ends it without a word: nothing has
@@ -11,7 +13,6 @@ def main() -> int:
     handler = signal.getsignal(signal.SIGINT)
     if handler is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-    from fusefs.cli.main import main as run
-
+    commands = load("fusefs.cli.main")
     signal.signal(signal.SIGINT, handler)
-    return run()
+    return int(commands.main())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import importlib
 import json
 import os
 import sys
@@ -15,6 +14,7 @@ import click
 from fusefs.cli.options import with_json
 from fusefs.cli.output import Failure, open_standard_streams
 from node.host.exitcodes import Exit, describe, exit_code
+from node.host.loading import load
 
 DEBUG_VARIABLE = "FUSEFS_DEBUG"
 INTERRUPTED = 130  # as a shell says it: 128 + SIGINT
@@ -33,7 +33,7 @@ class Commands(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name in COMMANDS and cmd_name not in self.commands:
-            self.add_command(getattr(importlib.import_module(f"fusefs.cli.{COMMANDS[cmd_name]}"), cmd_name))
+            self.add_command(getattr(load(f"fusefs.cli.{COMMANDS[cmd_name]}"), cmd_name))
         return super().get_command(ctx, cmd_name)
 
 

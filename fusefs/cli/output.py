@@ -7,17 +7,19 @@ import json
 import os
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
-from rich.console import Console
-from rich.status import Status
 
 from node.host.exitcodes import Exit
 
+if TYPE_CHECKING:
+    from rich.status import Status
+
 PROGRESS_AFTER_S = 2.0
+WIDTH_MIN = 200  # of tables: an address that is cut off helps nobody
 
 
 def open_standard_streams() -> None:
@@ -50,6 +52,18 @@ class Output:
             click.echo(text)
             sys.stdout.flush()
 
+    def table(self, heads: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+        """Print columns for a person; a cell that is None is a dash."""
+        from rich.console import Console  # takes longer to load than most commands to run
+        from rich.table import Table
+
+        table = Table(*heads, box=None, pad_edge=False)
+        for row in rows:
+            table.add_row(*["-" if cell is None else str(cell) for cell in row])
+        console = Console(highlight=False)
+        console.width = max(console.width, WIDTH_MIN)
+        console.print(table)
+
     def warning(self, text: str) -> None:
         """Print a line that must be seen, on standard error. Where nobody is left to see it, work goes on without."""
         with contextlib.suppress(OSError):
@@ -80,6 +94,8 @@ class Progress:
                 self._shown.update(text)
 
     def _show(self) -> None:
+        from rich.console import Console
+
         with self._lock:
             if not self._ended:
                 self._shown = Console(stderr=True).status(self._text)

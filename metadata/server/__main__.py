@@ -1,9 +1,9 @@
-"""``python -m metadata.server``."""
+"""``python -m metadata.server`` is ``fusefs-meta``."""
 
 from __future__ import annotations
 
 import sys
 
-from metadata.server.main import main
+from node.host.loading import load
 
-sys.exit(main())
+sys.exit(load("metadata.server.main").main())

@@ -12,8 +12,11 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any, TextIO, cast
 
-import structlog
-from structlog.types import EventDict, Processor
+from node.host.loading import without
+
+with without("rich"):  # for coloured tracebacks, which no log of ours has: an eighth of the time to start
+    import structlog
+    from structlog.types import EventDict, Processor
 
 _PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 

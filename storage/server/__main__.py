@@ -4,6 +4,6 @@ from __future__ import annotations
 
 import sys
 
-from storage.server.main import main
+from node.host.loading import load
 
-sys.exit(main())
+sys.exit(load("storage.server.main").main())

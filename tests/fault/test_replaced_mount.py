@@ -29,9 +29,9 @@ while True:
 """
 # A mount with a bug, which SIGUSR1 brings out.
 FAULTY = """
-from fusefs.mount import __main__, run
+from fusefs.mount import main, run
 run._Kernel._statistics = lambda self: 1 / 0
-raise SystemExit(__main__.main())
+raise SystemExit(main.main())
 """
 
 

@@ -16,7 +16,7 @@ KILLS = """
 import os, sys, time
 if sys.argv.pop(1) == "plain":
     import pyfuse3  # before the extension could come in between
-from fusefs.mount.__main__ import main
+from fusefs.mount.main import main
 from fusefs.mount import loop
 victim = sys.argv.pop(1)
 ready = loop._LowLevel._ready

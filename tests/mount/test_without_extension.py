@@ -13,7 +13,7 @@ import pytest
 
 from tests.harness import FUSEFS, Cluster, run, wait_for
 
-PYFUSE3_FIRST = "import sys, pyfuse3; from fusefs.mount.__main__ import main; sys.exit(main(sys.argv[1:]))"
+PYFUSE3_FIRST = "import sys, pyfuse3; from fusefs.mount.main import main; sys.exit(main(sys.argv[1:]))"
 
 
 @pytest.fixture

@@ -163,7 +163,7 @@ def weakened(cluster: Cluster, path: Path, *what: str) -> Iterator[Path]:
 def main() -> int:
     for what in sys.argv[1].split(","):
         WEAKENINGS[what]()
-    from fusefs.mount.__main__ import main as serve
+    from fusefs.mount.main import main as serve
 
     return serve(sys.argv[2:])
 

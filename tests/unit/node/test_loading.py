@@ -1,0 +1,32 @@
+"""Programs load what they need, and no more."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from tests.harness import run
+
+
+def printed(script: str) -> str:
+    return run(sys.executable, "-c", script).stdout.strip()
+
+
+@pytest.mark.parametrize(
+    "module", ["metadata.server.main", "storage.server.main", "fusefs.mount.main", "fusefs.cli.cmd_status"]
+)
+def test_what_draws_on_terminals_is_loaded_only_to_draw(module: str) -> None:
+    assert printed(f"import sys, {module}; print('rich' in sys.modules); import rich.table") == "False"
+
+
+def test_the_collector_runs_again_after_loading_even_where_that_failed() -> None:
+    script = """
+import gc
+from node.host.loading import load
+try:
+    load("no.such.module")
+except ImportError:
+    print(gc.isenabled(), gc.get_freeze_count() > 0)
+"""
+    assert printed(script) == "True True"
