@@ -223,12 +223,9 @@ class Committer:
         if file.append_base is not None:
             await self._rewrite_end(file, deadline)
             return await self._commit(file, groups, ops, deadline)
-        for group in groups:
-            if group.crowded:
-                await self._rewrite(file, group, deadline)
-            else:
-                await self._commit(file, [group], (), deadline)
-        return await self.execute(file, ops, deadline) if ops else ()
+        for group in groups[:-1]:
+            await self._rewrite(file, group, (), deadline)
+        return await self._rewrite(file, groups[-1], ops, deadline)
 
     async def execute(self, file: File, ops: tuple[Op, ...], deadline: float) -> tuple[Result, ...]:
         """Execute ops on a file that has nothing to commit."""
@@ -273,8 +270,14 @@ class Committer:
                 break
             if not await self.put_again(groups, Code(first.code), deadline):
                 raise_failed(first)
+        return await self._concluded(file, groups, ops, results, deadline)
+
+    async def _concluded(
+        self, file: File, groups: Sequence[Group], ops: tuple[Op, ...], results: tuple[Result, ...], deadline: float
+    ) -> tuple[Result, ...]:
+        """A Submit has committed groups; return the results of the ops that went with it."""
         self.commits += 1
-        self.landed(file, groups, expect(first, Committed))
+        self.landed(file, groups, expect(results[0], Committed))
         if ops and isinstance(results[1], Failed) and results[1].code == Code.OVERLOADED:
             return await self.execute(file, ops, deadline)  # the commit was enough for one Submit
         return results[1:]
@@ -349,36 +352,39 @@ class Committer:
 
     # --- chunks with too many extents ---------------------------------------------------------------------------
 
-    async def _rewrite(self, file: File, group: Group, deadline: float) -> None:
-        """Commit a group in file order, some chunks at a time; crowded ones become one block of old and new bytes."""
+    async def _rewrite(self, file: File, group: Group, ops: tuple[Op, ...], deadline: float) -> tuple[Result, ...]:
+        """Commit a group in file order, some chunks at a time; crowded ones become one block of old and new bytes. Ops
+        go with the last: without the cut that they make, a crash would leave the file with only some of its writes."""
+        if not group.crowded:
+            return await self._commit(file, [group], ops, deadline)
         parts: dict[int, Group] = {}
         crowded: list[int] = []  # of them
         for chunk, runs, encoded in group.blocks():
+            if len(crowded) == REWRITTEN_CHUNKS_MAX:
+                await self._rewrite_some(file, parts, crowded, (), deadline)
+                parts, crowded = {}, []
             part = parts[chunk] = Group(runs, group.generation)
             part.encoded, part.touched = encoded, group.touched
             if chunk in group.crowded:
                 crowded.append(chunk)
-            if len(crowded) == REWRITTEN_CHUNKS_MAX:
-                await self._rewrite_some(file, parts, crowded, deadline)
-                parts, crowded = {}, []
-        if parts:
-            await self._rewrite_some(file, parts, crowded, deadline)
+        return await self._rewrite_some(file, parts, crowded, ops, deadline)
 
     async def _rewrite_some(
-        self, file: File, parts: Mapping[int, Group], crowded: Sequence[int], deadline: float
-    ) -> None:
+        self, file: File, parts: Mapping[int, Group], crowded: Sequence[int], ops: tuple[Op, ...], deadline: float
+    ) -> tuple[Result, ...]:
         if not crowded:
-            await self._commit(file, list(parts.values()), (), deadline)
-            return
-        while not await self._overlay(file, parts, crowded, deadline):
+            return await self._commit(file, list(parts.values()), ops, deadline)
+        while not (results := await self._overlay(file, parts, crowded, ops, deadline)):
             pass
+        results = await self._concluded(file, list(parts.values()), ops, results, deadline)
         file.extents.update(dict.fromkeys(crowded, 1))
+        return results
 
     async def _overlay(
-        self, file: File, parts: Mapping[int, Group], crowded: Sequence[int], deadline: float
-    ) -> bool:
-        """Read crowded chunks, overlay, put, and commit with the others unless another mount changed the file meanwhile
-        (False)."""
+        self, file: File, parts: Mapping[int, Group], crowded: Sequence[int], ops: tuple[Op, ...], deadline: float
+    ) -> tuple[Result, ...]:
+        """Read crowded chunks, overlay, put, and commit with the others. Return the results of the commit and the ops;
+        none where it has to be done again, as when another mount changed the file meanwhile."""
         found: dict[int, tuple[Attr, Run]] = {}
 
         async def read(chunk: int) -> None:
@@ -387,7 +393,7 @@ class Committer:
         await together(*[partial(read, chunk) for chunk in crowded])
         versions = {attr.data_version for attr, _ in found.values()}
         if len(versions) > 1:
-            return False
+            return ()
         merged = {chunk: Group([run], parts[chunk].generation) for chunk, (_, run) in found.items()}
         encoded = await self._codec.encode([run.parts for _, run in found.values()])
         touched = await self._writer.put(encoded, deadline)
@@ -396,7 +402,8 @@ class Committer:
         self.rewrites += len(merged)
         # Clean only what these groups took: the rest of a chunk may have been written meanwhile, or lie under a cut
         commit = self.message(file, [merged.get(chunk, part) for chunk, part in parts.items()], versions.pop())
-        first = (await self.execute(file, (commit,), deadline))[0]
+        results = await self.execute(file, (commit, *ops), deadline)
+        first = results[0]
         if isinstance(first, Failed):
             if trio.current_time() >= deadline or first.code not in (Code.STALE_EPOCH, Code.VERSION_MISMATCH):
                 raise_failed(first)
@@ -405,10 +412,8 @@ class Committer:
                 for chunk, part in parts.items():
                     if chunk not in crowded:
                         await self._store(part, deadline)  # a put of what is there is a touch
-            return False
-        self.commits += 1
-        self.landed(file, list(parts.values()), expect(first, Committed))
-        return True
+            return ()
+        return results
 
     async def _rewrite_end(self, file: File, deadline: float) -> None:
         """Make one block of the chunk that the true end of the file is in, before bytes are appended to it."""

@@ -151,6 +151,24 @@ async def test_what_was_erased_does_not_come_back_with_a_rewritten_chunk(clock: 
         await trio.sleep(1)
 
 
+async def test_a_cut_comes_in_one_step_with_the_chunk_that_is_rewritten_before_it(clock: object) -> None:
+    """What was written beyond the cut is left out, so the chunk alone would be of no moment."""
+    async with working() as work:
+        (ino,), volume = work.inos, work.volume
+        await work.write(ino, (0, b"old " * 1000))
+        await work.sync()
+        seen: set[bytes] = set()
+        work.world.member.after.append(lambda request: seen.add(work.committed(ino)))
+        handle = await volume.open(ino, os.O_WRONLY)
+        for offset in (3000, *range(0, 2000, 10)):
+            work.files[ino][offset] = ord("x")
+            await volume.write(handle, offset, b"x")
+        with volume._session.journal.suspended():  # as during a recall: the file's own task does it
+            await work.cut(ino, 2000)
+        await volume.release(handle)
+        assert seen - {b"old " * 1000} == {bytes(work.files[ino])}
+
+
 async def test_a_chunk_in_very_many_pieces_is_put_as_one_block(clock: object) -> None:
     async with working() as work:
         (ino,) = work.inos
