@@ -89,9 +89,11 @@ class Exclusive:
         """There is another leader: bring what was changed under the leases of the last one, or tell what that is."""
         term, journal = self.term, self._session.journal
         named = self._session.leases.term
+        now_s = trio.current_time()
+        patience_s = min(self.reclaim_after_s, (deadline - now_s) / 2)  # some time must be left to tell it
         with journal.suspended():
             try:
-                refused = await self.surrender(None, min(deadline, trio.current_time() + self.reclaim_after_s))
+                refused = await self.surrender(None, now_s + patience_s)
                 if refused:
                     await self._session.keep(refused, deadline)
                 else:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import random
+from dataclasses import replace
 
 import pytest
 import trio
 
 from fusefs.client.volume import Volume
 from node.wire.errors import Code, FsError
-from node.wire.limits import LEASE_MARGIN_S, SESSION_LEASE_S, SURRENDER_S_MAX
+from node.wire.limits import LEASE_MARGIN_S, REQUEST_TIMEOUT_S, SESSION_LEASE_S, SURRENDER_S_MAX
 from node.wire.types import ROOT_INO
 from storage import api as storage
 
@@ -79,9 +80,12 @@ def test_what_was_written_here_is_not_lost_while_chunk_servers_are_away(away_s: 
     with_two_mounts(scene)
 
 
-@pytest.mark.parametrize("elections", [1, 3])
-def test_a_new_leader_waits_for_it_too_and_for_nothing_else(elections: int) -> None:
+@pytest.mark.parametrize(("elections", "timeout_s"), [(1, REQUEST_TIMEOUT_S), (3, REQUEST_TIMEOUT_S), (1, 1.0)])
+def test_a_new_leader_waits_for_it_too_and_for_nothing_else(elections: int, timeout_s: float) -> None:
+    """Also where a request has less time than the mount would take for bringing it first."""
+
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        first._session._options = replace(first._session._options, request_timeout_s=timeout_s)
         other = await second.mkdir(ROOT_INO, b"other", 0o755, 0, 0)
         await second.syncfs()
         await write_here(truth, first)
