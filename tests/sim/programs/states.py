@@ -32,6 +32,7 @@ class States(Generic[T]):
         self._known_from = 0  # who began to look before may have been shown what was unknown
         self._safe = 0  # no fence takes this one back
         self._arrived: Optional[int] = None  # the state that the service has; None: none, for a reason
+        self._overtaken = False  # that reason is a refusal, and what the service has is of no moment
         self._refusals = 0  # as counted when it had the last one
         self._keeping = {maker}  # mounts that were not fenced since their last change
         self._changing: Optional[tuple[int, Callable[[T], T]]] = None
@@ -78,6 +79,7 @@ class States(Generic[T]):
         """An entry of the log has left this, and a crash of all mounts would. ``refusals``: of puts and commits so far;
         what was done later may overtake such."""
         first, self._arrived = self._arrived, None
+        self._overtaken = refusals != self._refusals and state not in self.states
         if self.unsure or self.spoiled:
             return
         if state == self.states[-1]:
@@ -107,6 +109,7 @@ class States(Generic[T]):
         if mount not in self._exposed:
             return
         self.floor, self.unsure, self._arrived = self._safe, True, None
+        self.loose |= self._overtaken
         if self._changing is not None and self.spoiled:  # it may be made to whatever is left, again and again
             self.unknown = True
         elif self._changing is not None and self._changing[0] != mount:
