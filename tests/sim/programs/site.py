@@ -59,6 +59,8 @@ class Machine(ABC):
         self.site, self.wire, self.rng = site, wire, site.rng
         self.number = int(wire.peer)
         self.fences = 0
+        self._refused = False  # a put was, since the last batch of the journal
+        self._overtaken = 0  # the last entry of the journal that was there then
         options = ClientOptions(
             request_timeout_s=site.timeout_s,
             leases=self.rng.random() < 0.9,
@@ -84,7 +86,16 @@ class Machine(ABC):
             return await put(*arguments)
         except FsError:
             self.site.refusals += 1
+            self._refused = True
             raise
+
+    def overtaken(self) -> bool:
+        """A part of its journal is executed; return whether later bytes may have come before it. They go with the
+        second attempt at what was refused, also where that makes the file look as if all had arrived."""
+        journal = self.session.journal
+        if self._refused:
+            self._refused, self._overtaken = False, journal.newest
+        return journal._done < self._overtaken
 
     @abstractmethod
     def acts(self) -> Sequence[Callable[[], Awaitable[None]]]:
@@ -207,6 +218,8 @@ class Site(Troubled, ABC):
         for machine in self.machines:
             if machine.session.id in outcome.fenced or machine.session.standing in outcome.ended:
                 self.fenced(machine)
+            if outcome.journal and outcome.session == machine.session.id and machine.overtaken():
+                self.refusals += 1
         if outcome.journal and any(isinstance(one, Failed) for one in getattr(outcome.reply, "results", ())):
             self.refusals += 1
         if outcome.touched and self.home:
