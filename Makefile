@@ -8,7 +8,7 @@ ONLY ?=
 JSON ?=
 README ?=
 PYTEST_ARGS ?=
-# Two at a time; of those that start processes, which mostly wait, three files at a time, because the tests of one may
+# Three at a time on two cores, because some wait. Those that start processes go by files, because the tests of one may
 # share a cluster. The longest ones come first.
 PURE = tests/test_house.py tests/unit tests/sim tests/golden tests/linear
 
@@ -29,7 +29,7 @@ ifneq ($(PYTEST_ARGS),)
 	@LONG="$(LONG)" SEED="$(SEED)" .venv/bin/python -m pytest $(PYTEST_ARGS)
 else
 	@export LONG="$(LONG)" SEED="$(SEED)"; failed=0; \
-	.venv/bin/python -m pytest -n 2 $(PURE) || failed=1; \
+	.venv/bin/python -m pytest -n 3 --dist worksteal $(PURE) || failed=1; \
 	.venv/bin/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder $(PURE:%=--ignore=%) tests/fault tests || failed=1; \
 	exit $$failed
 endif
