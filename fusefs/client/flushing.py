@@ -152,6 +152,9 @@ class Flushing:
         await self._committer.settle(file, self.step(file))
         cut = request.cut if file.append_base is None else None
         pieces = file.dirty.pieces(0, cut, request.generation)
+        if self._may_widen(file, request) and any([piece.generation > request.generation for piece in pieces]):
+            request.generation = file.dirty.seal()  # what has replaced its bytes must not come without what was between
+            pieces = file.dirty.pieces()
         groups = sparing_groups_of(pieces, request.generation)
         results = await self._drain(file, lambda: next(groups, None), request.ops, request.carry)
         if cut is not None and results and not isinstance(results[0], Failed):
@@ -160,6 +163,11 @@ class Flushing:
         if not file.dirty:
             file.ledger.resolve()
         return results
+
+    def _may_widen(self, file: File, request: Flush) -> bool:
+        """Whether bytes that were written after a wish may go with it: nothing of the file has to come in between."""
+        behind = file.requests or file.changing or file.journaled or self._waits(file)
+        return file.private and not (request.ops or request.written or behind)
 
     async def _stream(self, file: File) -> bool:
         """Write back complete chunks from the beginning of what is dirty; return whether there were any."""

@@ -169,6 +169,21 @@ async def test_a_cut_comes_in_one_step_with_the_chunk_that_is_rewritten_before_i
         assert seen - {b"old " * 1000} == {bytes(work.files[ino])}
 
 
+async def test_what_is_overwritten_while_a_close_waits_comes_with_what_was_written_before_it(clock: object) -> None:
+    async with working() as work:
+        (ino,), volume = work.inos, work.volume
+        seen: set[bytes] = set()
+        work.world.member.after.append(lambda request: seen.add(work.committed(ino)))
+        handle = await volume.open(ino, os.O_WRONLY)
+        await volume.write(handle, 0, b"a")
+        wish = volume._writeback._flushing.request(handle.file)  # as a close makes it during a recall
+        volume.take(handle, [(2, b"b"), (0, b"c")])
+        await wish.done.wait()
+        work.files[ino][:] = b"c\0b"
+        await volume.release(handle)
+        assert seen - {b""} == {b"c\0b"}
+
+
 async def test_a_chunk_in_very_many_pieces_is_put_as_one_block(clock: object) -> None:
     async with working() as work:
         (ino,) = work.inos
