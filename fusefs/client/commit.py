@@ -407,11 +407,8 @@ class Committer:
         if isinstance(first, Failed):
             if trio.current_time() >= deadline or first.code not in (Code.STALE_EPOCH, Code.VERSION_MISMATCH):
                 raise_failed(first)
-            if first.code == Code.STALE_EPOCH:
-                await self._session.learn_epochs(deadline)
-                for chunk, part in parts.items():
-                    if chunk not in crowded:
-                        await self._store(part, deadline)  # a put of what is there is a touch
+            others = [part for chunk, part in parts.items() if chunk not in crowded]
+            await self.put_again(others, Code(first.code), deadline)  # where that helps; the crowded are made anew
             return ()
         return results
 
