@@ -6,6 +6,7 @@ that may lie between the oldest that is under way and the next.
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict, deque
 
 import trio
@@ -20,7 +21,7 @@ class Window:
 
     def __init__(self) -> None:
         self._unacked: OrderedDict[int, None] = OrderedDict()  # sent and not answered, in order
-        self._fresh: deque[tuple[float, int]] = deque()  # when answered, number: of a moment ago
+        self._fresh: deque[tuple[float, int]] = deque()  # until when, number: answered a moment ago
         self._room = trio.lowlevel.ParkingLot()
         self.newest = 0
 
@@ -40,7 +41,7 @@ class Window:
         return self.newest
 
     def answered(self, number: int) -> None:
-        self._fresh.append((trio.current_time(), number))
+        self._fresh.append((trio.current_time() + ARRIVAL_S, number))
 
     def leave(self, number: int) -> None:
         """Nobody asks for this one again."""
@@ -51,15 +52,17 @@ class Window:
     def lowest(self) -> int:
         """Up to where all is answered, also to whoever asked: the kernel may not have looked at an answer of a moment
         ago, and until it has, others must not be shown what it does not show (``LeaseTable.settle``)."""
-        past = trio.current_time() - ARRIVAL_S
-        while self._fresh and self._fresh[0][0] <= past:
+        now_s = trio.current_time()
+        while self._fresh and self._fresh[0][0] <= now_s:
             self._fresh.popleft()
-        return min(next(iter(self._unacked)), *(number for _, number in self._fresh), self.newest)
+        return min([next(iter(self._unacked), self.newest + 1), *[number for _, number in self._fresh]])
 
     @property
     def full(self) -> bool:
-        return bool(self._unacked) and self.newest - next(iter(self._unacked)) >= RESULT_WINDOW - 1
+        """Whether the service would refuse the next number, told that all is answered up to ``lowest``."""
+        return self.newest + 1 - self.lowest() >= RESULT_WINDOW
 
     async def changed(self) -> None:
         """Return when there may be room again."""
-        await self._room.park()
+        with trio.move_on_at(self._fresh[0][0] if self._fresh else math.inf):
+            await self._room.park()

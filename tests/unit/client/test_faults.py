@@ -478,6 +478,27 @@ async def test_an_append_that_failed_does_not_stop_the_session_later(
         assert volume.statistics()["session"]["in_flight"] == 0
 
 
+async def test_who_waits_for_room_in_the_window_is_not_refused_by_the_service(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """The oldest result is acknowledged only a moment after it came, and until then its number is taken."""
+    monkeypatch.setattr(window_module, "RESULT_WINDOW", 8)
+    monkeypatch.setattr("metadata.state.sessions.RESULT_WINDOW", 8)
+    world = World()
+    async with world.mount() as volume:
+        slow = Gate(submits(api.SetAttr))
+        world.member.before.append(slow)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: volume.setattr(ROOT_INO, mode=0o700))
+            await slow.reached.wait()
+            for number in range(9):
+                nursery.start_soon(volume.mkdir, ROOT_INO, b"d%d" % number, 0o755, 0, 0)
+            await trio.sleep(1)
+            assert len(world.ops(api.Make)) == 7
+            slow.opened.set()
+        assert len(world.ops(api.Make)) == 9
+
+
 # --- full, slow, damaged ------------------------------------------------------------------------------------------
 
 
