@@ -17,7 +17,7 @@ import trio
 
 from fusefs.client.commit import Committer
 from fusefs.client.files import File, Files, Flush
-from fusefs.client.groups import Group, sparing_groups_of
+from fusefs.client.groups import Group, one_group, sparing_groups_of
 from fusefs.client.pipeline import Pipeline
 from fusefs.client.streaming import next_complete
 from fusefs.client.unwritten import Unwritten
@@ -155,7 +155,8 @@ class Flushing:
         if self._may_widen(file, request) and any([piece.generation > request.generation for piece in pieces]):
             request.generation = file.dirty.seal()  # what has replaced its bytes must not come without what was between
             pieces = file.dirty.pieces()
-        groups = sparing_groups_of(pieces, request.generation)
+        whole = one_group(pieces, request.generation)  # of several commits a crash may leave only some
+        groups = sparing_groups_of(pieces, request.generation) if whole is None else iter([whole])
         results = await self._drain(file, lambda: next(groups, None), request.ops, request.carry)
         if cut is not None and results and not isinstance(results[0], Failed):
             file.dirty.clean(cut, None, request.generation)

@@ -169,6 +169,22 @@ async def test_a_cut_comes_in_one_step_with_the_chunk_that_is_rewritten_before_i
         assert seen - {b"old " * 1000} == {bytes(work.files[ino])}
 
 
+async def test_a_chunk_in_many_pieces_comes_in_one_step_with_those_beside_it(clock: object) -> None:
+    async with working() as work:
+        (ino,), volume = work.inos, work.volume
+        seen: set[bytes] = set()
+        work.world.member.after.append(lambda request: seen.add(work.committed(ino)))
+        handle = await volume.open(ino, os.O_WRONLY)
+        work.files[ino].extend(bytes(MIB + 1))
+        for offset in (MIB, *range(0, 3000, 10)):
+            work.files[ino][offset] = ord("x")
+            await volume.write(handle, offset, b"x")
+        with volume._session.journal.suspended():  # as during a recall: the file's own task does it
+            await volume.fsync(handle)
+        await volume.release(handle)
+        assert seen - {b""} == {bytes(work.files[ino])}
+
+
 async def test_what_is_overwritten_while_a_close_waits_comes_with_what_was_written_before_it(clock: object) -> None:
     async with working() as work:
         (ino,), volume = work.inos, work.volume
