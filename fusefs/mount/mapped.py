@@ -95,6 +95,7 @@ class Mappable:
                 del self._open[handle.ino]
         if handle.ino not in self._readable:
             self.empty(handle.ino)  # what is kept of it is told at the next opening
+            self._asked.pop(handle.ino, None)  # who has asked will not again
 
     def fill(self, ino: int) -> None:
         """The kernel is about to have pages of this, or has some still."""

@@ -412,7 +412,7 @@ async def test_a_reader_that_asks_for_the_size_is_noted(reader: bool) -> None:
         kept=lambda attr, thread: None,
         asked_s=lambda attr, thread: 2.0 if thread == CTX.pid else 0.0, attr_s=lambda attr: 1.0,
     )  # fmt: skip
-    await operations.open(5, os.O_RDONLY, CTX)
+    info = await operations.open(5, os.O_RDONLY, CTX)
 
     def getattr_(*_: Any) -> Attr:
         assert operations.mappable.asks(5, 7.0) is reader
@@ -428,6 +428,8 @@ async def test_a_reader_that_asks_for_the_size_is_noted(reader: bool) -> None:
     operations.mappable.asked(6, 7.0)
     assert operations.mappable.asks(5, 7.9) and not operations.mappable.asks(5, 8.1)
     assert not operations.mappable.asks(6, 7.1), "it is not open"
+    await operations.release(info.fh)
+    assert not operations.mappable.asks(5, 7.1), "who has asked has closed it"
 
 
 async def test_pages_survive_a_reopen_of_unchanged_data() -> None:
