@@ -83,11 +83,11 @@ class FileIO:
             self._holds.leave(file)
             raise
 
-    def at_hand(self, handle: Handle, version: int, size: int) -> Buffer | None:
-        file = handle.file
-        if not size or file.dirty or file.through or file.dead is not None:
+    def at_hand(self, ino: int, version: int, size: int) -> Buffer | None:
+        file = self._files.get(ino)
+        if not size or (file is not None and (file.dirty or file.through or file.dead is not None)):
             return None
-        return self._reader.at_hand(file.ino, version, size)
+        return self._reader.at_hand(ino, version, size)
 
     async def read(self, handle: Handle, offset: int, length: int, *, held: bool = False) -> Buffer:
         file = handle.file

@@ -127,12 +127,20 @@ class Holds:
     async def enter(self, ino: int) -> File:
         """Return the file with one handle more. STALE where this mount has let go of the inode."""
         if not self._session.standing or ino in self._removing:
-            await self._may_enter(ino, self._session.deadline())
+            await self._wait_to_enter(ino, self._session.deadline())
         if ino in self._released:
             raise FsError(Code.STALE, f"inode {ino} was removed")
+        return self.entered(ino)
+
+    def may_enter(self, ino: int) -> bool:
+        """Whether that would neither wait nor fail now."""
+        return bool(self._session.standing) and ino not in self._removing and ino not in self._released
+
+    def entered(self, ino: int) -> File:
+        """The same as ``enter`` where it may."""
         return self._files.take(ino, self._session.incarnation)
 
-    async def _may_enter(self, ino: int, deadline: float) -> None:
+    async def _wait_to_enter(self, ino: int, deadline: float) -> None:
         await self._session.ready(deadline)  # what is opened while there is no session would belong to the last one
         while (event := self._removing.get(ino)) is not None:
             with trio.move_on_at(deadline) as scope:

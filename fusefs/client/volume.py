@@ -318,9 +318,17 @@ class Volume:
         """
         return await self._fileio.open(ino, flags, uid, drop_setgid)
 
-    def at_hand(self, handle: Handle, version: int, size: int) -> Optional[Buffer]:
+    def may_open(self, ino: int) -> bool:
+        """Whether ``open`` for reading would neither wait nor fail now."""
+        return self._holds.may_enter(ino)
+
+    def opened(self, ino: int, flags: int) -> Handle:
+        """Sync: the same as that ``open``, as long as nothing else has happened here."""
+        return Handle(self._holds.entered(ino), flags)
+
+    def at_hand(self, ino: int, version: int, size: int) -> Optional[Buffer]:
         """What a file consists of, where all of it is here and it is of this data version and size."""
-        return self._fileio.at_hand(handle, version, size)
+        return self._fileio.at_hand(ino, version, size)
 
     async def read(self, handle: Handle, offset: int, length: int, *, held: bool = False) -> Buffer:
         """Read; shorter than asked only at the end of the file. Holes are zeros. IO: a block cannot be had whole.

@@ -1,6 +1,6 @@
 /* The requests that pyfuse3 has no handler for: locks, fallocate, lseek, copy_file_range, and who flushes; what Python
- * need not be woken for (_quiet.c, _shown.c, _gather.c); what pyfuse3 cannot say (_listing.c) or does not hand on
- * (_origin.c); and what libfuse 3.14 does not know how to ask the kernel for (_agreed.c).
+ * need not be woken for (_quiet.c, _shown.c, _gather.c, _lazy.c); what pyfuse3 cannot say (_listing.c) or does not hand
+ * on (_origin.c); and what libfuse 3.14 does not know how to ask the kernel for (_agreed.c).
  *
  * Loaded with RTLD_GLOBAL before pyfuse3, this library's fuse_session_new is the one that pyfuse3 calls: it adds to the
  * table of operations and calls libfuse's. fuse_session_destroy likewise, because a request must not be answered after
@@ -27,6 +27,7 @@
 
 #include "_agreed.h"
 #include "_gather.h"
+#include "_lazy.h"
 #include "_listing.h"
 #include "_origin.h"
 #include "_quiet.h"
@@ -264,6 +265,7 @@ static void dispatch(fuse_req_t req, const char *name, const char *format, ...)
     Request *request = request_new(req);
     va_list rest;
 
+    lazy_end();
     if (!request) {
         fuse_reply_err(req, ENOMEM);
         PyErr_Clear();
@@ -398,6 +400,7 @@ struct fuse_session *fuse_session_new(struct fuse_args *args, const struct fuse_
     shown_begin();
     listing_before(&ops);
     origin_before(&ops);
+    lazy_before(&ops);
     agreed_begin();
     gather_begin();
     ops.init = op_init;
@@ -512,6 +515,15 @@ static PyObject *take_flusher(PyObject *module, PyObject *nothing)
     return PyLong_FromUnsignedLongLong(owner);
 }
 
+static PyObject *hand_over(PyObject *module, PyObject *nothing)
+{
+    (void)module;
+    (void)nothing;
+    gather_end();
+    lazy_end();
+    Py_RETURN_NONE;
+}
+
 static PyMethodDef module_methods[] = {
     {"set_handler", set_handler, METH_O, "Have requests handed to handler(name, request, arguments); None: to nobody."},
     {"take_locks", take_locks, METH_O, "Whether sessions that are made from now on hand over locks."},
@@ -520,11 +532,13 @@ static PyMethodDef module_methods[] = {
     {"unmasked", unmasked, METH_NOARGS, "Whether the kernel leaves the umask to us."},
     AGREED_METHODS
     GATHER_METHODS
+    LAZY_METHODS
+    {"hand_over", hand_over, METH_NOARGS, "Writes that were taken, and what was opened lazily; and take no more."},
     {"take_flusher", take_flusher, METH_NOARGS, "The lock owner of the flush whose handler begins now; then 0."},
     ORIGIN_METHODS
     {"quiet", quiet_counts, METH_NOARGS,
-     "How many flushes, questions about capabilities, ends of listings, attributes, missing names and writes went to "
-     "no handler."},
+     "How many flushes, questions about capabilities, ends of listings, attributes, missing names, writes, and openings "
+     "and closings went to no handler."},
     {"set_incapable", set_incapable, METH_VARARGS,
      "An inode has no capabilities for so many seconds (0: not known), nor, if bare, any extended attribute."},
     {"show", (PyCFunction)(void (*)(void))show, METH_FASTCALL,

@@ -97,8 +97,6 @@ bool gather_expects(int fd)
     return taker && soon(fd);
 }
 
-static void gather_end(void);
-
 ssize_t gather_read(int fd, void *buffer, size_t size)
 {
     ssize_t got;
@@ -128,8 +126,7 @@ static PyObject *piece(size_t index)
                          (Py_ssize_t)(end - pieces[index].start));
 }
 
-/* Hand over what was taken, and take no more. */
-static void gather_end(void)
+void gather_end(void)
 {
     PyGILState_STATE gil;
     PyObject *all, *result = NULL;
@@ -186,13 +183,5 @@ PyObject *follow(PyObject *module, PyObject *const *arguments, Py_ssize_t number
     if (PyErr_Occurred())
         return NULL;
     following = taker != NULL;
-    Py_RETURN_NONE;
-}
-
-PyObject *hand_over(PyObject *module, PyObject *nothing)
-{
-    (void)module;
-    (void)nothing;
-    gather_end();
     Py_RETURN_NONE;
 }

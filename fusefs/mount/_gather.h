@@ -25,12 +25,14 @@ ssize_t gather_read(int fd, void *buffer, size_t size);
 /* Whether the serving loop is our own, and a request comes within a moment. */
 bool gather_expects(int fd);
 
+/* Hand over what was taken, and take no more. */
+void gather_end(void);
+
 /* How many were taken. */
 uint64_t gather_count(void);
 
 /* Functions of the module. */
 PyObject *follow(PyObject *module, PyObject *const *arguments, Py_ssize_t count);
-PyObject *hand_over(PyObject *module, PyObject *nothing);
 PyObject *set_taker(PyObject *module, PyObject *callable);
 
 #pragma GCC visibility pop
@@ -40,7 +42,6 @@ PyObject *set_taker(PyObject *module, PyObject *callable);
      "Have small writes handed over by taker(fh, pieces, count): offsets and bytes, in order, and how many writes " \
      "they were; None: take none."}, \
     {"follow", (PyCFunction)(void (*)(void))follow, METH_FASTCALL, \
-     "Until anything else happens, writes to this open file are taken, of this user, with these flags of open(2)."}, \
-    {"hand_over", hand_over, METH_NOARGS, "What was taken; and take no more."},
+     "Until anything else happens, writes to this open file are taken, of this user, with these flags of open(2)."},
 
 #endif

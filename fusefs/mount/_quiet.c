@@ -4,6 +4,7 @@
 #include "_quiet.h"
 #include "_clock.h"
 #include "_gather.h"
+#include "_lazy.h"
 #include "_listing.h"
 #include "_shown.h"
 
@@ -87,7 +88,7 @@ void quiet_begin(void)
 
 static uint64_t all_answered(void)
 {
-    return flushed + refused + listings_ended() + shown_count() + shown_missed();
+    return flushed + refused + listings_ended() + shown_count() + shown_missed() + lazy_count();
 }
 
 __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse_session *session,
@@ -104,6 +105,8 @@ __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse
         real(session, request);
     } while (all_answered() != before && --left && gather_expects(fuse_session_fd(session)) &&
              fuse_session_receive_buf(session, (struct fuse_buf *)request) > 0);
+    if (all_answered() == before)
+        lazy_handler_begins();
 }
 
 /* --- for Python --------------------------------------------------------------------------------------------------- */
@@ -112,9 +115,10 @@ PyObject *quiet_counts(PyObject *module, PyObject *nothing)
 {
     (void)module;
     (void)nothing;
-    return Py_BuildValue("KKKKKK", (unsigned long long)flushed, (unsigned long long)refused,
+    return Py_BuildValue("KKKKKKK", (unsigned long long)flushed, (unsigned long long)refused,
                          (unsigned long long)listings_ended(), (unsigned long long)shown_count(),
-                         (unsigned long long)shown_missed(), (unsigned long long)gather_count());
+                         (unsigned long long)shown_missed(), (unsigned long long)gather_count(),
+                         (unsigned long long)lazy_count());
 }
 
 PyObject *set_incapable(PyObject *module, PyObject *arguments)

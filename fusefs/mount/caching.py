@@ -244,6 +244,14 @@ class KernelCache:
             del self._listings[next(iter(self._listings))]
         return kept
 
+    def has_listing(self, ino: int) -> bool:
+        """Whether ``lists`` and ``keeps_listing`` would both say yes."""
+        return ino not in self._open and self._clock_s() < self._listings.get(ino, 0.0)
+
+    def opened_listing(self, ino: int) -> None:
+        """A directory was opened for which that held."""
+        self._open.add(ino)
+
     def closed_listing(self, ino: int) -> None:
         """A directory that was opened so is closed."""
         self._open.discard(ino)

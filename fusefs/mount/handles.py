@@ -25,9 +25,13 @@ class HandleTable(Generic[T]):
     def __iter__(self) -> Iterator[T]:
         return iter(self._handles.values())
 
+    @property
+    def full(self) -> bool:
+        return len(self._handles) >= self._max
+
     def check_room(self) -> None:
         """Raise OVERLOADED when no further handle may be opened; asked before the file is."""
-        if len(self._handles) >= self._max:
+        if self.full:
             raise FsError(Code.OVERLOADED, f"{self._max} files are open on this mount")
 
     def add(self, handle: T, mark: int = 0) -> int:
@@ -36,6 +40,10 @@ class HandleTable(Generic[T]):
         self._next += 1
         self._handles[number] = handle
         return number
+
+    def put(self, number: int, handle: T) -> None:
+        """The kernel was given this number by the extension, whose numbers are none of these."""
+        self._handles[number] = handle
 
     def __getitem__(self, number: int) -> T:
         """Raise BAD_HANDLE for a number that is not open."""

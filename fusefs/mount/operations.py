@@ -13,6 +13,8 @@ from fusefs.mount.handlers.directories import DirectoryHandlers
 from fusefs.mount.handlers.files import FileHandlers
 from fusefs.mount.handlers.names import NameHandlers
 
+QUIET = ("flush", "getxattr", "readdir", "getattr", "lookup", "write", "lazy")  # as the extension counts them
+
 
 class Operations(NameHandlers, AttributeHandlers, FileHandlers, DirectoryHandlers):
     """The mount of one volume."""
@@ -32,5 +34,5 @@ class Operations(NameHandlers, AttributeHandlers, FileHandlers, DirectoryHandler
             "cache": {} if self.cache is None else self.cache.statistics(),
             "crossings": self._crossings.statistics(),
             "files": len(self.files), "directories": len(self._directories),
-            "quiet": dict(zip(("flush", "getxattr", "readdir", "getattr", "lookup", "write"), self.quiet_answers())),
+            "quiet": dict(zip(QUIET, self.quiet_answers())),
         }

@@ -40,7 +40,7 @@ class OperationProfile(msgspec.Struct, gc=False):
         except IndexError:
             self.buckets[bucket_of(took_ns)] += 1
 
-    def add_quick(self, count: int, size: int) -> None:
+    def add_quick(self, count: int, size: int = 0) -> None:
         """Count so many that no handler was needed for, with their bytes."""
         self.count += count
         self.bytes += size

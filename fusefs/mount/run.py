@@ -304,6 +304,8 @@ class _Kernel:
         if self._loop_of_ours is not None:  # which knows when something else is about to run
             extension.set_taker(operations.take)
             operations.follow = extension.follow
+            extension.open_lazily(False, operations.may_open, operations.take_files)
+            extension.open_lazily(True, operations.may_opendir, operations.take_directories)
             self._loop_of_ours.gather(extension.hand_over)
             requests.on_begun = self._loop_of_ours.lowlevel.pause
 

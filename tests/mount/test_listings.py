@@ -129,6 +129,21 @@ def test_who_reads_on_is_not_misled_by_who_lists_anew(volume: Cluster, work: Pat
     assert sorted(name for name in seen if name in NAMES) == NAMES, "each once"
 
 
+def test_nor_by_who_has_opened_it_at_the_same_moment(volume: Cluster, work: Path) -> None:
+    """Then the extension has answered the first, of whom no handler knows."""
+    fill(volume, work)
+    for _ in range(TRIALS // 5):
+        assert os.listdir(work) == os.listdir(work)
+        with opened(work) as one, opened(work) as two:
+            seen = some(one)
+            (work / seen[0]).unlink()
+            assert len(os.listdir(two)) == len(NAMES) - 1
+            while names := some(one):
+                seen += names
+        assert seen == NAMES
+        (work / seen[0]).touch()
+
+
 def test_a_directory_that_grows_large_is_listed_whole(work: Path, other: Path) -> None:
     with opened(work) as fd:
         for i in range(600):

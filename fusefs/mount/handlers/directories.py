@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import pyfuse3
@@ -34,6 +35,26 @@ class DirectoryHandlers(Handlers):
             handle.kept = True
             self.keep_listing(self.cache.keeps_listing(inode) and handle.unchanged)  # which counts for this very reply
         return number
+
+    def may_opendir(self, ino: int, thread: int) -> DirHandle | None:
+        """A directory is opened. Where the kernel may go on with the listing that it has, return a handle of which
+        nobody need know for now (``_lazy.h``). None: ``opendir`` has to answer."""
+        cache = self.cache
+        if cache is None or not cache.has_listing(ino) or self._directories.full:
+            return None
+        cache.names.proven(thread)
+        handle = self.volume.opendir(ino)
+        return handle if handle.unchanged else None
+
+    def take_directories(self, still_open: Sequence[tuple[int, int, int, int, int, DirHandle]], closed: int) -> None:
+        """These were opened so; so many others were, too, and are closed."""
+        assert self.cache is not None
+        for fh, ino, *_, handle in still_open:
+            handle.kept = True
+            self.cache.opened_listing(ino)
+            self._directories.put(fh, handle)
+        self.profile.operations["opendir"].add_quick(len(still_open) + closed)
+        self.profile.operations["releasedir"].add_quick(closed)
 
     @handler
     async def readdir(self, fh: int, start_id: int, token: pyfuse3.ReaddirToken) -> None:

@@ -61,24 +61,46 @@ class FileHandlers(Handlers):
         """Reply to an open. Where appended bytes land is told by the service or the lease, not by the size that the
         kernel believes in: they must not get into its pages at that place (rule 9). Nor are pages filled that others
         are changing at this moment, where programs can map the file all the same."""
-        untouched = self.kernel.untouched(handle.ino)
-        keep = self.kernel.opened(handle.ino)
         cache = self.cache
         direct_io = handle.append or (cache is not None and cache.contended(handle.ino) and self.maps_direct())
         handle.direct = direct_io or bool(handle.flags & os.O_DIRECT)
         number = self.files.add(handle, self.quiet if handle.flags & os.O_ACCMODE == os.O_RDONLY else 0)
-        if untouched is not None and not handle.direct and not handle.flags & os.O_ACCMODE:
-            keep = self._stored(handle, *untouched) or keep
+        keep = self._keeps(handle.ino, reads=not handle.direct and not handle.flags & os.O_ACCMODE)
         self.mappable.opened(handle, thread, kept=keep)
         return pyfuse3.FileInfo(fh=number, direct_io=direct_io, keep_cache=keep, nonseekable=False)
 
-    def _stored(self, handle: Handle, version: int, size: int) -> bool:
+    def may_open(self, ino: int, thread: int) -> bool | None:
+        """A file is opened for reading only. Where that neither waits nor fails, and pages are used, it needs no handle
+        for now (``_lazy.h``): return whether the kernel keeps them. None: ``open`` has to answer."""
+        cache = self.cache
+        if cache is None or cache.contended(ino) or self.reopening or self.files.full or not self.volume.may_open(ino):
+            return None
+        cache.names.proven(thread)
+        return self._keeps(ino, reads=True)
+
+    def take_files(self, still_open: Sequence[tuple[int, int, int, int, int, bool]], closed: int) -> None:
+        """These were opened so and get their handles; so many others were, too, and are closed."""
+        for fh, ino, flags, uid, thread, kept in still_open:
+            handle = self.volume.opened(ino, flags)
+            handle.uid = uid
+            self.files.put(fh, handle)
+            self.mappable.opened(handle, thread, kept=kept)
+        self.profile.operations["open"].add_quick(len(still_open) + closed)
+        self.profile.operations["release"].add_quick(closed)
+
+    def _keeps(self, ino: int, *, reads: bool) -> bool:
+        """Whether the kernel keeps the pages of a file that it opens, maybe for one who ``reads`` them only."""
+        untouched = self.kernel.untouched(ino)
+        keep = self.kernel.opened(ino)
+        return (untouched is not None and reads and self._stored(ino, *untouched)) or keep
+
+    def _stored(self, ino: int, version: int, size: int) -> bool:
         """Put the pages of a small file that is here already into the kernel, which then need not ask for them. Nothing
         is awaited meanwhile, so this is as true as the answer to a read is."""
         if self.store is None or size > STORED_BYTES_MAX:
             return False
-        data = self.volume.at_hand(handle, version, size)
-        return data is not None and self.store(handle.ino, data)
+        data = self.volume.at_hand(ino, version, size)
+        return data is not None and self.store(ino, data)
 
     @handler
     async def read(self, fh: int, off: int, size: int) -> Any:

@@ -359,15 +359,15 @@ async def test_what_is_at_hand_is_all_of_a_file_as_it_was_told(autojump_clock: o
     async with world.mount() as volume:
         attr = await volume.lookup(directory, name_of(0))
         handle = await volume.open(attr.ino, os.O_RDWR)
-        assert volume.at_hand(handle, attr.data_version, attr.size) is None, "nobody has read it"
+        assert volume.at_hand(handle.ino, attr.data_version, attr.size) is None, "nobody has read it"
         await read(volume, directory, 0)
         gets, reads = len(world.store.gets), world.reads()
-        assert bytes(volume.at_hand(handle, attr.data_version, attr.size) or b"") == content(0)
-        assert volume.at_hand(handle, attr.data_version + 1, attr.size) is None
-        assert volume.at_hand(handle, attr.data_version, attr.size - 1) is None
-        assert volume.at_hand(handle, attr.data_version, 0) is None
+        assert bytes(volume.at_hand(handle.ino, attr.data_version, attr.size) or b"") == content(0)
+        assert volume.at_hand(handle.ino, attr.data_version + 1, attr.size) is None
+        assert volume.at_hand(handle.ino, attr.data_version, attr.size - 1) is None
+        assert volume.at_hand(handle.ino, attr.data_version, 0) is None
         await volume.write(handle, 0, b"written")
-        assert volume.at_hand(handle, attr.data_version, attr.size) is None, "not without what is written here"
+        assert volume.at_hand(handle.ino, attr.data_version, attr.size) is None, "not without what is written here"
         assert (len(world.store.gets), world.reads()) == (gets, reads)
         await volume.release(handle)
 
@@ -391,5 +391,5 @@ async def test_what_is_at_hand_may_have_holes(autojump_clock: object) -> None:
             assert bytes(await volume.read(handle, 0, 100_000)) == expected
             await volume.release(handle)
             handle = await volume.open(attr.ino, os.O_RDONLY)
-            assert bytes(volume.at_hand(handle, attr.data_version, attr.size) or b"") == expected
+            assert bytes(volume.at_hand(handle.ino, attr.data_version, attr.size) or b"") == expected
             await volume.release(handle)
