@@ -6,4 +6,11 @@ import sys
 
 from node.host.loading import load
 
-sys.exit(load("storage.server.main").main())
+
+def main() -> int:
+    """Run the process; return its exit code."""
+    return int(load("storage.server.main").main())
+
+
+if __name__ == "__main__":
+    sys.exit(main())
