@@ -21,7 +21,7 @@ Void means also that a read which had asked goes on with the size and the pages 
 that were sent a moment ago are given time to arrive before they are recalled (``arrival``), and attributes whose time
 is over are not recalled at all. Pages go with the recall where any were filled since the last one: then the size was
 told under the same lease, and it does not matter that it is told again in vain. But those of a file that somebody reads
-all the time do not go at once, for each answer about attributes makes the kernel drop them; if none comes they go some
+just then do not go at once, for the answer about attributes makes the kernel drop them; if it does not they go some
 moments later. What is locked, and so cannot be dropped in time, goes before the next attributes are sent instead
 (``KernelView.doubt``); those the kernel does not compare then, so a file that has grown shows that one look later. Such
 a file is one that several mounts change at this moment; so what was recalled lately is opened for direct I/O
@@ -49,7 +49,7 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fusefs.mount.arrival import looked
+from fusefs.mount.arrival import LOOK_S, looked
 from fusefs.mount.attributes import IO_BYTES
 from fusefs.mount.entries import KernelNames, LeasedNames
 from fusefs.mount.incapable import Incapable
@@ -349,15 +349,15 @@ class KernelCache:
     async def _forget_read(self, inos: Collection[int], sent: dict[int, _Told], told: dict[int, _Told]) -> None:
         """Drop pages that no program can have changed. Where attributes are not believed the kernel asks, and compares,
         before it shows them to who reads; but not to who has mapped them, so these are looked for. Dropping them makes
-        the answer to such a question void, so where one was asked a moment ago they are left to the next one, or are
-        dropped when none comes (``run``). Files that nobody has open keep their pages until somebody opens them."""
+        the answer to such a question void, so where one is under way they are left to it, or are dropped when it tells
+        nothing new (``run``). Files that nobody has open keep their pages until somebody opens them."""
         read = [ino for ino in self._view.paged(told) if self._mapped.readable(ino)]
         mapped = await self._mapped.mapped(self._readers([ino for ino in inos if ino not in told]))
-        now_s = self._clock_s()
+        asked = await self._questioned(mapped)
         for ino in mapped:
-            if self._mapped.asks(ino, now_s):
+            if ino in asked:
                 self._view.owe(ino)
-                self._owed[ino] = now_s + OWED_S
+                self._owed[ino] = self._clock_s() + OWED_S
                 self._wake.set()
             else:
                 read.append(ino)
@@ -365,8 +365,18 @@ class KernelCache:
         await self._arrive({ino: sent[ino] for ino in read if ino in sent})
         await self._pages.drop(read, READ)
 
+    async def _questioned(self, inos: Collection[int]) -> list[int]:
+        """Those whose size a reader asks for now. Who has done so lately may be about to, and is given a moment."""
+        asking, now_s = self._mapped.asking, self._clock_s()
+        likely = [ino for ino in inos if self._mapped.asks(ino, now_s)]
+        for _ in range(round(OWED_S / LOOK_S)):  # only time counts in which requests are read
+            if all([asking.any_of((ino,)) for ino in likely]):
+                break
+            await trio.sleep(LOOK_S)
+        return [ino for ino in inos if asking.any_of((ino,))]
+
     async def _drop_owed(self) -> None:
-        """Drop pages that were left to a question which did not come, or was answered with nothing new."""
+        """Drop pages that were left to a question which was answered with nothing new."""
         now_s, due = self._clock_s(), []
         for ino, at_s in list(self._owed.items()):
             if not self._view.owes(ino):

@@ -231,6 +231,16 @@ def test_a_mapping_for_reading_shows_what_is_synced(also_read: bool, work: Path,
         mapped.close()
 
 
+def test_a_mapping_shows_what_is_written_after_the_file_was_read_in_turns(work: Path, other: Path) -> None:
+    (work / "f").write_bytes(bytes(8))
+    with open(other / "f", "rb", buffering=0) as file, open(work / "f", "r+b", buffering=0) as writer:
+        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
+            for i in range(20):
+                assert os.pread(file.fileno(), 8, 0) == mapped[:]
+                os.pwrite(writer.fileno(), b"%08d" % i, 0)
+                assert mapped[:] == b"%08d" % i
+
+
 def test_cutting_a_file_that_is_read_all_the_time(work: Path, other: Path) -> None:
     """Truncated to nothing and written again all the time: another mount reads some content or none, not zeros."""
     for _ in range(2):  # now both know that it is contended

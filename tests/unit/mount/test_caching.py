@@ -274,20 +274,20 @@ async def test_no_size_that_a_reader_asks_for_is_made_void_for_the_sake_of_pages
         await trio.sleep(10 * OWED_S)
         assert notifier.dropped == [5], "nothing new"
         mapped.asked(5, leased.now_s)
-        await filled_and_recalled()
+        nursery.start_soon(filled_and_recalled)
+        await trio.sleep(OWED_S / 2)
+        with mapped.asking.during(5):
+            await trio.sleep(OWED_S / 4)
         leased.now_s = 30 * OWED_S
         assert not view.told(attr_of(5, data_version=2, mtime_ns=9))
         await trio.sleep(10 * OWED_S)
         assert notifier.dropped == [5], "this the kernel compares"
         await filled_and_recalled()
-        await trio.sleep(OWED_S / 4)
-        assert notifier.dropped == [5]
-        leased.now_s = 40 * OWED_S
-        await trio.sleep(10 * OWED_S)
-        assert notifier.dropped == [5, 5], "he asks no more"
+        assert notifier.dropped == [5, 5], "he asks no more, and the recall has waited for that"
         leased.now_s += ASKS_S
+        began_s = trio.current_time()
         await filled_and_recalled()
-        assert notifier.dropped == [5, 5, 5], "he reads seldom"
+        assert notifier.dropped == [5, 5, 5] and trio.current_time() < began_s + OWED_S, "he reads seldom"
         leased.now_s += WANTED_S
         mapped.asked(5, leased.now_s)
         assert cache.attr_s(attr_of(5))
