@@ -1,0 +1,144 @@
+"""A few files that are open and mapped on two mounts, changed and looked at in every way, one call after the other.
+So each look has only one right answer. Pauses let the kernels believe things again."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import Optional
+
+import pytest
+
+from tests.harness import LONG, seed
+
+ROUNDS, STEPS = 100 if LONG else 4, 200
+OPEN_MAX = 6
+ALL_BYTES = 1 << 20
+FLAGS = (os.O_RDONLY, os.O_RDONLY, os.O_RDONLY, os.O_RDWR, os.O_RDWR | os.O_APPEND)
+PAUSES_S = (0.01,) * 6 + ((0.3, 0.3, 0.3, 1.1, 3.2) if LONG else (0.3,))
+
+
+@dataclass(eq=False)
+class Opened:
+    fd: int
+    flags: int
+    content: bytearray  # as it has to be; the same object for all who have this file
+    mapping: Optional[mmap.mmap] = None
+
+
+class Files:
+    """What programs do by name, and with what they have open."""
+
+    def __init__(self, rng: Random, tops: tuple[Path, Path]) -> None:
+        self.rng, self.tops = rng, tops
+        self.contents: dict[str, bytearray] = {}
+        self.opened: list[Opened] = []
+        for name in "abcd"[: rng.choice((1, 2, 4))]:
+            self.replace(rng.choice(tops) / name)
+
+    def step(self) -> None:
+        by_name = self.read, self.read, self.open, self.write, self.write, self.append, self.cut
+        seldom = self.replace, self.list, self.pause
+        of_open = self.map, self.look, self.look, self.pread, self.pread, self.size, self.pwrite, self.store, self.close
+        if self.opened and self.rng.random() < 0.5:
+            self.rng.choice(of_open)(self.rng.choice(self.opened))
+        else:
+            self.rng.choice(by_name * 2 + seldom)(self.rng.choice(self.tops) / self.rng.choice(list(self.contents)))
+
+    # --- by name --------------------------------------------------------------------------------------------------
+
+    def replace(self, path: Path) -> None:
+        content = self.contents[path.name] = bytearray(self.rng.randbytes(self.rng.choice((10, 5000, 70_000))))
+        path.with_name("new").write_bytes(content)
+        path.with_name("new").rename(path)
+
+    def read(self, path: Path) -> None:
+        assert path.read_bytes() == self.contents[path.name]
+
+    def open(self, path: Path) -> None:
+        if len(self.opened) < OPEN_MAX:
+            flags = self.rng.choice(FLAGS)
+            self.opened.append(Opened(os.open(path, flags), flags, self.contents[path.name]))
+
+    def write(self, path: Path) -> None:
+        before = path.stat()
+        with path.open("r+b") as file:
+            self.pwrite(Opened(file.fileno(), os.O_RDWR, self.contents[path.name]))
+        if self.rng.random() < 0.3:
+            os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+    def append(self, path: Path) -> None:
+        with path.open("ab") as file:
+            self.pwrite(Opened(file.fileno(), os.O_WRONLY | os.O_APPEND, self.contents[path.name]))
+
+    def cut(self, path: Path) -> None:
+        content = self.contents[path.name]
+        if not any(one.content is content and one.mapping for one in self.opened):  # or a look would be SIGBUS
+            size = self.rng.randint(1, len(content) + 100)
+            os.truncate(path, size)
+            content[:] = content[:size].ljust(size, b"\0")
+
+    def list(self, path: Path) -> None:
+        sizes = {entry.name: entry.stat().st_size for entry in os.scandir(path.parent)}
+        assert sizes == {name: len(content) for name, content in self.contents.items()}
+
+    def pause(self, path: Path) -> None:
+        time.sleep(self.rng.choice(PAUSES_S))
+
+    # --- with what is open ----------------------------------------------------------------------------------------
+
+    def map(self, one: Opened) -> None:
+        if one.mapping is None:
+            one.mapping = mmap.mmap(one.fd, 0, access=mmap.ACCESS_WRITE if one.flags else mmap.ACCESS_READ)
+        self.look(one)
+
+    def look(self, one: Opened) -> None:
+        if one.mapping is not None:
+            assert one.mapping[:] == one.content[: len(one.mapping)]
+
+    def pread(self, one: Opened) -> None:
+        assert os.pread(one.fd, ALL_BYTES, 0) == one.content
+
+    def size(self, one: Opened) -> None:
+        size = os.fstat(one.fd).st_size if self.rng.random() < 0.5 else os.lseek(one.fd, 0, os.SEEK_END)
+        assert size == len(one.content)
+
+    def pwrite(self, one: Opened) -> None:
+        if one.flags:
+            data = self.rng.randbytes(self.rng.choice((8, 8, 3000)))
+            at = len(one.content) if one.flags & os.O_APPEND else self.rng.randrange(len(one.content))
+            os.pwrite(one.fd, data, at)
+            one.content[at : at + len(data)] = data
+
+    def store(self, one: Opened) -> None:
+        if one.flags and one.mapping is not None:
+            at = self.rng.randrange(len(one.mapping))
+            one.mapping[at] = one.content[at] = self.rng.randrange(256)
+            one.mapping.flush()
+
+    def close(self, one: Opened) -> None:
+        self.opened.remove(one)
+        if one.mapping is not None:
+            one.mapping.close()
+        os.close(one.fd)
+
+
+@pytest.mark.timeout(3600 if LONG else 300)
+def test_each_look_shows_what_was_done_last(work: Path, second_mount: Path) -> None:
+    base = seed("open files")
+    for number in range(base, base + ROUNDS):
+        (work / str(number)).mkdir()
+        files = Files(Random(number), (work / str(number), second_mount / work.name / str(number)))
+        try:
+            for _ in range(STEPS):
+                files.step()
+        except AssertionError:
+            print(f"this round alone: SEED={number}")
+            raise
+        finally:
+            while files.opened:
+                files.close(files.opened[0])
