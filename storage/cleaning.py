@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -50,6 +51,7 @@ class Cleaner:
         self._clock = clock
         self._left_alone: set[int] = set()  # segments with entries that no record leads to
         self._looked_at: object = None  # how things were when there was nothing to compact
+        self._wanted_bytes = math.inf  # or no room for it: with so much there is
         self._stuck = False  # space is short, and the garbage there is lies behind deletions still in quarantine
         self._moving: tuple[int, Iterator[tuple[int, Record]]] = (0, iter(()))
         self._totals = dict.fromkeys(("purged", "moved", "moved_bytes", "compacted", "freed_bytes"), 0)
@@ -113,8 +115,10 @@ class Cleaner:
 
     def _compact(self) -> int:
         number, records = self._moving
-        if not number:
-            number = self._choose()
+        room_bytes = self._room_bytes()
+        if not number or self._needed_bytes(number) > room_bytes:
+            self._moving = (0, iter(()))
+            number = self._choose(room_bytes)
             if not number:
                 return 0
             salt = self._segments.salts[number]
@@ -133,14 +137,25 @@ class Cleaner:
         self._moving = (0, iter(()))
         return written if self._finish(number) else 0
 
-    def _choose(self) -> int:
+    def _room_bytes(self) -> int:
+        """How much a compaction may write. Room for a whole segment is kept free of data, but not of what others put on
+        this disk. One that took the rest and could not end would leave none for deletions, the catalog, or another one
+        that can: no space would ever come back."""
+        free_bytes = self._segments.free_bytes()
+        return free_bytes - min(self._store.options.reserve_bytes, free_bytes) // 2
+
+    def _needed_bytes(self, number: int) -> int:
+        usage = self._journal.at.usage
+        return usage.live(number) + usage.quarantined(number)
+
+    def _choose(self, room_bytes: int) -> int:
         """Return the segment to compact next, 0 for none. Begins another active one when the present one is garbage."""
         journal, segments = self._journal, self._segments
         usage = journal.at.usage
         pressed = self._pressed(segments.used_bytes)
         places = journal.at.purged, journal.at.confirmed
         seen = pressed, segments.used_bytes, usage.live_bytes, usage.quarantined_bytes, places
-        if seen == self._looked_at:
+        if seen == self._looked_at and room_bytes < self._wanted_bytes:
             return 0  # there may be very many segments
         self._stuck = False
         least = COMPACTION_DEAD_PRESSED if pressed else COMPACTION_DEAD
@@ -152,15 +167,15 @@ class Cleaner:
         purged, confirmed = settle(segments, journal.at.purged, end), settle(segments, journal.at.confirmed, end)
         bound = min(purged[0], confirmed[0])
         able = [
-            (self._dead_share(number), number)
+            number
             for number in segments.numbers
             if number < bound and number not in self._left_alone and segments.salts[number] is not None
         ]
-        share, number = max(able, default=(0.0, 0))
-        if share < least:
-            self._looked_at = seen
+        due = {number: self._needed_bytes(number) for number in able if self._dead_share(number) >= least}
+        number = max([number for number in due if due[number] <= room_bytes], key=self._dead_share, default=0)
+        if not number:
+            self._looked_at, self._wanted_bytes = seen, min(due.values(), default=math.inf)
             self._stuck = pressed and purged < confirmed
-            return 0
         return number
 
     def _dead_share(self, number: int) -> float:

@@ -142,7 +142,7 @@ def open_store(place: Place) -> BlockStore:
     disk, storage = SystemDisk(place.data / "segments"), place.config.storage
     segments = [name for name in disk.list() if is_segment(name)]  # a disk of its own may have a lost+found
     disk_bytes = disk.free_bytes() + sum([disk.open(name).size() for name in segments])
-    room_bytes = place.entry.capacity_bytes or disk_bytes
+    room_bytes = min(place.entry.capacity_bytes or disk_bytes, disk_bytes)
     segment_bytes = min(storage.segment_bytes, max(SEGMENT_BYTES_MIN, room_bytes // STORE_SEGMENTS_MIN))
     options = StoreOptions(
         capacity_bytes=place.entry.capacity_bytes, segment_bytes=segment_bytes, quarantine_s=storage.quarantine,

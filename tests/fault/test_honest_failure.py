@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from node.wire.limits import SEGMENT_BYTES_MIN
 from tests.harness import FUSEFS, Cluster, need_fuse, run, wait_for
 
 MIB = 1 << 20
@@ -81,6 +82,8 @@ def test_disk_full(tmpfs: Path, tmp_path: Path) -> None:
     try:
         made.up()
         check_full(made, made.mount(tmp_path / "mnt"), 5 * MIB)
+        sizes = [path.stat().st_size for path in (made.directory / "storage-1" / "segments").glob("*.seg")]
+        assert max(sizes) <= 2 * SEGMENT_BYTES_MIN < sum(sizes), "a larger one could not be compacted on this disk"
     finally:
         made.clean()
 

@@ -246,6 +246,41 @@ def test_deletion_works_on_a_full_store_and_makes_room() -> None:
     assert all(isinstance(outcome(store, name), bytes) for name in added)
 
 
+def test_space_comes_back_on_a_disk_that_others_have_filled() -> None:
+    """A compaction that cannot end would take the last room, and leave none for one that can."""
+    disk = FaultDisk()
+    store = open_store(disk, quarantine_s=0, reserve_bytes=10_000, segment_bytes=100_000, compaction_bytes=100_000)
+    cleaner, _ = cleaner_of(store)
+    names = store_all(store, [plain(3 * seed + 1, SIZE) for seed in range(30)])
+    for seed in range(30, 120):
+        names += store_all(store, [plain(3 * seed + 1, SIZE)])
+    disk.capacity_bytes = store.used_bytes + 40_000
+    assert not any(commit(store, *[delete(name, 1) for name in names[::10]]))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("storage.cleaning.COMPACTION_STEP_BYTES", SIZE)
+        clean(store, cleaner)
+    assert disk.free_bytes() >= 5000, "deletions can still be written"
+    kept = names[1::10]
+    assert not any(commit(store, *[delete(name, 1) for name in names if name not in kept + names[::10]]))
+    clean(store, cleaner)
+    assert store.used_bytes < 60_000 and all(isinstance(outcome(store, name), bytes) for name in kept)
+
+
+def test_a_compaction_that_had_no_room_begins_when_others_have_made_some() -> None:
+    disk = FaultDisk()
+    store = open_store(disk, quarantine_s=0, segment_bytes=100_000)
+    cleaner, _ = cleaner_of(store)
+    names = fill(store, 100)
+    assert not any(commit(store, *[delete(name, 1) for name in names if name not in names[::4]]))
+    used_bytes = store.used_bytes
+    disk.capacity_bytes = used_bytes + 5000
+    clean(store, cleaner)
+    assert store.used_bytes >= used_bytes
+    disk.capacity_bytes += 70_000
+    clean(store, cleaner)
+    assert store.used_bytes < 0.5 * used_bytes
+
+
 def test_compaction_keeps_epochs_and_quarantine(caplog: pytest.LogCaptureFixture) -> None:
     disk, catalog = FaultDisk(), MemoryCatalog()
     store = open_store(disk, catalog, quarantine_s=1 << 30)
