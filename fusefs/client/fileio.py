@@ -141,8 +141,10 @@ class FileIO:
         file = handle.file
         if file.idle_data or (file.private if file.needless else self._closing.close(file)):
             self._writeback.check(handle)
-            return
-        await self.flush(handle, durable=False)
+        else:
+            await self.flush(handle, durable=False)
+        if handle.flags & os.O_ACCMODE:
+            self._writeback.losses.tell(file.ino)
 
     async def flush(self, handle: Handle, *, durable: bool = True) -> None:
         """Have what was written arrive. ``durable``: for the sake of that, so little data may travel in the log."""
@@ -153,11 +155,13 @@ class FileIO:
             try:
                 await self._writeback.flush(file, carry=durable)
             except FsError:
-                handle.seen = file.ledger.mark()  # this one is told now
+                self._writeback.told(handle)
                 raise
         if file.shown < file.late_writes:
             await self._show(file)
         self._writeback.check(handle)
+        if durable:
+            self._writeback.losses.tell(file.ino)
 
     async def _show(self, file: File) -> None:
         """Return when nobody sees any more what was before that which was brought for a recall: the service has

@@ -78,6 +78,7 @@ class Journal:
         self.seal_open: Callable[[bool, Optional[File]], None] = lambda carry, but: None  # adds what open files have
         self.give: Callable[[Collection[File]], tuple[int, ...]] = lambda files: ()  # which leases end with a batch
         self.on_failed: Callable[[Collection[int], FsError], None] = lambda inos, error: None
+        self.on_cleared: Callable[[Collection[int], str], None] = lambda inos, why: None
         self._entries: deque[Entry] = deque()
         self._concerned: dict[int, int] = {}  # inode -> number of the last entry that is about it
         self._moved = 0  # the last entry that gave a directory another name, and so all below it
@@ -317,6 +318,7 @@ class Journal:
         if self._entries:
             log.error("%d changes that were not synced are lost with the session", len(self._entries))
             self._lost += len(self._entries)
+            self.on_cleared(self._concerned, "the session has expired")
         self._entries.clear()
         self._units.clear()
         self._unit_end = self._number

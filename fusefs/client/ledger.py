@@ -22,6 +22,7 @@ class Ledger(Struct, eq=False):
     _count: int = 0
     _error: Optional[FsError] = None
     _lost: Optional[FsError] = None
+    heard: bool = False  # a handle was told of an error since everything was written last
 
     @property
     def last(self) -> Optional[FsError]:
@@ -41,7 +42,7 @@ class Ledger(Struct, eq=False):
 
     def resolve(self) -> None:
         """Everything is written now."""
-        self._error = self._lost
+        self._error, self.heard = self._lost, False
 
     def pending(self, seen: int) -> Optional[FsError]:
         """Return the error that a handle must still be told, or None. The caller then stores ``mark()``."""

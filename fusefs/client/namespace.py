@@ -125,6 +125,8 @@ class Namespace:
             result = await between_purges(there, self._session.deadline())
         if file is not None and op.size is not None and file.dead is None:
             file.truncated(op.size)
+        if op.size == 0:
+            self._writeback.losses.forget(op.ino)
         if file is not None:
             file.note(result.attr)
         return self._files.overlay(result.attr)
@@ -187,8 +189,8 @@ class Namespace:
         whiteout: Optional[tuple[int, int]],
     ) -> None:
         under = self._session.standing
-        if self._writeback.untold:
-            await self._tell_loss(parent, name)
+        if self._writeback.losses:
+            self._writeback.losses.tell_renamer(await self._source(parent, name))
         if whiteout is None:
             if self._rename_here(parent, name, new_parent, new_name, flags):
                 return
@@ -324,13 +326,6 @@ class Namespace:
                 if error.code is not Code.NOT_FOUND:
                     raise
         return ino
-
-    async def _tell_loss(self, parent: int, name: bytes) -> None:
-        """Raise, once, why a file has lost bytes after it was closed: it must not replace a good one unknowingly."""
-        ino = await self._source(parent, name)
-        error = self._writeback.untold.pop(ino, None)
-        if error is not None:
-            raise FsError(error.code, f"inode {ino} has lost what was written to it: {error.detail}")
 
     async def _flush_source(self, parent: int, name: bytes) -> None:
         """Rule 11: a name moves only after its data is committed."""

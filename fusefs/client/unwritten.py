@@ -11,11 +11,11 @@ import trio
 
 from fusefs.client.commit import Committer
 from fusefs.client.files import File
+from fusefs.client.losses import Losses
 from node.wire.errors import Code, FsError
 
 log = logging.getLogger(__name__)
 
-UNTOLD_MAX = 4096
 RETRY_S = 5.0  # after a failure, until anything but a close or fsync tries again
 
 _LASTING = frozenset(
@@ -33,7 +33,7 @@ class Unwritten:
         self._room = trio.lowlevel.ParkingLot()
         self.bytes = 0
         self.lost_bytes = 0
-        self.untold: dict[int, FsError] = {}  # inodes that have lost bytes after they were closed, and why
+        self.losses = Losses()
         self.on_lost: Callable[[int], None] = lambda ino: None
 
     def __iter__(self) -> Iterator[File]:
@@ -50,7 +50,7 @@ class Unwritten:
     def begin(self, file: File) -> None:
         """Sync: a file that has no dirty bytes gets some."""
         file.dirtied_at = trio.current_time()
-        self.untold.pop(file.ino, None)
+        self.losses.written(file.ino)
         self._files[file] = None
 
     def account(self, file: File) -> None:
@@ -116,10 +116,7 @@ class Unwritten:
             self.lost_bytes += file.dirty.bytes
             file.ledger.record(error, lost=True)
             self.drop(file)
-            if not file.handles:
-                if len(self.untold) >= UNTOLD_MAX:
-                    self.untold.pop(next(iter(self.untold)))
-                self.untold[file.ino] = error
+            self.losses.of_bytes(file.ino, error, heard=file.ledger.heard)
             self.on_lost(file.ino)
 
     def drop(self, file: File) -> None:

@@ -160,6 +160,7 @@ class Volume:
             self._files, committer, parcels, unwritten, flushing, closing, Crowding(committer, nursery, flushing)
         )
         self._session.journal.on_failed = self._failed
+        self._session.journal.on_cleared = unwritten.losses.of_changes
 
     async def start(self) -> None:
         """Register the session; from then on the volume serves. Raises what the service refuses it with."""
@@ -184,6 +185,7 @@ class Volume:
         """A change that was made here failed at the service. What is known of these inodes is wrong, and whoever has
         them open is told."""
         self.times_lost += 1
+        self._unwritten.losses.of_changes(inos, str(error))
         for ino in inos:
             self._disproved(ino)
             self._holds.forgotten(ino)
@@ -447,8 +449,9 @@ class Volume:
 
     async def fsyncdir(self, handle: DirHandle) -> None:
         """All operations on names in this directory that have returned are durable. IO: something that was
-        changed through this volume since it was opened is lost."""
+        changed through this volume since it was opened is lost, or in it before, and nobody has heard of that."""
         await self._session.journal.drain(self._session.deadline(), patient=False, while_moving=True)
+        self._unwritten.losses.tell(handle.ino)
         self._check_lost(handle.times_lost)
 
     def _check_lost(self, before: int) -> None:

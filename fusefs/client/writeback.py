@@ -47,6 +47,7 @@ class WriteBack:
         self._files = files
         self._committer = committer
         self._unwritten = unwritten
+        self.losses = unwritten.losses
         self._flushing = flushing
         self._closing = closing
         self._turns = turns
@@ -192,7 +193,7 @@ class WriteBack:
             except FsError:
                 if written and not file.running:  # it has not come to the file's task
                     self._unwritten.refused(file, written)
-                handle.seen = file.ledger.mark()
+                self.told(handle)
                 raise
 
     async def _page(self, file: File) -> None:
@@ -216,11 +217,17 @@ class WriteBack:
     def check(self, handle: Handle) -> None:
         """Raise an error of write-back that this handle has not been told of."""
         file = handle.file
-        file.check()
-        if handle.seen != file.ledger.mark():
-            error, handle.seen = file.ledger.pending(handle.seen), file.ledger.mark()
-            if error is not None:
-                raise FsError(error.code, error.detail)
+        error = file.dead or file.ledger.pending(handle.seen)
+        if error is not None:
+            self.told(handle)
+            raise FsError(error.code, error.detail)
+        handle.seen = file.ledger.mark()
+
+    def told(self, handle: Handle) -> None:
+        """A handle is told of an error of write-back now, and so of all before."""
+        ledger = handle.file.ledger
+        handle.seen, ledger.heard = ledger.mark(), True
+        self.losses.forget(handle.ino)
 
     def orphaned(self, file: File) -> None:
         """Sync: the last handle is closed and bytes are dirty still."""
@@ -276,11 +283,6 @@ class WriteBack:
     def dirty(self) -> bool:
         """Whether any file has bytes to write back."""
         return bool(self._unwritten)
-
-    @property
-    def untold(self) -> dict[int, FsError]:
-        """Closed files that have lost bytes, and why; whoever tells of one takes it out."""
-        return self._unwritten.untold
 
     async def flush(
         self, file: File, *ops: Op, cut: Optional[int] = None, carry: bool = False, written: int = 0

@@ -342,7 +342,7 @@ class Desk(Machine):
             await self.breathe()
             await self.volume.unlink(home, name)
         else:
-            await self.rename(home, book.name, home, name)
+            await self.volume.rename(home, book.name, home, name)
             book.name = name
 
     # --- logs ---------------------------------------------------------------------------------------------------

@@ -75,6 +75,7 @@ class Machine(ABC):
         self.kernel = MappingKernel(wire, self.volume)
         self.volume.caches(self.kernel)
         self.volume.losses(partial(site.lost, self))
+        self.volume._writeback.losses._note = _ignore  # programs know what was lost, and expect no error for that later
         self.session = self.volume._session
         self.session.journal.delay_s = self.rng.choice((0.01, 0.1, 1.0, 5.0))
         self.session.exclusive.reclaim_after_s = self.rng.choice((0.0, 0.0, RECLAIM_AFTER_S))
@@ -144,11 +145,6 @@ class Machine(ABC):
         if self.rng.random() < 0.3:
             await trio.sleep(self.rng.choice((0.001, 0.05, 0.5)) * self.rng.random())
         await self.wire.running()
-
-    async def rename(self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0) -> None:
-        """By who has heard of all that was lost: else the first renaming of such a file is refused."""
-        self.volume._writeback.untold.clear()
-        await self.volume.rename(parent, name, new_parent, new_name, flags)
 
     async def change(
         self, model: States[T], story: str, foretell: Callable[[T], T], change: Callable[[], Awaitable[object]]
@@ -362,8 +358,8 @@ class Site(Troubled, ABC):
         self.world.check()
 
 
-def _ignore(outcome: object, error: object) -> None:
-    """Nobody waits for this entry."""
+def _ignore(*_: object) -> None:
+    """Nobody waits for this."""
 
 
 async def _play(kind: type[Site], number: int, harsh: bool) -> Counter[str]:

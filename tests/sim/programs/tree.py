@@ -254,7 +254,7 @@ class Gardener(Machine):
         await self._change(
             f"{'swap' if swap else 'rename'} {tag} from {parent}/{name!r} to {into}/{new!r}",
             lambda nodes: named(nodes, (parent, name, other if swap else None), (into, new, tag)),
-            lambda: self.rename(old_ino, name, new_ino, new, RENAME_EXCHANGE * swap),
+            lambda: self.volume.rename(old_ino, name, new_ino, new, RENAME_EXCHANGE * swap),
         )
 
     async def _chmod(self) -> None:

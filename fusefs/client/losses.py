@@ -1,0 +1,70 @@
+"""Inodes that have lost what was done to them, until somebody has heard of it. Pure.
+
+Who has a file open is told by its ``Ledger``. But close(2) and calls on names return before anything has arrived, and
+programs open a file or a directory anew to sync it. As Linux does since 4.17, a loss that nobody has heard of is told
+to who comes next, once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from node.wire.errors import Code, FsError
+
+LOSSES_MAX = 65_536  # all that a full journal may concern; beyond, the oldest are in the log only
+
+
+class _Loss(NamedTuple):
+    error: FsError
+    of_bytes: bool
+    heard: bool  # a program has been told that these bytes could not be written
+
+
+class Losses:
+    """Of one mount."""
+
+    def __init__(self) -> None:
+        self._losses: dict[int, _Loss] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._losses)
+
+    def of_bytes(self, ino: int, error: FsError, *, heard: bool) -> None:
+        """What was written to a file is given up."""
+        self._note(ino, _Loss(error, True, heard))
+
+    def of_changes(self, inos: Iterable[int], why: str) -> None:
+        """Changes of these, or of names in them, have returned and will never arrive."""
+        error = FsError(Code.IO, why)
+        for ino in inos:
+            before = self._losses.get(ino)
+            self._note(ino, _Loss(error, before is not None and before.of_bytes, False))
+
+    def _note(self, ino: int, loss: _Loss) -> None:
+        self._losses[ino] = loss
+        if len(self._losses) > LOSSES_MAX:
+            del self._losses[next(iter(self._losses))]
+
+    def forget(self, ino: int) -> None:
+        """Somebody has been told since, or the file was emptied."""
+        self._losses.pop(ino, None)
+
+    def written(self, ino: int) -> None:
+        """A file is written to again: who has heard of the loss is making it good."""
+        if ino in self._losses and self._losses[ino].heard:
+            del self._losses[ino]
+
+    def tell(self, ino: int) -> None:
+        """An inode is synced, or closed by a writer: raise what nobody has heard."""
+        if ino in self._losses and not self._losses[ino].heard:
+            self._raise(ino)
+
+    def tell_renamer(self, ino: int) -> None:
+        """Raise why a file has lost bytes, heard or not: it must not replace a good one unknowingly."""
+        if ino in self._losses and self._losses[ino].of_bytes:
+            self._raise(ino)
+
+    def _raise(self, ino: int) -> None:
+        error = self._losses.pop(ino).error
+        raise FsError(error.code, f"inode {ino} has lost what was done to it: {error.detail}")

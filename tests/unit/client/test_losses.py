@@ -1,0 +1,109 @@
+"""What is lost after close(2) or mkdir(2) has returned is told to who comes next, once."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext
+from typing import Optional
+
+import pytest
+import trio
+
+from fusefs.client.volume import Volume
+from metadata import api
+from node.wire.errors import Code, FsError
+from node.wire.types import ROOT_INO
+
+from .test_faults import filled_up
+from .world import Gate, World, contents, own_directory, submits
+
+
+async def attempt(volume: Volume, ino: int, flags: int, *, sync: bool = False) -> Optional[Code]:
+    """Open, append where that may be done, sync or not, and close; return the error."""
+    handle = await volume.open(ino, flags)
+    try:
+        if flags:
+            await volume.write(handle, 0, b"new")
+        if sync:
+            await volume.fsync(handle)
+        await volume.flush(handle)
+    except FsError as error:
+        return error.code
+    finally:
+        await volume.release(handle)  # noqa: ASYNC102  nobody cancels it
+    return None
+
+
+@asynccontextmanager
+async def lost(*, heard: bool = False, read: bool = False) -> AsyncIterator[tuple[Volume, int]]:
+    """A file whose last bytes a full disk has refused, and which has room again. ``read``: it was open for reading."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle, attr = await filled_up(world, volume)
+        reader = await volume.open(attr.ino, os.O_RDONLY) if read else None
+        await volume.write(handle, 3, b"lost")
+        with pytest.raises(FsError) if heard else nullcontext():
+            await (volume.fsync(handle) if heard else volume.flush(handle))
+        await volume.release(handle)
+        if reader is not None:
+            await trio.sleep(1)
+            await volume.release(reader)
+        await trio.sleep(1)
+        assert volume.statistics()["write_back"]["lost_bytes"] == 4
+        world.store.full = False
+        yield volume, attr.ino
+
+
+@pytest.mark.parametrize("read", [False, True])
+async def test_who_opens_a_file_to_sync_it_hears_of_it(read: bool, autojump_clock: object) -> None:
+    async with lost(read=read) as (volume, ino):
+        assert await attempt(volume, ino, os.O_RDONLY) is None, "who only reads does not take it away"
+        assert [await attempt(volume, ino, os.O_RDONLY, sync=True) for _ in range(2)] == [Code.NO_SPACE, None]
+
+
+@pytest.mark.parametrize("sync", [False, True])
+async def test_who_appends_behind_the_gap_hears_of_it(sync: bool, autojump_clock: object) -> None:
+    async with lost() as (volume, ino):
+        flags = os.O_WRONLY | os.O_APPEND
+        assert [await attempt(volume, ino, flags, sync=sync) for _ in range(2)] == [Code.NO_SPACE, None]
+
+
+async def test_who_writes_the_file_anew_need_not(autojump_clock: object) -> None:
+    async with lost() as (volume, ino):
+        assert await attempt(volume, ino, os.O_WRONLY | os.O_TRUNC, sync=True) is None
+        await volume.rename(ROOT_INO, b"f", ROOT_INO, b"g")
+        assert await contents(volume, ino) == b"new"
+
+
+async def test_who_has_heard_of_it_and_tries_again_is_not_told_twice(autojump_clock: object) -> None:
+    async with lost(heard=True) as (volume, ino):
+        assert await attempt(volume, ino, os.O_WRONLY, sync=True) is None
+        await volume.rename(ROOT_INO, b"f", ROOT_INO, b"g")
+
+
+@pytest.mark.parametrize("heard", [False, True])
+async def test_such_a_file_does_not_replace_another_unknowingly(heard: bool, autojump_clock: object) -> None:
+    async with lost(heard=heard) as (volume, _):
+        with pytest.raises(FsError, match="NO_SPACE"):
+            await volume.rename(ROOT_INO, b"f", ROOT_INO, b"g")
+        await volume.rename(ROOT_INO, b"f", ROOT_INO, b"g")
+
+
+async def test_who_opens_a_directory_to_sync_it_hears_of_names_that_were_lost(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        directory = await own_directory(volume)
+        await volume.syncfs()
+        gate = Gate(submits(api.Make))
+        world.member.before.append(gate)
+        await volume.mkdir(directory, b"lost", 0o755, 0, 0)
+        await gate.reached.wait()
+        world.expire(volume._session.id)
+        gate.opened.set()
+        await trio.sleep(10)
+        await volume.fsyncdir(volume.opendir(ROOT_INO))
+        with pytest.raises(FsError) as raised:
+            await volume.fsyncdir(volume.opendir(directory))
+        assert raised.value.code is Code.IO
+        await volume.fsyncdir(volume.opendir(directory))
