@@ -118,6 +118,12 @@ class Cluster:
     def config(self) -> Path:
         return self.directory / "cluster.toml"
 
+    def configure(self, settings: Mapping[str, Mapping[str, str]]) -> None:
+        """Add sections to its configuration, for the processes that start from now on."""
+        with open(self.config, "a") as file:
+            for section, keys in settings.items():
+                file.write(f"\n[{section}]\n" + "".join(f'{key} = "{value}"\n' for key, value in keys.items()))
+
     def up(self, *extra: str) -> None:
         run(FUSEFS, "up", self.directory, *self.flags, "--detach", *extra)
 
@@ -280,9 +286,7 @@ def cluster(
     try:
         if settings:
             run(FUSEFS, "up", made.directory, *made.flags, "--no-start")
-            with open(made.config, "a") as file:
-                for section, keys in settings.items():
-                    file.write(f"\n[{section}]\n" + "".join(f'{key} = "{value}"\n' for key, value in keys.items()))
+            made.configure(settings)
         made.up()
         yield made
     finally:

@@ -31,6 +31,8 @@ FAULTS = 15 if LONG else 5  # of each round
 CALM_S = (0.5, 3.0)
 MIB = 1 << 20
 DISK_BYTES = 1024 * MIB
+# A member begins to count when it starts, and hardly one lives for the usual minute here: garbage would fill the disks
+SETTINGS = {"metadata": {"gc_interval": "10s"}}
 EXCUSED_S = 15.0  # after a mount is back, what was lost is told at the next fsync or close
 
 
@@ -209,7 +211,7 @@ def test_chaos(tmp_path: Path) -> None:
     need_fuse()
     rng = random.Random(seed("chaos"))
     data = tmp_path / "data"
-    with small_disks(data), wired(data, 3) as made:
+    with small_disks(data), wired(data, 3, SETTINGS) as made:
         mounts = [made.mount(tmp_path / name) for name in ("a", "b")]
         (mounts[0] / NAME).mkdir()
         faults = Faults(made, mounts, rng)

@@ -87,12 +87,13 @@ def hosts(count: int) -> dict[str, str]:
 
 
 @contextmanager
-def wired(directory: Path, count: int) -> Iterator[Wired]:
+def wired(directory: Path, count: int, settings: Mapping[str, Mapping[str, str]] | None = None) -> Iterator[Wired]:
     """A running cluster of ``count`` members and as many chunk servers that is gone afterwards, and its network."""
     with network(*hosts(count).values(), *MOUNTS, OPERATOR) as net:
         made = Wired(directory, net, hosts(count), members=count, servers=count, replicas=count)
         try:
             made.create()
+            made.configure(settings or {})
             made.up()
             yield made
         finally:
