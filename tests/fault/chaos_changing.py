@@ -4,8 +4,10 @@ other mount has done."""
 from __future__ import annotations
 
 import contextlib
+import mmap
 import os
 import random
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -90,12 +92,24 @@ class Shape:
             self.next()
         return [*found, bytes(self.data)]
 
+    def halves(self, first: int, last: int) -> Iterator[bytes]:
+        """What lies between them: of a write to a page that it does not have the kernel makes a request of its own."""
+        self.states(first, first)
+        while self.number < last:
+            before = bytes(self.data)
+            call, offset, length, data, _ = self.next()
+            if call == "write" and 0 < (part := -offset % mmap.PAGESIZE) < length:
+                yield before[:offset].ljust(offset, b"\0") + data[:part] + before[offset + part :]
+
 
 def execute(fd: int, appending: int, path: Path, change: Change) -> None:
     """Make a change. ``appending`` is another descriptor of the same file."""
     call, offset, length, data, source = change
     if call == "write":
-        assert os.pwrite(fd, data, offset) == length
+        written = os.pwrite(fd, data, offset)
+        if written < length:  # the next call would say why
+            assert written == -offset % mmap.PAGESIZE
+            raise OSError(f"only the first page of a write to {path} was taken")
     elif call == "append":
         assert os.write(appending, data) == length
     elif call == "truncate":
@@ -123,8 +137,9 @@ def check_shape(path: Path, done: int, begun: int) -> None:
         data = path.read_bytes()
     except FileNotFoundError:
         raise Wrong(f"{path.name} is gone") from None
-    states = Shape(int(path.name.split("-")[2])).states(done, begun)
-    if data not in states:
+    seed = int(path.name.split("-")[2])
+    states = Shape(seed).states(done, begun)
+    if data not in states and data not in Shape(seed).halves(done, begun):
         raise Wrong(f"{path.name} has {len(data)} bytes and is in none of the states {done} to {begun}")
 
 

@@ -269,6 +269,7 @@ class Worker(Sharing, Changing):
                     self.serial += 1
                     base.execute("INSERT INTO t VALUES (?, ?, ?)", (self.number, self.serial, "x" * 300))
                     self.journal.note("done sqlite", f"{self.number}/{self.serial}", 1)
+                    self.went_on("sqlite")
                 told = self.told()
                 check_table(base, told)
         except sqlite3.DatabaseError as error:  # it calls a database malformed, too, where it cannot be read
