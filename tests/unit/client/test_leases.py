@@ -646,7 +646,7 @@ def test_who_comes_back_just_before_the_fence_gets_no_lease_that_would_end_with_
 
 def test_what_has_lost_its_bytes_replaces_nothing_unknowingly(monkeypatch: pytest.MonkeyPatch) -> None:
     """As programs do that write to a new file, close it and rename it over the old one."""
-    monkeypatch.setattr("fusefs.client.unwritten.UNTOLD_MAX", 2)
+    monkeypatch.setattr("fusefs.client.losses.LOSSES_MAX", 2)
 
     async def write(volume: Volume, data: bytes, *names: bytes) -> list[int]:
         made = [await volume.create(ROOT_INO, name, 0o644, os.O_WRONLY, 0, 0) for name in names]
