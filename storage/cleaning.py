@@ -116,7 +116,7 @@ class Cleaner:
     def _compact(self) -> int:
         number, records = self._moving
         room_bytes = self._room_bytes()
-        if not number or self._needed_bytes(number) > room_bytes:
+        if not number or self._journal.needed(number) > room_bytes:
             self._moving = (0, iter(()))
             number = self._choose(room_bytes)
             if not number:
@@ -144,10 +144,6 @@ class Cleaner:
         free_bytes = self._segments.free_bytes()
         return free_bytes - min(self._store.options.reserve_bytes, free_bytes) // 2
 
-    def _needed_bytes(self, number: int) -> int:
-        usage = self._journal.at.usage
-        return usage.live(number) + usage.quarantined(number)
-
     def _choose(self, room_bytes: int) -> int:
         """Return the segment to compact next, 0 for none. Begins another active one when the present one is garbage."""
         journal, segments = self._journal, self._segments
@@ -171,7 +167,7 @@ class Cleaner:
             for number in segments.numbers
             if number < bound and number not in self._left_alone and segments.salts[number] is not None
         ]
-        due = {number: self._needed_bytes(number) for number in able if self._dead_share(number) >= least}
+        due = {number: journal.needed(number) for number in able if self._dead_share(number) >= least}
         number = max([number for number in due if due[number] <= room_bytes], key=self._dead_share, default=0)
         if not number:
             self._looked_at, self._wanted_bytes = seen, min(due.values(), default=math.inf)
@@ -246,8 +242,8 @@ class Cleaner:
     def _finish(self, number: int) -> bool:
         """Remove a segment in which nothing is needed any more. False where the catalog has no room to say so first:
         the segment is chosen again, but not at once, because each try writes a record."""
-        journal, usage = self._journal, self._journal.at.usage
-        if usage.live(number) or usage.quarantined(number):
+        journal = self._journal
+        if journal.needed(number):
             _log.error("segment %s: not all of its blocks are found in it; it stays", segment_name(number))
             self._left_alone.add(number)
             return True

@@ -76,18 +76,21 @@ class Journal:
         with self.index:
             return self.at.segment, self.at.offset
 
+    def needed(self, number: int) -> int:
+        """Return how many bytes of a segment are of blocks that live or are in quarantine."""
+        usage = self.at.usage
+        return usage.live(number) + usage.quarantined(number)
+
     def dead(self, number: int) -> int:
         """Return how many bytes of a segment are needed by nobody."""
-        usage = self.at.usage
-        return self.segments.length(number) - usage.live(number) - usage.quarantined(number)
+        return self.segments.length(number) - self.needed(number)
 
     def remove(self, number: int) -> bool:
         """Remove a segment that no entry points into. False when the catalog could not be made durable first.
 
         The catalog says so before the segment goes, so that a start in between knows that it may be missing.
         """
-        usage = self.at.usage
-        assert not usage.live(number) and not usage.quarantined(number), number
+        assert not self.needed(number), number
         with self.index:
             self.at.removing = self.at.removing | {number}
         if not self.checkpoint():

@@ -246,7 +246,7 @@ class KernelCache:
 
     def has_listing(self, ino: int) -> bool:
         """Whether ``lists`` and ``keeps_listing`` would both say yes."""
-        return ino not in self._open and self._clock_s() < self._listings.get(ino, 0.0)
+        return self.lists(ino) and self._clock_s() < self._listings.get(ino, 0.0)
 
     def opened_listing(self, ino: int) -> None:
         """A directory was opened for which that held."""

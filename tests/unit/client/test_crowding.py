@@ -87,6 +87,12 @@ class Work:
             data[one.offset : one.offset + one.length] = plain
         return bytes(data)
 
+    def watch(self, ino: int) -> set[bytes]:
+        """Return a set that gets that after each request to the service, from now on."""
+        seen: set[bytes] = set()
+        self.world.member.after.append(lambda request: seen.add(self.committed(ino)))
+        return seen
+
 
 @asynccontextmanager
 async def working(files: int = 1, *, answer_s: float = 0.002, log_data: bool = False) -> AsyncIterator[Work]:
@@ -157,8 +163,7 @@ async def test_a_cut_comes_in_one_step_with_the_chunk_that_is_rewritten_before_i
         (ino,), volume = work.inos, work.volume
         await work.write(ino, (0, b"old " * 1000))
         await work.sync()
-        seen: set[bytes] = set()
-        work.world.member.after.append(lambda request: seen.add(work.committed(ino)))
+        seen = work.watch(ino)
         handle = await volume.open(ino, os.O_WRONLY)
         for offset in (3000, *range(0, 2000, 10)):
             work.files[ino][offset] = ord("x")
@@ -172,8 +177,7 @@ async def test_a_cut_comes_in_one_step_with_the_chunk_that_is_rewritten_before_i
 async def test_a_chunk_in_many_pieces_comes_in_one_step_with_those_beside_it(clock: object) -> None:
     async with working() as work:
         (ino,), volume = work.inos, work.volume
-        seen: set[bytes] = set()
-        work.world.member.after.append(lambda request: seen.add(work.committed(ino)))
+        seen = work.watch(ino)
         handle = await volume.open(ino, os.O_WRONLY)
         work.files[ino].extend(bytes(MIB + 1))
         for offset in (MIB, *range(0, 3000, 10)):
@@ -188,8 +192,7 @@ async def test_a_chunk_in_many_pieces_comes_in_one_step_with_those_beside_it(clo
 async def test_what_is_overwritten_while_a_close_waits_comes_with_what_was_written_before_it(clock: object) -> None:
     async with working() as work:
         (ino,), volume = work.inos, work.volume
-        seen: set[bytes] = set()
-        work.world.member.after.append(lambda request: seen.add(work.committed(ino)))
+        seen = work.watch(ino)
         handle = await volume.open(ino, os.O_WRONLY)
         await volume.write(handle, 0, b"a")
         wish = volume._writeback._flushing.request(handle.file)  # as a close makes it during a recall
