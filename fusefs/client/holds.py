@@ -172,6 +172,7 @@ class Holds:
         """Nobody here can open the inode from now on. What is dirty in it goes, but for what the journal brings to
         those who may have it open elsewhere."""
         self._released[ino] = last
+        self._unwritten.losses.forget(ino)
         if len(self._released) > RELEASED_MAX:
             self._released.popitem(last=False)
         file = self._files.get(ino)

@@ -2,7 +2,8 @@
 
 Who has a file open is told by its ``Ledger``. But close(2) and calls on names return before anything has arrived, and
 programs open a file or a directory anew to sync it. As Linux does since 4.17, a loss that nobody has heard of is told
-to who comes next, once.
+to who comes next, once. And who unmounts is told where no call has failed for it: else a script whose every command has
+succeeded would go on to remove the originals.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ class Losses:
 
     def __init__(self) -> None:
         self._losses: dict[int, _Loss] = {}
+        self._silent: set[int] = set()  # those of them since which no program has been told of any
 
     def __bool__(self) -> bool:
         return bool(self._losses)
@@ -43,17 +45,32 @@ class Losses:
 
     def _note(self, ino: int, loss: _Loss) -> None:
         self._losses[ino] = loss
+        if not loss.heard:
+            self._silent.add(ino)
         if len(self._losses) > LOSSES_MAX:
-            del self._losses[next(iter(self._losses))]
+            self.forget(next(iter(self._losses)))
 
     def forget(self, ino: int) -> None:
-        """Somebody has been told since, or the file was emptied."""
+        """Somebody has been told since, or the file was emptied or removed."""
         self._losses.pop(ino, None)
+        self._silent.discard(ino)
+
+    def told(self) -> None:
+        """A program is told that something was not written."""
+        self._silent.clear()
+
+    def untold(self) -> str:
+        """For who unmounts: what was lost since a program was last told of anything; empty where nothing was."""
+        if not self._silent:
+            return ""
+        ino, more = min(self._silent), len(self._silent) - 1
+        others = f" and {more} more have" if more else " has"
+        return f"inode {ino}{others} lost changes, and no program was told: {self._losses[ino].error.detail}"
 
     def written(self, ino: int) -> None:
         """A file is written to again: who has heard of the loss is making it good."""
         if ino in self._losses and self._losses[ino].heard:
-            del self._losses[ino]
+            self.forget(ino)
 
     def tell(self, ino: int) -> None:
         """An inode is synced, or closed by a writer: raise what nobody has heard."""
@@ -67,4 +84,5 @@ class Losses:
 
     def _raise(self, ino: int) -> None:
         error = self._losses.pop(ino).error
+        self.told()
         raise FsError(error.code, f"inode {ino} has lost what was done to it: {error.detail}")

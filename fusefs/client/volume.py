@@ -456,6 +456,7 @@ class Volume:
 
     def _check_lost(self, before: int) -> None:
         if before != self.times_lost:
+            self._unwritten.losses.told()
             raise FsError(Code.IO, "something that was not synced yet is lost; the log says what")
 
     # --- extended attributes, the volume ------------------------------------------------------------------------
@@ -490,6 +491,10 @@ class Volume:
         await self._closing.sync(self._session.deadline())
         await self._writeback.flush_all()
         self._check_lost(before)
+
+    def untold(self) -> str:
+        """What was lost without any call having failed for it since, in a line; empty where nothing was."""
+        return self._unwritten.losses.untold()
 
     # --- what the mount asks and tells --------------------------------------------------------------------------
 

@@ -228,6 +228,7 @@ class WriteBack:
         ledger = handle.file.ledger
         handle.seen, ledger.heard = ledger.mark(), True
         self.losses.forget(handle.ino)
+        self.losses.told()
 
     def orphaned(self, file: File) -> None:
         """Sync: the last handle is closed and bytes are dirty still."""

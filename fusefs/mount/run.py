@@ -164,7 +164,12 @@ async def _serve_volume(
             life.ending = True
             log.info("unmounted, flushing", mount=plan.mount)
             await flush(volume)
-    log.info("everything is durable, the session is closed", mount=plan.mount)
+            untold = volume.untold()
+    if untold:  # for who unmounts; the process has not failed, and is not to be started again
+        log.error("the session is closed, but something was lost before", mount=plan.mount, reason=untold)
+        state.leave_failure(untold)
+    else:
+        log.info("everything is durable, the session is closed", mount=plan.mount)
 
 
 async def flush(volume: Volume) -> None:

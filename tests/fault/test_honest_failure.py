@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from fusefs.mount.state import label_of
 from node.wire.limits import SEGMENT_BYTES_MIN
-from tests.harness import FUSEFS, Cluster, need_fuse, run, wait_for
+from tests.harness import FUSEFS, Cluster, cluster, need_fuse, run, wait_for
 
 MIB = 1 << 20
 
@@ -86,6 +87,30 @@ def test_disk_full(tmpfs: Path, tmp_path: Path) -> None:
         assert max(sizes) <= 2 * SEGMENT_BYTES_MIN < sum(sizes), "a larger one could not be compacted on this disk"
     finally:
         made.clean()
+
+
+def test_who_unmounts_is_told_of_a_loss_that_no_call_has_failed_for(tmp_path: Path) -> None:
+    """As in ``cp -r photographs mnt && fusefs umount mnt && rm -r photographs``."""
+    need_fuse()
+    with cluster(tmp_path / "data") as made:
+        a, b = made.mount(tmp_path / "a"), made.mount(tmp_path / "b")
+        (a / "own").mkdir()
+        (a / "own" / "first").touch()
+        pid, server = made.mount_pid(a), made.server_pids()["storage-1"]
+        try:
+            os.kill(server, signal.SIGSTOP)
+            (a / "own" / "photograph").write_bytes(os.urandom(MIB))
+            os.kill(pid, signal.SIGSTOP)
+            os.kill(server, signal.SIGCONT)
+            assert not any(path.stat().st_size for path in (b / "own").iterdir())
+        finally:
+            os.kill(server, signal.SIGCONT)
+            os.kill(pid, signal.SIGCONT)
+        wait_for(lambda: "are lost" in made.log(label_of(str(a))), 30, "the mount to notice")
+        done = run(FUSEFS, "umount", a, check=False)
+        made.mounts.remove(a)
+        assert done.returncode == 1 and "no program was told" in done.stderr and done.stderr.count("\n") == 1
+        made.umount(made.mount(a))
 
 
 def test_flipped_byte_is_eio_and_named(tmp_path: Path) -> None:

@@ -90,6 +90,22 @@ async def test_such_a_file_does_not_replace_another_unknowingly(heard: bool, aut
         await volume.rename(ROOT_INO, b"f", ROOT_INO, b"g")
 
 
+@pytest.mark.parametrize("then", ["nothing", "synced", "emptied", "removed"])
+async def test_who_unmounts_hears_of_it_where_nobody_has(then: str, autojump_clock: object) -> None:
+    async with lost() as (volume, ino):
+        if then == "removed":
+            await volume.unlink(ROOT_INO, b"f")
+        elif then != "nothing":
+            await attempt(volume, ino, os.O_WRONLY | os.O_TRUNC if then == "emptied" else os.O_RDONLY, sync=True)
+        await volume.syncfs()
+        assert volume.untold().startswith(f"inode {ino} has lost") if then == "nothing" else not volume.untold()
+
+
+async def test_who_unmounts_is_not_told_what_the_writer_was(autojump_clock: object) -> None:
+    async with lost(heard=True) as (volume, _):
+        assert not volume.untold()
+
+
 async def test_who_opens_a_directory_to_sync_it_hears_of_names_that_were_lost(autojump_clock: object) -> None:
     world = World(alone=True)
     async with world.mount() as volume:
@@ -103,7 +119,9 @@ async def test_who_opens_a_directory_to_sync_it_hears_of_names_that_were_lost(au
         gate.opened.set()
         await trio.sleep(10)
         await volume.fsyncdir(volume.opendir(ROOT_INO))
+        assert "and 1 more have lost" in volume.untold()
         with pytest.raises(FsError) as raised:
             await volume.fsyncdir(volume.opendir(directory))
         assert raised.value.code is Code.IO
         await volume.fsyncdir(volume.opendir(directory))
+        assert not volume.untold()
