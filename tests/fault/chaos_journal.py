@@ -7,7 +7,7 @@ Lines of a journal, which lies on another filesystem:
     begun KIND NAME VALUE         about to become so
     shown KIND NAME VALUE         everybody has to see it, as long as its mount lives
     failed BEGAN ENDED WHAT       a call, or a program, failed; times are of the monotonic clock
-    slow BEGAN ENDED WHAT         it took longer than it should
+    slow BEGAN ENDED WHAT         from one call to the next it took longer than it should
     missed BEGAN ENDED WHAT       what was shown is not there: only a mount that was hit may lose it
     wrong WHAT                    it was not what it must be, whatever happened
 """
@@ -87,16 +87,27 @@ class Program:
     serial: int
     checked: bool
     began = 0.0  # what it is doing
+    called = 0.0  # when it was seen to get on last
 
     def said(self, what: str, kind: str) -> dict[str, int]:
         return self.heard.values(what, kind)
 
     def went_on(self, what: str) -> None:
-        """Something has ended, and the next thing begins: each by itself must not take long."""
+        """Something has ended, and the next thing begins: each by itself may fail only where the mount is hit."""
+        self.gets_on(what)
+        self.began = self.called
+
+    def gets_on(self, what: str) -> None:
+        """A call has returned. Each is timed by itself: a step has dozens, and each may meet another fault."""
         now = time.monotonic()
-        if now - self.began > SLOW_S:
-            self.journal.note("slow", self.began, now, what)
-        self.began = now
+        if now - self.called > SLOW_S:
+            self.journal.note("slow", self.called, now, what)
+        self.called = now
+
+    def audited(self, event: str, arguments: tuple[object, ...]) -> None:
+        """For sys.addaudithook: Python tells of most calls by name before it makes them."""
+        if self.called and event.startswith(("open", "os.", "fcntl.")):
+            self.gets_on(f"before {event} {arguments[:1]}")
 
 
 def record_of(number: int, serial: int) -> bytes:

@@ -127,14 +127,16 @@ class Worker(Sharing, Changing):
     @contextlib.contextmanager
     def watched(self, what: str) -> Iterator[None]:
         """Note what fails or takes long."""
-        self.began = time.monotonic()
+        self.began = self.called = time.monotonic()
         try:
             yield
         except (OSError, Missed) as error:
             how = "missed" if isinstance(error, Missed) else "failed"
             self.journal.note(how, self.began, time.monotonic(), what, error)
             raise
-        self.went_on(what)
+        finally:
+            self.gets_on(what)
+            self.called = 0.0
 
     # --- one step of each kind ---------------------------------------------------------------------------------
 
@@ -372,6 +374,7 @@ def verify(top: Path, journals: list[Path]) -> int:
 def main() -> None:
     kind, mount, journal, number, seed = sys.argv[1:]
     worker = Worker(kind, Path(mount), Path(journal), int(number), random.Random(int(seed)))
+    sys.addaudithook(worker.audited)
     told: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, frame: told.append(number))
     while not told:

@@ -199,11 +199,11 @@ def judge(faults: Faults, journal: Path, mount: Path) -> None:
         if words[0] in ("failed", "slow", "missed"):
             began, ended = float(words[1]), float(words[2])
             print(journal.name, line)
-            assert ended - began < HUNG_S, f"{journal.name} hung: {line}"
-            may = words[0] == "slow" or any(
-                faults.excused(one, began, ended) for one in ((mount,) if words[0] == "failed" else faults.mounts)
-            )
-            assert may, f"{journal.name}: {line}"
+            if words[0] == "slow":
+                assert ended - began < HUNG_S, f"{journal.name} hung: {line}"
+            else:
+                concerned = (mount,) if words[0] == "failed" else faults.mounts
+                assert any(faults.excused(one, began, ended) for one in concerned), f"{journal.name}: {line}"
 
 
 @pytest.mark.timeout(7200 if LONG else 600)
