@@ -89,15 +89,17 @@ class Segments:
             length = file.size()
             header = unpack_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), f"segment {name}")
             file.close()
+            if header is not None:
+                self._check(name, number, header)
+            # With one of its two headers too: records would be appended where no scan looks for them
+            unfinished = length < SEGMENT_HEADER_BYTES or (header is None and length == SEGMENT_HEADER_BYTES)
+            if unfinished and name == names[-1]:
+                self._disk.remove(name)  # a crash while it was begun: nothing can be in it
+                self._disk.fsync_directory()
+                continue
             if header is None:
-                if name == names[-1] and length <= SEGMENT_HEADER_BYTES:
-                    self._disk.remove(name)  # a crash while it was begun: nothing can be in it
-                    self._disk.fsync_directory()
-                    continue
                 _log.error("segment %s: both headers are damaged; its blocks can be read only while the catalog"
                            " knows them", name)
-            else:
-                self._check(name, number, header)
             self._lengths[number] = length
             self.used_bytes += length
             self.salts[number] = header.salt if header is not None else None

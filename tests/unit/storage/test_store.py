@@ -398,6 +398,17 @@ def test_a_segment_that_was_hardly_begun() -> None:
         assert read(again, names[0]) == plain(1)
 
 
+@pytest.mark.parametrize("length", [SEGMENT_COPY_BYTES, SEGMENT_COPY_BYTES + 12, SEGMENT_HEADER_BYTES - 1])
+def test_what_is_put_after_a_segment_got_one_of_its_headers_is_found_without_the_catalog(length: int) -> None:
+    disk = FaultDisk()
+    store = open_store(disk)
+    store_all(store, [plain(1)])
+    store.journal.roll()
+    disk.overwrite(segment_name(2), disk.contents(segment_name(2))[:length])
+    (name,) = store_all(open_store(disk), [plain(2)])
+    assert read(open_store(disk), name) == plain(2)
+
+
 def test_both_headers_of_a_segment_damaged(caplog: pytest.LogCaptureFixture) -> None:
     disk, catalog = FaultDisk(), MemoryCatalog()
     store = open_store(disk, catalog)
