@@ -5,7 +5,7 @@ a store that lacks nothing: a segment is removed only when all that lives in it 
 durably says so.
 
 Compaction copies blocks that live, and those in quarantine with a DELETE behind them. It copies no touches, deletions
-and purges. What that costs when the catalog is lost as well: some deleted blocks come back, are listed as unconfirmed
+and purges. What that costs when the catalog is lost as well: deleted blocks come back, are listed as unconfirmed
 and so collected again; and no block counts as touched before the highest epoch of all, for which a TOUCH of the name
 of zeros is written, plus one.
 """

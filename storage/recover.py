@@ -6,6 +6,7 @@ import logging
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import Optional
 
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from storage.tally import Tally
 
 Place = tuple[int, int]  # segment, offset
 _CUT_NAMES_MAX = 8
+_PAGE_ENTRIES = 4096
 _log = logging.getLogger(__name__)
 
 
@@ -124,20 +126,39 @@ def recover(segments: Segments, catalog: Catalog, *, commit_entries: int) -> tup
         summary.epoch_floor, Usage(summary.usage), catalog.tally(), summary.confirmed, summary.purged,
         summary.scrub, summary.pg_epoch,
     )
+
+    def take(steps: Iterator[None]) -> None:
+        for _ in steps:
+            if catalog.pending() >= commit_entries:
+                # The old position stays: reading the same records again changes nothing.
+                _flush(catalog, replace(summary, blocks=at.blocks, usage=at.usage.snapshot()))
+
     for number in segments.numbers:
         if number >= summary.segment:
             start = summary.offset if number == summary.segment else SEGMENT_HEADER_BYTES
-            for _ in _read_segment(segments, number, start, catalog, at, found):
-                if catalog.pending() >= commit_entries:
-                    # The old position stays: reading the same records again changes nothing.
-                    _flush(catalog, replace(summary, blocks=at.blocks, usage=at.usage.snapshot()))
-    if found.damaged or found.unfinished or (found.rebuilt and not segments.whole):
+            take(_read_segment(segments, number, start, catalog, at, found))
+    lacking = found.rebuilt and bool(found.damaged or not segments.whole)
+    if lacking:
+        take(_bring_back(catalog, at))
+    if lacking or found.damaged or found.unfinished:
         # A lost record may have been a touch, and compaction copies none (but for the highest epoch of all): until
         # epochs have moved on, no block counts as older than what was seen.
         at.epoch_floor = at.epoch_max + 1
     at.offset = segments.length(segments.active)
     _flush(catalog, at.summary(segments))
     return at, found
+
+
+def _bring_back(catalog: Catalog, at: Position) -> Iterator[None]:
+    """Take all blocks out of quarantine, yielding after each: a record that is gone may have brought any of them back,
+    and it would be purged although files consist of it. What nobody needs is listed, and deleted again."""
+    after = b""
+    while page := list(islice(catalog.scan(after), _PAGE_ENTRIES)):
+        for block, entry in page:
+            if entry.state == State.QUARANTINED:
+                at.change(catalog, block, entry, entry._replace(state=int(State.LIVE)))
+                yield
+        after = page[-1][0]
 
 
 def _flush(catalog: Catalog, summary: Summary) -> None:

@@ -29,8 +29,7 @@ class _Inode:
         if self.data == self.durable:
             return
         length = random.choice((len(self.durable), len(self.data), random.randint(0, len(self.data))))
-        if len(self.durable) <= len(self.data):
-            length = max(length, len(self.durable))
+        length = max(length, min(len(self.durable), len(self.data)))
         kept = bytearray(length)
         for at in range(0, length, SECTOR):
             source = self.data if random.random() < 0.5 else self.durable

@@ -309,8 +309,33 @@ def test_compaction_keeps_epochs_and_quarantine(caplog: pytest.LogCaptureFixture
     store.close()
     again = open_store(disk, catalog)
     assert not again.recovery.rebuilt
-    for opened in (again, open_store(disk, MemoryCatalog())):
-        assert (opened.locate(keep).epoch, opened.locate(held).state) == (9, State.QUARANTINED)
+    assert (again.locate(keep).epoch, again.locate(held).state) == (9, State.QUARANTINED)
+    rebuilt = open_store(disk, MemoryCatalog())
+    assert rebuilt.locate(keep).epoch == 9 and held in confirm_all(rebuilt)
+
+
+@pytest.mark.parametrize("how", ["touched", "put anew", "damaged"])
+def test_what_came_back_lives_without_the_catalog_and_the_record_that_said_so(how: str) -> None:
+    disk = FaultDisk()
+    store = open_store(disk, quarantine_s=0)
+    cleaner, _ = cleaner_of(store)
+    name = fill(store, 10)[0]
+    commit(store, delete(name, 1))
+    store.journal.roll()
+    if how == "put anew":
+        clean(store, cleaner)
+    assert commit(store, put(plain(1, SIZE), 2)) == [0]
+    gone = fill(store, 10, first=100)
+    store.journal.roll()
+    if how == "damaged":
+        disk.flip(segment_name(2), 8 * (SEGMENT_HEADER_BYTES + 20))
+    else:
+        assert not any(commit(store, *[delete(other, 1) for other in gone]))
+        clean(store, cleaner)
+        assert segment_name(1) in disk.list() and segment_name(2) not in disk.list()
+    again = open_store(disk, MemoryCatalog(), quarantine_s=0, commit_entries=2)
+    clean(again, cleaner_of(again)[0])
+    assert read(again, name) == plain(1, SIZE)
 
 
 def test_a_lost_catalog_after_compaction_keeps_late_deletes_off() -> None:

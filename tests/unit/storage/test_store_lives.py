@@ -1,0 +1,177 @@
+"""Seeded lives of a store with its cleaner, cut off at any step: nothing acknowledged goes, and no garbage stays.
+
+Each life has only some kinds of steps and some blocks, so that what is rare in the mix of all is common in one
+(Groce et al., "Swarm Testing", 2012).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from random import Random
+
+import pytest
+
+from node.wire.errors import Code
+from storage.catalog import MemoryCatalog
+from storage.cleaning import Cleaner
+from storage.entry import State, Usage, counts
+from storage.records import Kind
+from storage.store import Operation
+from tests.harness import LONG, seed
+from tests.unit.storage.faultdisk import FaultDisk, PowerLoss
+from tests.unit.storage.stores import commit, delete, open_store, outcome, plain, put, touch
+from tests.unit.storage.test_cleaning import Clock, check_tally, clean, confirm_all
+
+LIVES = 5000 if LONG else 200
+STEPS = 60
+BLOCKS = {put(data).block: data for data in (plain(at + 1, (1, 300, 1500, 5000)[at % 4]) for at in range(16))}
+SEGMENT_BYTES = 4000
+PLENTY_BYTES = 1 << 40
+LAST_EPOCH = 1 << 20
+
+
+class CatalogOnDisk(MemoryCatalog):
+    """Its commit is a step of the disk, and needs room there."""
+
+    def __init__(self, disk: FaultDisk) -> None:
+        super().__init__()
+        self._disk = disk
+
+    def flush(self) -> None:
+        if self._disk.room < 200:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        self._disk.step(super().flush)
+
+
+class Life:
+    """``kept``: what was acknowledged and not deleted since, with its touch epoch. ``listed``: what the volume was told
+    of and has not had deleted since."""
+
+    def __init__(self, number: int) -> None:
+        self.rng = rng = Random(number)
+        self.names = rng.sample(sorted(BLOCKS), rng.choice((1, 2, 4, 8, 16)))
+        self.disk, self.clock = FaultDisk(), Clock()
+        self.catalog = CatalogOnDisk(self.disk)
+        self.options = {
+            "segment_bytes": SEGMENT_BYTES, "commit_entries": rng.choice((2, 100)), "quarantine_s": rng.choice((0, 5)),
+            "capacity_bytes": rng.choice((0, 0, 20_000)),
+        }  # fmt: skip
+        self.kept: dict[bytes, int] = {}
+        self.listed: set[bytes] = set()
+        self.epoch = 1
+        self.start()
+
+    def start(self) -> None:
+        self.store = open_store(
+            self.disk, self.catalog, seed=self.rng.randrange(1 << 30), now_s=self.clock, **self.options
+        )
+        self.cleaner = Cleaner(self.store, clock=self.clock)
+
+    def live(self) -> None:
+        rng = self.rng
+        kinds: list[Callable[[], None]] = [
+            self.clean, self.clean, self.confirm, self.wait, self.fill, self.make_room, self.checkpoint, self.restart
+        ]  # fmt: skip
+        steps = [self.commit, *[kind for kind in kinds if rng.random() < 0.75]]
+        cuts = rng.choice((0.05, 0.2, 0.5))
+        for _ in range(STEPS):
+            self.disk.step_limit = rng.randrange(6) if rng.random() < cuts else None
+            try:
+                rng.choice(steps)()
+            except PowerLoss:
+                self.restart()
+            self.disk.step_limit = None
+            self.check()
+        self.end()
+
+    def commit(self) -> None:
+        operations = [self._operation() for _ in range(self.rng.randint(1, 5))]
+        try:
+            self.store.commit(operations)
+        except PowerLoss:
+            for one in operations:
+                if one.kind == Kind.DELETE and one.epoch >= self.kept.get(one.block, 0):
+                    self.kept.pop(one.block, None)
+            raise
+        for one in operations:
+            self._answered(one)
+
+    def _operation(self) -> Operation:
+        name, epoch = self.rng.choice(self.names), max(1, self.epoch - self.rng.randrange(3))
+        return self.rng.choice((put(BLOCKS[name], epoch), touch(name, epoch), delete(name, epoch)))
+
+    def _answered(self, one: Operation) -> None:
+        if one.code == Code.MISSING_BLOCK:
+            assert one.block not in self.kept, "it is lost"
+        if one.kind == Kind.DELETE and one.code in (0, Code.MISSING_BLOCK):
+            assert one.epoch >= self.kept.pop(one.block, 0), "deleted although it was touched later"
+            self.listed.discard(one.block)
+        elif one.code == 0:
+            self.kept[one.block] = max(one.epoch, self.kept.get(one.block, 0))
+
+    def clean(self) -> None:
+        for _ in range(self.rng.randint(1, 4)):
+            self.cleaner.step()
+
+    def confirm(self) -> None:
+        self.listed.update(confirm_all(self.store, self.epoch))
+
+    def wait(self) -> None:
+        self.clock.now_s += self.rng.choice((1, 10))
+        self.epoch += 1
+
+    def fill(self) -> None:
+        self.disk.capacity_bytes = self.store.used_bytes + self.rng.choice((0, 100, 300, 3000))
+        self.disk.claimed_free_bytes = self.rng.choice((None, PLENTY_BYTES))
+
+    def make_room(self) -> None:
+        self.disk.capacity_bytes, self.disk.claimed_free_bytes = PLENTY_BYTES, None
+
+    def checkpoint(self) -> None:
+        self.store.checkpoint()
+
+    def restart(self) -> None:
+        """After kill -9, or without power; perhaps without the catalog, perhaps cut off again."""
+        while True:
+            if self.rng.random() < 0.6:
+                self.disk.crash(self.rng)
+            self.catalog.crash()
+            if self.rng.random() < 0.2:
+                self.catalog = CatalogOnDisk(self.disk)
+            self.disk.step_limit = self.rng.randrange(6) if self.rng.random() < 0.3 else None
+            with suppress(PowerLoss):
+                return self.start()
+
+    def check(self) -> None:
+        store, usage = self.store, Usage()
+        for name in self.names:
+            found, entry = outcome(store, name), store.find(name)
+            if name in self.kept:
+                assert found == BLOCKS[name] and entry is not None and entry.state == State.LIVE, (found, entry)
+            assert found in (BLOCKS[name], Code.MISSING_BLOCK, Code.CORRUPT_BLOCK)
+            usage.change(None, store.find(name))
+        assert store.journal.at.usage.snapshot() == usage.snapshot()
+        assert store.block_count == sum(counts(store.find(name)) for name in self.names)
+        assert store.used_bytes == sum(len(self.disk.contents(name)) for name in self.disk.list())
+
+    def end(self) -> None:
+        """The volume needs nothing any more, and deletes what it was told of."""
+        self.make_room()
+        check_tally(self.store)
+        self.listed.update(confirm_all(self.store))
+        commit(self.store, *[delete(name, LAST_EPOCH) for name in sorted(self.listed)])
+        self.clock.now_s += 60
+        clean(self.store, self.cleaner)
+        assert not self.store.block_count and not self.store.quarantined_bytes
+        assert self.store.used_bytes < SEGMENT_BYTES
+
+
+@pytest.mark.timeout(1200 if LONG else 300)
+def test_lives() -> None:
+    first = seed("lives")
+    for number in range(first, first + LIVES):
+        print(f"SEED={number}")
+        Life(number).live()
