@@ -1,4 +1,4 @@
-"""Seeded lives of a store with its cleaner, cut off at any step: nothing acknowledged goes, and no garbage stays.
+"""Seeded lives of a store with cleaner and scrubber, cut off at any step: nothing acknowledged goes, no garbage stays.
 
 Each life has only some kinds of steps and some blocks, so that what is rare in the mix of all is common in one
 (Groce et al., "Swarm Testing", 2012).
@@ -18,7 +18,9 @@ from node.wire.errors import Code
 from storage.catalog import MemoryCatalog
 from storage.cleaning import Cleaner
 from storage.entry import State, Usage, counts
-from storage.records import Kind
+from storage.records import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Kind
+from storage.scrubbing import Scrubber
+from storage.segments import segment_name
 from storage.store import Operation
 from tests.harness import LONG, seed
 from tests.unit.storage.faultdisk import FaultDisk, PowerLoss
@@ -48,7 +50,7 @@ class CatalogOnDisk(MemoryCatalog):
 
 class Life:
     """``kept``: what was acknowledged and not deleted since, with its touch epoch. ``listed``: what the volume was told
-    of and has not had deleted since."""
+    of and has not had deleted since. ``rotten``: places of blocks whose record has a wrong bit."""
 
     def __init__(self, number: int) -> None:
         self.rng = rng = Random(number)
@@ -61,6 +63,7 @@ class Life:
         }  # fmt: skip
         self.kept: dict[bytes, int] = {}
         self.listed: set[bytes] = set()
+        self.rotten: set[tuple[int, int]] = set()
         self.epoch = 1
         self.start()
 
@@ -73,9 +76,12 @@ class Life:
     def live(self) -> None:
         rng = self.rng
         kinds: list[Callable[[], None]] = [
-            self.clean, self.clean, self.confirm, self.wait, self.fill, self.make_room, self.checkpoint, self.restart
+            self.clean, self.clean, self.confirm, self.wait, self.fill, self.make_room, self.checkpoint, self.restart,
+            self.scrub,
         ]  # fmt: skip
-        steps = [self.commit, *[kind for kind in kinds if rng.random() < 0.75]]
+        steps = [self.commit] * rng.randint(1, 3) + [kind for kind in kinds if rng.random() < 0.75]
+        if rng.random() < 0.3:
+            steps.append(self.rot)
         cuts = rng.choice((0.05, 0.2, 0.5))
         for _ in range(STEPS):
             self.disk.step_limit = rng.randrange(6) if rng.random() < cuts else None
@@ -109,12 +115,32 @@ class Life:
         if one.kind == Kind.DELETE and one.code in (0, Code.MISSING_BLOCK):
             assert one.epoch >= self.kept.pop(one.block, 0), "deleted although it was touched later"
             self.listed.discard(one.block)
-        elif one.code == 0:
+        elif one.code == 0 and (entry := self.store.find(one.block)) and entry[:2] not in self.rotten:
             self.kept[one.block] = max(one.epoch, self.kept.get(one.block, 0))
 
     def clean(self) -> None:
         for _ in range(self.rng.randint(1, 4)):
             self.cleaner.step()
+
+    def scrub(self) -> None:
+        scrubber = Scrubber(self.store, clock=self.clock)
+        scrubber.restart()
+        while scrubber.step():
+            pass
+
+    def rot(self) -> None:
+        """A bit of a record that the catalog stands for: it may cost the block whose bytes are in it, and no other."""
+        segments = self.store.journal.segments
+        number = self.rng.choice(segments.numbers)
+        if number == segments.active or segments.length(number) == SEGMENT_HEADER_BYTES:
+            return
+        if self.store.journal.checkpoint():
+            at = self.rng.randrange(SEGMENT_HEADER_BYTES, segments.length(number))
+            self.disk.flip(segment_name(number), 8 * at)
+            for name, entry in self.store.listed(b"", len(BLOCKS)):
+                if entry.segment == number and -RECORD_HEADER_BYTES <= at - entry.offset < entry.stored:
+                    self.rotten.add(entry[:2])
+                    self.kept.pop(name, None)
 
     def confirm(self) -> None:
         self.listed.update(confirm_all(self.store, self.epoch))
@@ -160,12 +186,14 @@ class Life:
     def end(self) -> None:
         """The volume needs nothing any more, and deletes what it was told of."""
         self.make_room()
+        self.scrub()
         check_tally(self.store)
         self.listed.update(confirm_all(self.store))
         commit(self.store, *[delete(name, LAST_EPOCH) for name in sorted(self.listed)])
         self.clock.now_s += 60
         clean(self.store, self.cleaner)
-        assert not self.store.block_count and not self.store.quarantined_bytes
+        for _, entry in self.store.listed(b"", len(BLOCKS)):  # what has no record to list it by takes no space
+            assert entry.state == State.DAMAGED and entry[:2] in self.rotten, entry
         assert self.store.used_bytes < SEGMENT_BYTES
 
 
