@@ -25,7 +25,7 @@ from node.wire.limits import (
 from node.wire.types import BLOCK_ID_BYTES, Buffer
 from storage.entry import Entry, State
 from storage.records import (
-    FIRST_OF_GROUP, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Kind, Record, headers, payload_checksum, time_of,
+    FIRST_OF_GROUP, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Kind, Record, bare, headers, payload_checksum, time_of,
     unpack_record,
 )
 from storage.segments import segment_name
@@ -50,6 +50,7 @@ class Cleaner:
         self._segments = store.journal.segments
         self._clock = clock
         self._left_alone: set[int] = set()  # segments with entries that no record leads to
+        self._unread: dict[int, tuple[bytes, Entry]] = {}  # and with a block that the disk did not read, while it is so
         self._looked_at: object = None  # how things were when there was nothing to compact
         self._wanted_bytes = math.inf  # or no room for it: with so much there is
         self._stuck = False  # space is short, and the garbage there is lies behind deletions still in quarantine
@@ -151,6 +152,11 @@ class Cleaner:
         pressed = self._pressed(segments.used_bytes)
         places = journal.at.purged, journal.at.confirmed
         seen = pressed, segments.used_bytes, usage.live_bytes, usage.quarantined_bytes, places
+        for number, (block, entry) in list(self._unread.items()):
+            now = journal.catalog.get(block)
+            if now is None or (now[:2], now.state) != (entry[:2], State.DAMAGED):
+                del self._unread[number]
+                self._looked_at = None
         if seen == self._looked_at and room_bytes < self._wanted_bytes:
             return 0  # there may be very many segments
         self._stuck = False
@@ -165,7 +171,8 @@ class Cleaner:
         able = [
             number
             for number in segments.numbers
-            if number < bound and number not in self._left_alone and segments.salts[number] is not None
+            if number < bound and segments.salts[number] is not None
+            and number not in self._left_alone and number not in self._unread
         ]
         due = {number: journal.needed(number) for number in able if self._dead_share(number) >= least}
         number = max([number for number in due if due[number] <= room_bytes], key=self._dead_share, default=0)
@@ -231,7 +238,7 @@ class Cleaner:
                 moved += 1
                 if now.state == State.QUARANTINED:
                     sequence += 1
-                    group.append((_bare(Kind.DELETE, old.block, now.epoch, now.time_s, sequence), b""))
+                    group.append((bare(Kind.DELETE, old.block, now.epoch, now.time_s, sequence), b""))
             if group:
                 journal.append(group)
         size_bytes = sum(RECORD_HEADER_BYTES + record.stored for record, _ in group)
@@ -243,13 +250,15 @@ class Cleaner:
         """Remove a segment in which nothing is needed any more. False where the catalog has no room to say so first:
         the segment is chosen again, but not at once, because each try writes a record."""
         journal = self._journal
+        if not self._given_up(number):
+            return True
         if journal.needed(number):
             _log.error("segment %s: not all of its blocks are found in it; it stays", segment_name(number))
             self._left_alone.add(number)
             return True
         with journal.writing:
             epoch, sequence = journal.at.epoch_max, journal.at.sequence + 1
-            mark = _bare(Kind.TOUCH, NO_BLOCK, epoch, time_of(self._clock()), sequence)
+            mark = bare(Kind.TOUCH, NO_BLOCK, epoch, time_of(self._clock()), sequence)
             journal.append([(mark._replace(flags=FIRST_OF_GROUP), b"")])
         length = self._segments.length(number)
         if not journal.remove(number):
@@ -258,10 +267,23 @@ class Cleaner:
         self._totals["freed_bytes"] += length
         return True
 
+    def _given_up(self, number: int) -> bool:
+        """Whether all that counts as damaged in a segment is read now, and is bad still. What the disk does not read
+        may be whole, and the only copy: the segment stays until that is read, stored anew or deleted."""
+        whole = []
+        for block, entry in self._store.damaged_blocks():
+            try:
+                if entry.segment == number and self._store.is_whole(block, entry):
+                    whole.append((block, entry))
+            except OSError as error:
+                if error.errno in PASSING:
+                    raise
+                _log.error("segment %s stays: block %s cannot be read: %s", segment_name(number), block.hex(), error)
+                self._unread[number] = block, entry
+                return False
+        self._store.revive(whole)
+        return not whole
+
     def statistics(self) -> dict[str, int]:
         """Return counters since the start."""
         return dict(self._totals)
-
-
-def _bare(kind: Kind, block: bytes, epoch: int, time_s: int, sequence: int) -> Record:
-    return Record(int(kind), block, 0, 0, epoch, time_s, sequence, payload_checksum(b""))

@@ -86,19 +86,21 @@ class Journal:
         return self.segments.length(number) - self.needed(number)
 
     def remove(self, number: int) -> bool:
-        """Remove a segment that no entry points into. False when the catalog could not be made durable first.
+        """Remove a segment that no entry points into. False when a block in it has just been revived, or the catalog
+        could not be made durable first.
 
         The catalog says so before the segment goes, so that a start in between knows that it may be missing.
         """
-        assert not self.needed(number), number
-        with self.index:
+        with self.writing, self.index:
+            if self.needed(number):
+                return False
             self.at.removing = self.at.removing | {number}
-        if not self.checkpoint():
-            return False
-        self.segments.remove(number)
+        said = self.checkpoint()
+        if said:
+            self.segments.remove(number)
         with self.index:
             self.at.removing = self.at.removing - {number}
-        return True
+        return said
 
     # -- the catalog's commits
 

@@ -29,6 +29,7 @@ SEGMENT_COPY_BYTES = _SEGMENT.size + _CHECKSUM.size
 SEGMENT_HEADER_BYTES = 2 * SEGMENT_COPY_BYTES
 RECORD_HEADER_BYTES = _RECORD.size + _CHECKSUM.size
 FIRST_OF_GROUP = 1  # flag: all records before this one were durable before it was written
+WHOLE = 2  # of a TOUCH: the block counted as damaged, and was read whole
 TIME_S_MAX = (1 << 32) - 1
 _WINDOW_BYTES = 4 * BLOCK_BYTES_MAX
 _HEADERS_WINDOW_BYTES = 32 * KIB
@@ -135,6 +136,11 @@ class Damage(NamedTuple):
 
     offset: int
     length: int
+
+
+def bare(kind: Kind, block: bytes, epoch: int, time_s: int, sequence: int) -> Record:
+    """Return a record without a payload."""
+    return Record(int(kind), block, 0, 0, epoch, time_s, sequence, payload_checksum(b""))
 
 
 def scan(read: Callable[[int, int], bytes], salt: int, start: int, end: int) -> Iterator[Union[Found, Damage]]:

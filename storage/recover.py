@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from storage.catalog import Catalog, ScrubState, Summary
 from storage.entry import Entry, State, Usage, counts
 from storage.records import (
-    FIRST_OF_GROUP, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Damage, Found, Kind, Record, scan
+    FIRST_OF_GROUP, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, WHOLE, Damage, Found, Kind, Record, scan
 )
 from storage.order import bucket_of, key_of
 from storage.segments import Segments, segment_name
@@ -84,7 +84,7 @@ def transition(entry: Optional[Entry], record: Record, segment: int, offset: int
     if entry is None or kind == Kind.PURGE:
         return None
     if kind == Kind.TOUCH:
-        state = State.DAMAGED if entry.state == State.DAMAGED else State.LIVE
+        state = State.DAMAGED if entry.state == State.DAMAGED and not record.flags & WHOLE else State.LIVE
         time_s = record.time_s if entry.state == State.QUARANTINED else entry.time_s
         return entry._replace(epoch=max(entry.epoch, record.epoch), state=state, time_s=time_s)
     if kind == Kind.DELETE:

@@ -2,9 +2,12 @@
 
 A pass goes through the segments in their order, from the cursor that the catalog keeps. Every block whose record is
 found in its place has its payload's checksum, its pieces and its BLAKE3 verified. One that is bad counts as damaged
-from then on (it is never served again) and is reported; a bad one in quarantine is forgotten. Where a record's header
+from then on (it is not served) and is reported; a bad one in quarantine is forgotten. Where a record's header
 is bad or a stretch cannot be read, the blocks that the catalog has there are looked at one by one: what is whole is
 written anew, as compaction does, so that the next rebuild of the catalog finds it.
+
+Damaged blocks are read again, after longer and longer pauses and when a pass begins: a disk that was away for a
+moment has made all look damaged that were read then, and there may be no other copies.
 
 Cursor and marks are committed together with the catalog: after a crash either both are there, or the stretch is read
 again. What is written during a pass belongs to the next one; what compaction moves meanwhile was verified by it.
@@ -16,13 +19,14 @@ import errno
 import logging
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Union
+from itertools import islice
+from typing import Optional, Union
 
 from msgspec.structs import replace
 
 from node.host.disk import PASSING
 from node.wire.errors import Code, FsError
-from node.wire.limits import MIB, SCRUB_INTERVAL_S, SCRUB_STEP_BYTES
+from node.wire.limits import MIB, RECHECK_S_MIN, SCRUB_INTERVAL_S, SCRUB_STEP_BYTES
 from node.wire.types import Buffer
 from storage import block as blocks
 from storage.catalog import ScrubState
@@ -35,11 +39,59 @@ from storage.segments import segment_name
 from storage.store import BlockStore
 
 _WINDOW_BYTES = 2 * MIB
+_RECHECKS_MAX = 64  # in one step
 _IDLE = (0, 0)
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 _log = logging.getLogger(__name__)
 
 Item = tuple[Union[Found, Damage], Buffer]
+
+
+class _Rechecks:
+    """Rounds over the blocks that count as damaged."""
+
+    def __init__(self, store: BlockStore, clock: Callable[[], float]) -> None:
+        self._store = store
+        self._clock = clock
+        self._left: Optional[Iterator[tuple[bytes, Entry]]] = None
+        self._found = store.corrupt_count
+        self._ended_s = self._pause_s = 0.0
+
+    def hurry(self) -> None:
+        """Have the next round begin at once."""
+        self._pause_s = 0.0
+
+    def step(self) -> int:
+        """Where it is due, read on to the next one that is bad still, and return its size; else 0. Those that
+        are whole hardly count against the rate, because programs wait for them."""
+        if self._left is None:
+            if self._found != self._store.corrupt_count:
+                self._found, self._pause_s = self._store.corrupt_count, min(self._pause_s, RECHECK_S_MIN)
+            if 0 <= self._clock() - self._ended_s < self._pause_s:
+                return 0
+            self._left = self._store.damaged_blocks()
+        whole: list[tuple[bytes, Entry]] = []
+        bad_bytes = 0
+        for block, entry in islice(self._left, _RECHECKS_MAX):
+            if not self._is_whole(block, entry):
+                bad_bytes = entry.stored
+                break
+            whole.append((block, entry))
+        if not whole and not bad_bytes:
+            self._left, self._ended_s = None, self._clock()
+            self._pause_s = min(max(2 * self._pause_s, RECHECK_S_MIN), SCRUB_INTERVAL_S)
+        try:
+            self._store.revive(whole)
+        except OSError as error:
+            if error.errno not in _FULL:  # else the next round finds them again
+                raise
+        return bad_bytes + len(whole)
+
+    def _is_whole(self, block: bytes, entry: Entry) -> bool:
+        try:
+            return self._store.is_whole(block, entry)
+        except OSError:
+            return False
 
 
 class Scrubber:
@@ -52,6 +104,7 @@ class Scrubber:
         self._clock = clock
         self._reading: tuple[int, Iterator[Item]] = (0, iter(()))
         self._restart = False
+        self._rechecks = _Rechecks(store, clock)
         self._totals = dict.fromkeys(("verified", "verified_bytes", "damaged", "rewritten", "passes"), 0)
 
     @property
@@ -81,12 +134,14 @@ class Scrubber:
 
     def _step(self) -> int:
         state = self.state
-        if self._restart or state.place == _IDLE:
-            since_s = self._clock() - state.begun_s  # negative where the clock was wrong then
-            if not self._restart and 0 <= since_s < SCRUB_INTERVAL_S:
-                return 0
+        since_s = self._clock() - state.begun_s  # negative where the clock was wrong then
+        if self._restart or (state.place == _IDLE and not 0 <= since_s < SCRUB_INTERVAL_S):
             self._restart = False
+            self._rechecks.hurry()
             state = self._begin(state)
+        return self._rechecks.step() + (0 if state.place == _IDLE else self._pass_on(state))
+
+    def _pass_on(self, state: ScrubState) -> int:
         number, offset = state.place
         if number not in self._segments.lengths():
             return self._next(state)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Optional
@@ -26,7 +26,7 @@ from storage.entry import Entry, State
 from storage.journal import Journal
 from storage.order import buckets_of
 from storage.records import (
-    FIRST_OF_GROUP, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Kind, Record, payload_checksum, time_of
+    FIRST_OF_GROUP, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, WHOLE, Kind, Record, bare, payload_checksum, time_of
 )
 from storage.recover import Place, transition
 from storage.segments import Segments, segment_name
@@ -94,12 +94,9 @@ class BlockStore:
         self._at, self.recovery = self.journal.at, self.journal.recovery
         self._listed: Place = (0, 0)  # up to where unconfirmed blocks were listed since this was opened
         self._short = False  # the process lacked something when it wanted to write last
-        self._bad: dict[bytes, None] = {}  # found damaged and not yet reported, in the order found
+        # Found damaged and not yet reported, in the order found; perhaps nobody was told before this start
+        self._bad = dict.fromkeys(block for block, _ in self.damaged_blocks())
         self.on_damage: Callable[[bytes], None] = lambda block: None  # called in any thread, when a block turns out bad
-        for bucket in self._at.tally.with_damage():  # perhaps nobody was told
-            for block, entry in catalog.scan(buckets=range(bucket, bucket + 1)):
-                if entry.state == State.DAMAGED:
-                    self._bad[block] = None
         self._totals = dict.fromkeys(("stored", "touched", "deleted", "commits", "fetched", "corrupt", "refused"), 0)
 
     @property
@@ -411,6 +408,38 @@ class BlockStore:
         return list(islice((item for item in found if item[1].state in states), limit))
 
     # -- damage
+
+    def damaged_blocks(self) -> Iterator[tuple[bytes, Entry]]:
+        """Yield the blocks that count as damaged. The store may change meanwhile."""
+        for bucket in self._at.tally.with_damage():
+            found = self._catalog.scan(buckets=range(bucket, bucket + 1))
+            yield from [(block, entry) for block, entry in found if entry.state == State.DAMAGED]
+
+    def is_whole(self, block: bytes, entry: Entry) -> bool:
+        """Read a damaged block again, down to its hash. Raises OSError where the disk does not read it. Any thread."""
+        try:
+            blocks.verify(self._segments.read(entry.segment, entry.stored, entry.offset), block, entry.plain)
+        except (FsError, FileNotFoundError):
+            return False
+        return True
+
+    def revive(self, whole: Iterable[tuple[bytes, Entry]]) -> None:
+        """Have damaged blocks live again that were found whole at these places. By records: a deletion means something
+        else for a damaged block, and a start must take it as it is taken now. Raises OSError on a full disk."""
+        with self.journal.writing:
+            group: list[tuple[Record, Buffer]] = []
+            there = self._segments.lengths().keys() - self._at.removing
+            for block, entry in whole:
+                now = self._catalog.get(block)
+                if now is not None and (now[:2], now.state) == (entry[:2], State.DAMAGED) and now.segment in there:
+                    sequence, flags = self._at.sequence + len(group) + 1, WHOLE | (0 if group else FIRST_OF_GROUP)
+                    touch = bare(Kind.TOUCH, block, now.epoch, time_of(self._clock()), sequence)
+                    group.append((touch._replace(flags=flags), b""))
+            if group:
+                self.journal.append(group)
+        for record, _ in group:
+            self._bad.pop(record.block, None)
+            _log.warning("block %s counted as damaged, and is whole now", record.block.hex())
 
     def bad_blocks(self, limit: int) -> tuple[bytes, ...]:
         """Return blocks found damaged and not yet ``reported``."""

@@ -57,6 +57,7 @@ SYNC_PAUSE_S_MIN = 0.5  # between two rounds, doubled up to
 SYNC_PAUSE_S_MAX = 30.0
 SCRUB_BYTES_PER_S = 8 * MIB  # a terabyte in a day and a half
 SCRUB_INTERVAL_S = 86_400.0  # from the beginning of a pass to that of the next, where it takes less
+RECHECK_S_MIN = 5.0  # until damaged blocks are read again; twice as long each time, up to SCRUB_INTERVAL_S
 SCRUB_STEP_BYTES = 1 * MIB  # soft: one block is always whole
 DROP_BATCH_BLOCKS = 512
 DROP_PAUSE_S = 30.0  # until a store that could not delete, because it was full, is tried again

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import signal
@@ -152,6 +153,28 @@ def test_flipped_byte_is_eio_and_named(tmp_path: Path) -> None:
         made.lost = {name}
     finally:
         made.clean()
+
+
+def test_the_only_copy_is_back_soon_after_the_disk_gives_it_again(tmp_path: Path) -> None:
+    need_fuse()
+    with cluster(tmp_path / "data") as made:
+        mount, data = made.mount(tmp_path / "mnt"), os.urandom(MIB)
+        (mount / "photograph").write_bytes(data)
+        made.umount(mount)
+        (segment,) = (made.directory / "storage-1" / "segments").glob("*.seg")
+        at = segment.read_bytes().index(data[500_000:500_064])
+
+        def readable() -> bool:
+            with contextlib.suppress(OSError):
+                return (mount / "photograph").read_bytes() == data
+            return False
+
+        with open(segment, "r+b", buffering=0) as file:
+            os.pwrite(file.fileno(), bytes(64), at)
+            made.mount(mount)
+            assert not readable() and "corrupt block" in made.log("storage-1")
+            os.pwrite(file.fileno(), data[500_000:500_064], at)
+        wait_for(readable, 60, "the block to be read again")
 
 
 def test_chunk_server_dies_and_returns(tmp_path: Path) -> None:

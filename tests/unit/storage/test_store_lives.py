@@ -64,6 +64,7 @@ class Life:
         self.kept: dict[bytes, int] = {}
         self.listed: set[bytes] = set()
         self.rotten: set[tuple[int, int]] = set()
+        self.blinded = False  # the cleaner may have passed deletions that it could not read: these stay in quarantine
         self.epoch = 1
         self.start()
 
@@ -77,7 +78,7 @@ class Life:
         rng = self.rng
         kinds: list[Callable[[], None]] = [
             self.clean, self.clean, self.confirm, self.wait, self.fill, self.make_room, self.checkpoint, self.restart,
-            self.scrub,
+            self.scrub, self.away,
         ]  # fmt: skip
         steps = [self.commit] * rng.randint(1, 3) + [kind for kind in kinds if rng.random() < 0.75]
         if rng.random() < 0.3:
@@ -91,7 +92,8 @@ class Life:
                 self.restart()
             self.disk.step_limit = None
             self.check()
-        self.end()
+        if not self.blinded:
+            self.end()
 
     def commit(self) -> None:
         operations = [self._operation() for _ in range(self.rng.randint(1, 5))]
@@ -127,6 +129,22 @@ class Life:
         scrubber.restart()
         while scrubber.step():
             pass
+
+    def away(self) -> None:
+        """The disk reads nothing for a while. What looked damaged is whole, also for a cleaner that comes first."""
+        self.disk.step_limit, self.disk.broken_reads = None, True
+        for name in self.names:
+            if self.rng.random() < 0.5:
+                outcome(self.store, name)
+        meanwhile = self.rng.choice((self.scrub, self.scrub, self.clean, self.checkpoint))
+        self.blinded |= meanwhile == self.clean
+        with suppress(OSError):
+            meanwhile()
+        self.disk.broken_reads = False
+        self.rng.choice((self.clean, self.restart, self.checkpoint))()
+        self.disk.step_limit = None
+        self.make_room()
+        self.scrub()
 
     def rot(self) -> None:
         """A bit of a record that the catalog stands for: it may cost the block whose bytes are in it, and no other."""

@@ -15,8 +15,8 @@ from storage.scrubbing import Scrubber
 from storage.segments import segment_name
 from storage.store import BlockStore
 from tests.unit.storage.faultdisk import FaultDisk
-from tests.unit.storage.stores import commit, delete, open_store, outcome, read
-from tests.unit.storage.test_cleaning import Clock, clean, cleaner_of, confirm_all, fill
+from tests.unit.storage.stores import commit, delete, open_store, outcome, plain, put, read
+from tests.unit.storage.test_cleaning import SIZE, Clock, clean, cleaner_of, confirm_all, fill
 
 
 def spoil_header(disk: FaultDisk, store: BlockStore, name: bytes) -> None:
@@ -72,6 +72,45 @@ def test_cleaning_goes_round_it(header: bool) -> None:
     assert cleaner.statistics()["compacted"]
     for name in kept:
         assert name == bad or read(store, name)
+
+
+def test_blocks_are_whole_again_soon_after_the_disk_is_back() -> None:
+    disk, clock = FaultDisk(), Clock()
+    store = open_store(disk)
+    names = fill(store, 60)
+    scrubber = Scrubber(store, clock=clock)
+    disk.broken_reads = True
+    for _ in range(60):
+        clock.now_s += 1
+        while scrubber.step():
+            pass
+    assert {outcome(store, name) for name in names} == {Code.CORRUPT_BLOCK}
+    assert disk.reads < 8 * len(names), "a disk that fails is not asked all the time"
+    disk.broken_reads = False
+    clock.now_s += 60
+    while scrubber.step():
+        pass
+    assert all(read(store, name) for name in names) and not store.bad_blocks(10)
+
+
+@pytest.mark.parametrize("then", ["read", "stored anew", "deleted"])
+def test_a_segment_stays_while_a_block_in_it_cannot_be_read(then: str) -> None:
+    disk = FaultDisk()
+    store = open_store(disk, quarantine_s=0)
+    cleaner, _ = cleaner_of(store)
+    only, *others = fill(store, 60)
+    disk.spoil(segment_name(1), store.locate(only).offset + 1000)
+    assert not any(commit(store, *[delete(name, 1) for name in others]))
+    clean(store, cleaner)
+    assert outcome(store, only) == Code.CORRUPT_BLOCK and segment_name(1) in disk.list()
+    if then == "read":
+        disk.mend(segment_name(1))
+        Scrubber(store, clock=Clock()).step()
+    else:
+        assert commit(store, delete(only, 1) if then == "deleted" else put(plain(1, SIZE))) == [0]
+    clean(store, cleaner)
+    assert segment_name(1) not in disk.list()
+    assert outcome(store, only) == (Code.MISSING_BLOCK if then == "deleted" else plain(1, SIZE))
 
 
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.ENOMEM])
