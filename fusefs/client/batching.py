@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
 
 from msgspec import Struct
@@ -84,8 +84,9 @@ class Data(Protocol):
 
     def unreserve(self, file: File) -> None: ...
 
-    async def put_again(self, file: File, group: Group, refusal: Code) -> bool:
-        """The service has refused a group for another reason. Return whether it may be sent once more now."""
+    async def put_again(self, file: File, group: Group, refusal: Code, behind: Iterable[Group]) -> bool:
+        """The service has refused a group for another reason. Return whether it may be sent once more now. Of those
+        ``behind`` it, some that would be refused for the same go along."""
         ...
 
     async def flush_for_journal(self, file: File, generation: int, carry: bool) -> None: ...

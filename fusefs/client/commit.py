@@ -74,7 +74,7 @@ class Committer:
             if group.data:
                 group.data = []
                 group.encoded = await self._codec.encode([run.parts for run in group.runs])
-                await self._store(group, deadline)
+                await self._store([group], deadline)
 
     async def put_again(self, groups: Sequence[Group], refusal: Code, deadline: float) -> bool:
         """The service has refused a commit of these. Put them where that helps, and return whether it does."""
@@ -85,8 +85,8 @@ class Committer:
         if refusal is not Code.STALE_EPOCH or trio.current_time() >= deadline:
             return False
         await self._session.learn_epochs(deadline)
-        for group in groups:  # a put of what is there is a touch
-            await self._store(group, deadline)
+        if groups:  # a put of what is there is a touch
+            await self._store(groups, deadline)
         return True
 
     async def put(self, file: File, group: Group, deadline: float, *, carry: bool = False) -> None:
@@ -114,9 +114,7 @@ class Committer:
         for group in groups:
             group.encoded, at = encoded[at : at + len(group.runs)], at + len(group.runs)
             self._keep(group)
-        touched = await self._writer.put(encoded, deadline)
-        for group in groups:
-            group.touched = touched
+        await self._store(groups, deadline)
 
     def _keep(self, group: Group) -> None:
         """Remember what a small file consists of: who has just written it copies or reads it soon."""
@@ -153,8 +151,10 @@ class Committer:
         start = chunk * BLOCK_BYTES_MAX
         return attr, Run(start, start + sum(map(len, parts)), parts)
 
-    async def _store(self, group: Group, deadline: float) -> None:
-        group.touched = await self._writer.put(group.encoded, deadline)
+    async def _store(self, groups: Sequence[Group], deadline: float) -> None:
+        touched = await self._writer.put([encoded for group in groups for encoded in group.encoded], deadline)
+        for group in groups:
+            group.touched = touched
 
     def unsure(self, file: File, group: Group) -> list[int]:
         """The chunks that may get crowded with this group; asked once for each, in the order of the file."""

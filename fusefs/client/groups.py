@@ -61,6 +61,11 @@ class Group:
         return sum(map(len, self.data))
 
     @property
+    def has_bytes(self) -> bool:
+        """Whether it can be put again: of a chunk that was put together it keeps the name only."""
+        return all([run.parts for run in self.runs])
+
+    @property
     def start(self) -> int:
         return self.runs[0].start
 

@@ -464,7 +464,8 @@ class Journal:
             if error.code is Code.TOO_BIG and self.data.refit(entry.file, entry.group):
                 return
             entry.carry = False
-            if not await self.data.put_again(entry.file, entry.group, error.code) and self._first(entry):
+            behind = [one.group for one in islice(self._entries, 1, SUBMIT_OPS_MAX) if one.group is not None]
+            if not await self.data.put_again(entry.file, entry.group, error.code, behind) and self._first(entry):
                 await self._bring_data(entry)  # once more, with everything that can be done about it
             return
         log.error("a change of inodes %s that was made here failed at the service: %s", list(entry.inos), error)

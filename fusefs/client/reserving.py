@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Optional
 
 from fusefs.client.closing import Closing
@@ -14,6 +15,7 @@ from fusefs.client.parcels import Parcels
 from fusefs.client.unwritten import Unwritten
 from metadata.api import Commit, Committed
 from node.wire.errors import Code, FsError
+from node.wire.limits import GROUP_BYTES_MAX
 
 
 class Reserving:
@@ -78,14 +80,15 @@ class Reserving:
         self._files.settle(file)
         self._unwritten.wake()
 
-    async def put_again(self, file: File, group: Group, refusal: Code) -> bool:
+    async def put_again(self, file: File, group: Group, refusal: Code, behind: Iterable[Group]) -> bool:
         """The service has refused a group. Return whether it was put again and may stay, which is tried once: only the
         group still has those of its bytes that were replaced or erased since."""
-        if group.again or not all([run.parts for run in group.runs]):
+        if group.again or not group.has_bytes:
             return False
         group.again = True
+        along = _as_old(group, behind) if refusal is Code.STALE_EPOCH else []
         try:
-            return await self._committer.put_again([group], refusal, self._flushing.step(file))
+            return await self._committer.put_again([group, *along], refusal, self._flushing.step(file))
         except FsError:  # the file's own task tries next, and tells
             return False
 
@@ -96,3 +99,18 @@ class Reserving:
             await self._flushing.flush(file, carry=carry, upto=generation)
         elif self._closing.erasing(file):  # nothing is left of it, but it was foretold to change the file
             await self._flushing.flush(file, (Commit(file.ino, (), 0, file.mtime_ns, 0),), upto=generation)
+
+
+def _as_old(refused: Group, behind: Iterable[Group]) -> list[Group]:
+    """Groups that were put no later than one whose put is too old, as many as are one group's worth. Each would be
+    refused in its turn, and cost an entry of the log and a put: minutes for a journal of small files."""
+    found: list[Group] = []
+    room_bytes = GROUP_BYTES_MAX - refused.bytes
+    for group in behind:
+        was_put = group.fitted.is_set() and group.error is None and not (group.data or group.crowded)
+        if was_put and group.has_bytes and refused.touched.older(group.touched) == group.touched:
+            room_bytes -= group.bytes
+            if room_bytes < 0:
+                break
+            found.append(group)
+    return found

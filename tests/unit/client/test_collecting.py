@@ -12,7 +12,7 @@ from metadata.state.command import CommandKind, SetServerState
 from node.wire.types import ROOT_INO
 from storage import api as storage
 from tests.sim.gc_world import GcWorld
-from tests.unit.client.world import Gate, contents, submits
+from tests.unit.client.world import Gate, World, contents, own_directory, submits
 
 RDWR = 2
 DATA = bytes(range(256)) * 40
@@ -227,6 +227,28 @@ async def test_a_missing_block_of_a_refused_commit_is_put_again_and_the_present_
         for store in world.reals:
             assert store.real.locate(BLOCK).epoch == store.real.locate(storage.name_block(other)).epoch == 4
         await volume.release(handle)
+
+
+async def test_a_journal_whose_puts_are_too_old_is_put_again_together() -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        directory = await own_directory(volume)
+        await volume.syncfs()
+        gate = Gate(submits(api.Commit))
+        world.member.before.append(gate)
+        for number in range(100):
+            handle, _ = await volume.create(directory, b"%d" % number, 0o644, RDWR, 0, 0)
+            await volume.write(handle, 0, DATA + b"%d" % number)
+            await volume.flush(handle)
+            await volume.release(handle)
+        await gate.reached.wait()
+        await trio.sleep(0.5)
+        for _ in range(3):
+            world.advance_epoch()
+        gate.opened.set()
+        await volume.syncfs()
+        assert 1 < volume.statistics()["journal"]["batches"] < 10, "one for each takes minutes where they are many"
+        assert [commit.touch_epoch for commit in world.ops(api.Commit)][-100:] == [4] * 100
 
 
 async def test_a_server_that_is_away_keeps_candidates_and_hears_of_them_later() -> None:
