@@ -27,7 +27,7 @@ async def volume_stat(session: Session) -> VolumeStat:
             files, stored_bytes = told.files + growth.files, told.bytes + growth.stored_bytes
             return VolumeStat(told.total_bytes, free_bytes, files, stored_bytes)
     try:
-        await journal.drain(deadline, patient=False)
+        deadline = await session.behind_journal(deadline)
     except FsError as error:
         if error.code is not Code.NO_SPACE:  # of which this is to tell
             raise

@@ -269,7 +269,7 @@ class Closing:
         """Return when everything that was changed here has arrived, as far as it was leased exclusively."""
         for file in self._files:
             self.seal(file)
-        await self._journal.drain(deadline)
+        await self._journal.drain(deadline, while_moving=True)
 
 
 def _owed(file: File) -> bool:

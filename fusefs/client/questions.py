@@ -52,13 +52,13 @@ class Questions(Registration):
     async def _read(
         self, queries: tuple[api.Query, ...], deadline: float, held: bool, own: bool = False, teach: bool = False
     ) -> tuple[api.Result, ...]:
-        again = 0
+        again, last = 0, deadline
         held_inos = tuple(named(queries)) if held else ()
         while True:
             await self.ready(deadline, changing=False)
             merge = merging(self.leases, self.journal, queries, self.now_s(), listing=teach)
             if merge is None and self.journal.concerns(named(queries)):
-                await self.journal.drain(deadline, patient=False)
+                deadline = await self.behind_journal(deadline)
             asked = self.id
             tickets: list[Ticket] = []
             try:
@@ -73,9 +73,9 @@ class Questions(Registration):
             results = self._whole(reply, queries)
             ticket, about = tickets[-1], resolved(queries, results)
             if merge.older(ticket, results) if merge else older(self.leases, self.journal, ticket, about, results):
-                await self.journal.drain(deadline, patient=False)
-                if not self.before(deadline):
+                if not self.before(last):
                     raise FsError(Code.TIMEOUT, "an inode was changed here again and again while it was asked for")
+                deadline = await self.behind_journal(deadline)
                 continue
             again += 1
             believed = self._learn(ticket, about, reply, held and self.leases.on)

@@ -18,7 +18,7 @@ from fusefs.client.brought import Brought
 from fusefs.client.caller import Answer, Caller
 from fusefs.client.dead import end_dead_sessions
 from fusefs.client.exclusive import Exclusive
-from fusefs.client.journal import Channel, Journal
+from fusefs.client.journal import LONGER_S, Channel, Journal
 from fusefs.client.leader import PAUSE_S_MAX, PAUSE_S_MIN, Leader
 from fusefs.client.leases import Leases, Ticket
 from fusefs.client.options import ClientOptions
@@ -254,6 +254,12 @@ class Registration(ABC):
     def before(self, deadline: float) -> bool:
         """Whether there is time left."""
         return trio.current_time() < deadline
+
+    async def behind_journal(self, deadline: float, *, patient: bool = False) -> float:
+        """Return when all that is in the journal has arrived, however long its data take while they move; and the
+        deadline for what has waited for that, which leaves it a moment. Raises as ``Journal.drain``."""
+        await self.journal.drain(deadline, patient=patient, while_moving=True)
+        return max(deadline, min(trio.current_time() + LONGER_S, self.deadline()))
 
     async def call(self, request: msgspec.Struct, deadline: Optional[float] = None) -> Answer:
         """Ask the leader something that needs no session and may be asked twice."""

@@ -92,14 +92,18 @@ class Session(Questions):
         self._check_session(mutation)
         # What a name leads to may not be known here, and must not be changed by ourselves while it is taken away
         unnames = any(isinstance(op, (api.Remove, api.Rename)) for op in mutation.ops)
-        if first:
+        # Numbers for inodes need not wait for anything, and who makes files must not run out of them meanwhile
+        ordered = first and not all(isinstance(op, api.AllocateInos) for op in mutation.ops)
+        if ordered:
             self.journal.complete()
+        if first:
             self._begin_change(mutation)  # before the journal is awaited: from here on we change nothing of it
         tickets: list[Ticket] = []
         with self.journal.suspended() if unnames else nullcontext():
+            if ordered and self.journal:
+                patient = any(isinstance(op, api.Commit) for op in mutation.ops)  # or data would be given up
+                deadline = await self.behind_journal(deadline, patient=patient)
             if first:
-                if self.journal:  # data would be given up where there is no room
-                    await self.journal.drain(deadline, patient=any(isinstance(op, api.Commit) for op in mutation.ops))
                 await self._number(mutation, deadline)
             lowest = self._window.lowest()
             reply = await self._send(mutation, lowest, deadline, tickets)

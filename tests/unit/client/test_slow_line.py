@@ -11,15 +11,17 @@ from typing import Any
 import pytest
 import trio
 
+from fusefs.client import journal
 from fusefs.client.handles import Handle
 from fusefs.client.pace import BYTES_MAX, BYTES_MIN, Pace
 from fusefs.client.volume import Volume
+from metadata import api
 from node.wire.errors import Code, FsError
 from node.wire.limits import BLOCK_BYTES_MAX, MIB
 from node.wire.types import ROOT_INO
 from storage import api as storage
 
-from .world import World, contents
+from .world import World, contents, own_directory
 
 
 class Line:
@@ -94,6 +96,36 @@ async def test_files_that_are_closed_arrive_too(autojump_clock: object) -> None:
         for number in range(4):
             attr = await volume.lookup(ROOT_INO, b"f%d" % number)
             assert await contents(volume, attr.ino) == data
+
+
+@pytest.mark.parametrize("then", ["INOS", "ENTRIES_MAX", "change", "question", "unmount"])
+async def test_a_tree_of_small_files_is_copied(
+    then: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """The journal holds what takes minutes to arrive, when it is out of inode numbers, or full, or behind it comes
+    something that it cannot take."""
+    if then.isupper():
+        monkeypatch.setattr(journal, then, 200)
+        monkeypatch.setattr(journal, "INOS_LOW", 50)
+    rng = random.Random(1)
+    async with mounted(5, alone=True) as (volume, _):
+        directory = await own_directory(volume)
+        longest_s = 0.0
+        for number in range(300):
+            began_s = trio.current_time()
+            handle, _ = await volume.create(directory, b"%d" % number, 0o600, os.O_WRONLY, 0, 0)
+            longest_s = max(longest_s, trio.current_time() - began_s)
+            await volume.write(handle, 0, rng.randbytes(100_000))
+            await volume.flush(handle)
+            await volume.release(handle)
+            await trio.sleep(0.001)
+        assert then == "ENTRIES_MAX" or longest_s < 1, "numbers are fetched beside the journal"
+        if then == "change":
+            await volume._session.change(api.SetAttr(ROOT_INO, mode=0o700), api.AttrResult)
+        elif then == "question":
+            await volume._session.query(api.GetAttr(directory), api.AttrResult)
+        await volume.syncfs()
+        assert not volume.times_lost
 
 
 async def test_who_writes_hears_in_time_of_servers_that_take_nothing(autojump_clock: object) -> None:
