@@ -16,6 +16,8 @@ from tests.harness import LONG, wait_for
 
 TRIALS = 10_000 if LONG else 500
 
+pytestmark = pytest.mark.timeout(1200 if LONG else 300)
+
 
 @pytest.fixture
 def other(work: Path, second_mount: Path) -> Path:
