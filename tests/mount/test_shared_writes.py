@@ -217,7 +217,7 @@ def test_a_mapping_for_reading_shows_what_is_synced(also_read: bool, work: Path,
         reading.start()
     try:
         for i in range(1, TRIALS // (5 if also_read else 1)):
-            at = i % 4 * 4096 + i
+            at = i % 4 * 4096 + i % 4096
             assert mapped[at] == content[at]
             content[at] = i % 255 + 1
             os.pwrite(writer, content[at : at + 1], at)
