@@ -10,7 +10,7 @@
 static bool paged;      /* a read or write is of pages in the kernel */
 static bool by_handle;  /* a question for attributes names an open file */
 static uid_t writer;    /* whose a write is */
-static pid_t thread;    /* and which thread's */
+static pid_t thread;    /* and which thread's, or whose a read is */
 static int write_flags; /* and by which flags of open(2) it goes */
 static int only;        /* XATTR_CREATE or XATTR_REPLACE of an attribute that is set, or 0 */
 static struct fuse_lowlevel_ops behind;
@@ -19,6 +19,7 @@ static struct fuse_lowlevel_ops behind;
 static void op_read(fuse_req_t req, fuse_ino_t ino, size_t size, off_t off, struct fuse_file_info *fi)
 {
     paged = !fi->lock_owner;
+    thread = fuse_req_ctx(req)->pid;
     behind.read(req, ino, size, off, fi);
 }
 
@@ -108,6 +109,13 @@ PyObject *take_writer(PyObject *module, PyObject *nothing)
     (void)module;
     (void)nothing;
     return Py_BuildValue("(kii)", (unsigned long)writer, (int)thread, write_flags);
+}
+
+PyObject *take_reader(PyObject *module, PyObject *nothing)
+{
+    (void)module;
+    (void)nothing;
+    return PyLong_FromLong(thread);
 }
 
 PyObject *take_only(PyObject *module, PyObject *nothing)

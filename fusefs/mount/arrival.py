@@ -6,7 +6,7 @@ many milliseconds until it runs. What is done about the inode before is as if it
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Optional
 
@@ -14,6 +14,7 @@ import trio
 
 from node.host.identity import STATE, stat_fields
 
+ARRIVAL_S = 0.002  # for a reply to reach who asked, at least
 LOOK_S = 0.001
 LOOKS_MAX = 50
 
@@ -30,9 +31,15 @@ def run_ns(thread: int) -> Optional[int]:
 
 async def looked(threads: Collection[int], running_ns: Callable[[int], Optional[int]] = run_ns) -> None:
     """Return when each of these has run since it was answered, or does not want to; not for ever."""
+    for pause_s in pauses(threads, running_ns):
+        await trio.sleep(pause_s)
+
+
+def pauses(threads: Collection[int], running_ns: Callable[[int], Optional[int]] = run_ns) -> Iterator[float]:
+    """How long to sleep, again and again, until that is so."""
     waiting = {thread: ran for thread in threads if (ran := running_ns(thread)) is not None}
     for _ in range(LOOKS_MAX):
         if not waiting:
             return
-        await trio.sleep(LOOK_S)
+        yield LOOK_S
         waiting = {thread: ran for thread, ran in waiting.items() if running_ns(thread) == ran}

@@ -49,7 +49,7 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fusefs.mount.arrival import LOOK_S, looked
+from fusefs.mount.arrival import ARRIVAL_S, LOOK_S, looked
 from fusefs.mount.attributes import IO_BYTES
 from fusefs.mount.entries import KernelNames, LeasedNames
 from fusefs.mount.incapable import Incapable
@@ -64,7 +64,6 @@ from node.wire.limits import KERNEL_NAMES_BYTES
 INLINE_MAX = 16  # inodes; a thread hop costs as much as many of them
 LISTINGS_MAX = 16_384
 TIDIED_MAX = 64  # at a time: more go than come
-ARRIVAL_S = 0.002  # for a reply to reach who asked, at least
 OWED_S = 0.02  # for the next question about what was asked for a moment ago
 SHOWN_S = 1.0  # what is to be believed for less is promised anew
 LOOKED_S = 0.25  # from then on whoever asked has looked at it, on a busy machine too

@@ -5,6 +5,9 @@ reads on with the size that was there before, and fills what is missing with zer
 answer is not given. The read is refused: what the kernel reads in advance, and that is how it asks first for nearly all
 pages, it asks for again page by page when somebody needs them, and the second answer is taken.
 
+That one the kernel looks at only when the thread that asked runs again, which on a busy machine takes milliseconds. An
+invalidation until then would cross it just the same, and so waits for that thread.
+
 Should the kernel ask for a page without having read it in advance, the program gets EINTR, and most then read again
 by themselves.
 """
@@ -16,6 +19,8 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+
+from fusefs.mount.arrival import ARRIVAL_S, pauses
 
 QUEUE_S = 0.25  # a request that the kernel made before it was told something is read by us so much later at most
 AGAIN_S = 1.0  # a read that was refused comes again so soon, or never
@@ -33,6 +38,7 @@ class Crossings:
         self._invalidated: OrderedDict[int, float] = OrderedDict()  # inode -> when it was last
         self._others_s = float("-inf")  # when one was that is not in there any more, at latest
         self._refused: OrderedDict[tuple[int, int], tuple[int, float]] = OrderedDict()  # inode, start -> end, when
+        self._short: dict[tuple[int, int], float] = {}  # inode, thread -> when it was given a short answer
         self._count = 0
 
     def now_s(self) -> float:
@@ -50,10 +56,24 @@ class Crossings:
     def invalidating(self, *inos: int) -> Iterator[None]:
         """While the kernel is being told. From any thread."""
         self._note(inos)
+        if self._short:
+            self._let_arrive(inos)
         try:
             yield
         finally:
             self._note(inos)
+
+    def _let_arrive(self, inos: tuple[int, ...]) -> None:
+        """Sleep until short answers have been looked at. In the loop too: it is rare and brief, and who has to run
+        needs nothing of us, but may need our CPU."""
+        with self._lock:
+            now_s = self._clock_s()
+            self._short = {key: at_s for key, at_s in self._short.items() if at_s > now_s - QUEUE_S}
+            given = {thread: at_s for (ino, thread), at_s in self._short.items() if ino in inos}
+        if given:
+            time.sleep(max(0.0, max(given.values()) + ARRIVAL_S - now_s))  # it may not even be sent yet
+            for pause_s in pauses(given):
+                time.sleep(pause_s)
 
     def _note(self, inos: Iterable[int]) -> None:
         with self._lock:
@@ -72,12 +92,17 @@ class Crossings:
         with self._lock:
             return self._invalidated.get(ino, self._others_s) > since_s
 
-    def refuses(self, ino: int, offset: int, end: int, came_s: float) -> bool:
+    def refuses(self, ino: int, offset: int, end: int, came_s: float, thread: int = 0) -> bool:
         """Whether a read of [offset, end) that came at ``came_s``, and is short, is refused. What comes again is not,
         unless there was another invalidation since the kernel heard of the first refusal: it may have asked before."""
         again_s = self._again_s(ino, offset)
-        if not self._since(ino, came_s - QUEUE_S if again_s is None else again_s):
-            return False
+        with self._lock:  # an invalidation either is seen here, or sees this
+            if self._invalidated.get(ino, self._others_s) <= (came_s - QUEUE_S if again_s is None else again_s):
+                self._short.pop((ino, thread), None)
+                self._short[ino, thread] = self._clock_s()
+                if len(self._short) > REFUSED_MAX:
+                    del self._short[next(iter(self._short))]
+                return False
         self._refused[ino, offset] = end, self._clock_s()
         self._refused.move_to_end((ino, offset))
         if len(self._refused) > REFUSED_MAX:

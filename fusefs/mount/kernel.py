@@ -164,12 +164,12 @@ class KernelView:
         if known is not None:
             known.shown = size
 
-    def refuses(self, ino: int, offset: int, end: int, length: int, came_s: float) -> bool:
-        """Whether the answer of so many bytes to a read of [offset, end) would be filled up with zeros."""
+    def refuses(self, ino: int, offset: int, end: int, length: int, came_s: float, thread: int = 0) -> bool:
+        """Whether the answer of so many bytes to ``thread``'s read of [offset, end) would be filled up with zeros."""
         known = self._inodes.get(ino)
         if known is None or min(known.shown, end) <= offset + length:
             return False
-        return self._crossings.refuses(ino, offset, end, came_s)
+        return self._crossings.refuses(ino, offset, end, came_s, thread)
 
     def untouched(self, ino: int) -> tuple[int, int] | None:
         """Data version and size that the kernel was told of a file that it never opened since it knows it: so it has no

@@ -54,6 +54,7 @@ class Handlers(pyfuse3.Operations):
         self.cache: KernelCache | None = None
         self.flusher: Callable[[], int] = int  # says, when a flush begins, whose locks end
         self.paged: Callable[[], bool] | None = None  # says, when a read or write begins, whether it is of pages
+        self.reader: Callable[[], int] = int  # the thread of a read that begins; 0: not known
         self.writer: Callable[[], tuple[int, int, int]] | None = None  # of a write that begins: user, thread, flags
         self.follow: Callable[[int, int, int], None] | None = None  # has writes that follow one gathered, for ``take``
         self.only: Callable[[], int] = int  # when an attribute is set, XATTR_CREATE or _REPLACE where it is asked for

@@ -105,13 +105,13 @@ class FileHandlers(Handlers):
     @handler
     async def read(self, fh: int, off: int, size: int) -> Any:
         fills = None if self.paged is None else self.paged()  # before anything is awaited
-        handle, came_s = self.files[fh], self._crossings.now_s()
+        handle, came_s, thread = self.files[fh], self._crossings.now_s(), self.reader()
         if fills or (fills is None and not handle.direct):
             data = await self._fill(handle, off, size)
         else:
             data = await self.volume.read(handle, off, size)
         if len(data) < size and not handle.direct:
-            if self.kernel.refuses(handle.ino, off, off + size, len(data), came_s):
+            if self.kernel.refuses(handle.ino, off, off + size, len(data), came_s, thread):
                 raise FsError(Code.INTERRUPTED, "the file was made shorter meanwhile")
         self.profile.operations["read"].bytes += len(data)
         return data

@@ -152,3 +152,24 @@ def test_the_kernel_moves_the_end_itself(crossings: Crossings, clock: Clock) -> 
     view.cut(5, 0)
     view.cut(6, 0)
     assert not view.refuses(5, 8192, 12288, 0, clock())
+
+
+def test_an_invalidation_waits_until_a_short_answer_has_been_looked_at(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    awaited: list[int] = []
+
+    def pauses(threads: list[int]) -> list[float]:
+        awaited.extend(threads)
+        return []
+
+    monkeypatch.setattr(crossing, "pauses", pauses)
+    crossings = Crossings(clock)
+    assert not crossings.refuses(5, 0, 4096, clock(), thread=77)
+    with crossings.invalidating(6):
+        assert not awaited
+    with crossings.invalidating(5):
+        assert awaited == [77]
+    clock.now_s += 2 * QUEUE_S
+    with crossings.invalidating(5):
+        assert awaited == [77]

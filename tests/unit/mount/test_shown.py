@@ -9,7 +9,8 @@ import textwrap
 import pytest
 import trio
 
-from fusefs.mount.caching import ARRIVAL_S, WANTED_S, KernelCache
+from fusefs.mount.arrival import ARRIVAL_S
+from fusefs.mount.caching import WANTED_S, KernelCache
 from fusefs.mount.kernel import MARGIN_S, KernelView
 from fusefs.mount.names import Busy
 from fusefs.mount.notify import Notifier
