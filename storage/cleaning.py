@@ -153,8 +153,7 @@ class Cleaner:
         places = journal.at.purged, journal.at.confirmed
         seen = pressed, segments.used_bytes, usage.live_bytes, usage.quarantined_bytes, places
         for number, (block, entry) in list(self._unread.items()):
-            now = journal.catalog.get(block)
-            if now is None or (now[:2], now.state) != (entry[:2], State.DAMAGED):
+            if self._store.still_damaged(block, entry) is None:
                 del self._unread[number]
                 self._looked_at = None
         if seen == self._looked_at and room_bytes < self._wanted_bytes:

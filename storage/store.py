@@ -415,6 +415,11 @@ class BlockStore:
             found = self._catalog.scan(buckets=range(bucket, bucket + 1))
             yield from [(block, entry) for block, entry in found if entry.state == State.DAMAGED]
 
+    def still_damaged(self, block: bytes, entry: Entry) -> Optional[Entry]:
+        """Return a block's entry where it counts as damaged at the same place as in this one, else None."""
+        now = self._catalog.get(block)
+        return now if now is not None and now[:2] == entry[:2] and now.state == State.DAMAGED else None
+
     def is_whole(self, block: bytes, entry: Entry) -> bool:
         """Read a damaged block again, down to its hash. Raises OSError where the disk does not read it. Any thread."""
         try:
@@ -430,8 +435,8 @@ class BlockStore:
             group: list[tuple[Record, Buffer]] = []
             there = self._segments.lengths().keys() - self._at.removing
             for block, entry in whole:
-                now = self._catalog.get(block)
-                if now is not None and (now[:2], now.state) == (entry[:2], State.DAMAGED) and now.segment in there:
+                now = self.still_damaged(block, entry)
+                if now is not None and now.segment in there:
                     sequence, flags = self._at.sequence + len(group) + 1, WHOLE | (0 if group else FIRST_OF_GROUP)
                     touch = bare(Kind.TOUCH, block, now.epoch, time_of(self._clock()), sequence)
                     group.append((touch._replace(flags=flags), b""))
