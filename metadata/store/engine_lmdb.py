@@ -111,6 +111,7 @@ class LmdbEngine:
         self._path = path
         self._map_bytes = map_bytes
         self._commits = 0
+        self._failed = False  # then the kernel may show what the disk does not have
         self._retired: list[_Environment] = []  # replaced, but still viewed
         self._loaded: _Environment | None = None  # to be switched to
         disk.make_directory(path)
@@ -252,8 +253,8 @@ class LmdbEngine:
     def switch(self, loaded: int) -> None:
         fresh = self._loaded
         assert fresh is not None and loaded == self._number + 1, "this load was dropped by a later one"
-        self._loaded = None
         publish_file(self._disk, f"{self._path}/{_CURRENT}")
+        self._loaded = None
         self._transaction.abort()
         old, self._environment, self._number = self._environment, fresh, loaded
         self._map_bytes = fresh.map_bytes()
@@ -268,7 +269,8 @@ class LmdbEngine:
             self._loaded = None
         self._transaction.abort()
         self._environment.lmdb.close()
-        seal(Path(self._path, self._name(self._number)))
+        if not self._failed:
+            seal(Path(self._path, self._name(self._number)))
 
     def statistics(self) -> dict[str, int]:
         """As in Engine; also ``dirty_bytes`` of values put, ``used_bytes`` of the file, ``map_bytes`` its limit."""
@@ -301,6 +303,7 @@ class LmdbEngine:
             environment.lmdb.set_mapsize(self._map_bytes)
 
     def _fatal(self, what: str, error: Exception) -> FatalDiskError:
+        self._failed = True
         if isinstance(error, _DAMAGE):  # the next start must not meet it again
             write_file(self._disk, f"{self._path}/{_DAMAGED}", str(error).encode())
         return FatalDiskError(f"{self._path}/{self._name(self._number)}: {what}: {error}")
@@ -311,7 +314,11 @@ class LmdbEngine:
 
     def _open(self, number: int, map_bytes: int, *, sync: bool = True) -> _Environment:
         environment = _Environment(self._disk, f"{self._path}/{self._name(number)}", map_bytes, sync=sync)
-        self._disk.sync_directory(self._path)
+        try:
+            self._disk.sync_directory(self._path)
+        except FatalDiskError:
+            environment.lmdb.close()
+            raise
         return environment
 
     def _read_current(self) -> int:

@@ -303,3 +303,14 @@ def test_kill_leaves_the_last_commit_whole(tmp_path: Path) -> None:
         assert applied >= told and applied % 3 == 0
         assert {value for _, value in engine.range(b"part", b"paru")} == {b"%d" % applied}
         engine.close()
+
+
+def test_a_state_whose_commit_failed_is_not_sealed(tmp_path: Path) -> None:
+    """The digest would be of pages that the kernel shows and the disk never got: damage, after the next boot."""
+    engine = LmdbEngine(RealDisk(), f"{tmp_path}/state")
+    fill(engine, 0, 10)
+    engine._transaction.abort()  # so that LMDB refuses the commit
+    with pytest.raises(FatalDiskError):
+        engine.commit()
+    engine.close()
+    assert not list(tmp_path.glob("state/*-seal"))
