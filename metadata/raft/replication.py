@@ -184,9 +184,8 @@ def send_snapshot(core: Core, to: int, progress: Progress) -> bool:
         snapshot = core.log.snapshot or core.log.storage.snapshot()
     except SnapshotTemporarilyUnavailable:
         return False
-    if to not in membership.restore(snapshot.conf).members():
-        return False  # taken before the member was added: it would be of no use there; soon there is a newer one
-    assert snapshot.index > 0, "an empty snapshot replaces nothing"
+    if not snapshot.index or to not in membership.restore(snapshot.conf).members():
+        return False  # empty, or taken before the member was added: of no use there; soon there is a newer one
     progress.become_snapshot(snapshot.index)
     core.messages.append(
         Message(Kind.SNAPSHOT, to, core.id, core.term, snapshot=snapshot, session=progress.session)

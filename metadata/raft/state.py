@@ -124,7 +124,7 @@ class Core:
         "config", "id", "random", "log", "term", "vote", "leader", "role", "conf", "progress", "votes", "votes_log",
         "election_elapsed", "heartbeat_elapsed", "election_timeout", "ticks", "sticky_until", "transferee",
         "transferred", "pending_conf_index", "uncommitted_bytes", "reads", "read_states", "forwarded", "forward_number",
-        "messages", "after_append", "broadcast_due", "self_ack_due", "sessions",
+        "messages", "after_append", "broadcast_due", "self_ack_due", "sessions", "may_campaign",
     )  # fmt: skip
 
     def __init__(self, config: Config, storage: Storage, random: Callable[[int], int]) -> None:
@@ -148,6 +148,7 @@ class Core:
         self.heartbeat_elapsed = 0
         self.ticks = 0
         # Before the restart this member may have supported a lease that another member still relies on.
+        self.may_campaign = True  # the driver's word
         self.sticky_until = config.election_ticks if config.read_mode == ReadMode.LEASE and hard.term > 0 else 0
         self.transferee = NONE
         self.transferred = False  # a transfer was begun in this leadership: no lease any more
@@ -177,7 +178,8 @@ class Core:
 
     def promotable(self) -> bool:
         """Whether this member may campaign: a voter, of either half, with no snapshot half installed."""
-        return (self.id in self.conf.voters or self.id in self.conf.outgoing) and self.log.snapshot is None
+        voter = self.id in self.conf.voters or self.id in self.conf.outgoing
+        return voter and self.log.snapshot is None and self.may_campaign
 
     def committed_in_term(self) -> bool:
         """Whether an entry of the current term is committed: from then on a leader knows all that is committed."""

@@ -1,9 +1,9 @@
 """One metadata member put together: its directory, its sockets, its peers, its node and what it serves.
 
-Start: the log is recovered before a socket is bound, so whoever is bound serves what it has. A member that has no log
-yet binds first and introduces itself to every other member; only then does it begin its log, with the membership that
-the others began with. Stop: no new requests, leadership handed over where somebody can take it, what runs is answered,
-then state and log are made durable.
+Start: the log is recovered (``recovery``) before a socket is bound, so whoever is bound serves what it has. A member
+that has no log yet binds first and introduces itself to the others; only then does it begin its log.
+Stop: no new requests, leadership handed over where somebody can take it, what runs is answered, then state and log are
+made durable.
 """
 
 from __future__ import annotations
@@ -46,21 +46,18 @@ from metadata.server.node import Hooks, Node
 from metadata.server.outbound import ChunkServers
 from metadata.server.peers import Peers
 from metadata.server.pins import FilePins
-from metadata.server.roster import roster
+from metadata.server.recovery import Recovery
+from metadata.server.roster import came_later, roster
 from metadata.server.service import Service
 from metadata.server.snapshots import Receiver, wanted
-from metadata.server.stable import Stable, applied_of
+from metadata.server.stable import Stable
 from metadata.server.status import Reporter, role_of
 from metadata.state.command import CommandKind, encode_command
 from metadata.state.machine import Machine, Outcome
 from metadata.state.records import Introduced
 from metadata.store import layout
 from metadata.store.disk import Disk, read_file, write_file
-from metadata.store.engine_lmdb import LmdbEngine
 from metadata.store.layout import MemberDirectory
-from metadata.store.log import LogStore
-from metadata.store.newest import go_on_without
-from metadata.store.replay import Damaged
 from node.host.cluster import ClusterConfig, Member
 from node.host.identity import certainly_gone
 from node.host.keys import client_security, process_keys, server_security
@@ -273,7 +270,7 @@ class MetadataMember:
                     f"{self._data} is the data of member {directory.identity.member}, not of {self.place.own.name} "
                     f"(member {self.place.own.id}): give each member its own --data",
                 )
-            stable = self._open_stable(directory)
+            stable = Recovery(self._disk, directory, config).open(self._trailing)
             receiver = None
             try:
                 receiver = self._build(stable, directory)
@@ -283,71 +280,6 @@ class MetadataMember:
                 if receiver is not None:
                     receiver.close()
                 stable.close()
-
-    def _open_stable(self, directory: MemberDirectory) -> Stable:
-        options = self.place.config.metadata
-        store = self._open_log(directory)
-        engine = self._open_state(store, directory.state_path)
-        first = store.initial_state()[1]
-        self.peers.first = first
-        stable = Stable(
-            store,
-            engine,
-            commit_entries=options.commit_entries,
-            commit_s=options.commit_interval,
-            trailing=self._trailing,
-            own=self.place.own.id,
-        )
-        log.info("recovered", applied=stable.applied, last=store.last_index(), voters=stable.conf.voters)
-        return stable
-
-    def _open_log(self, directory: MemberDirectory) -> LogStore:
-        """Open the log. The only member goes on with a damaged one where its state holds all that there ever was."""
-        path, cluster_id = directory.log_path, directory.identity.cluster_id
-        alone = len(self.place.config.members) == 1
-        try:
-            store = LogStore.open(self._disk, path, cluster_id=cluster_id, sole_voter=alone)
-        except Damaged as damage:
-            if not alone:
-                damage.detail += "; remove this member from the cluster and add a new one"
-            elif damage.offset < 0:
-                damage.detail += f"; {go_on_without(path)}"
-            if not alone or damage.last == (0, 0) or self._committed(directory.state_path) < damage.last:
-                raise
-            log.warning("the log is damaged, and begins anew: the state has everything", reason=damage.detail)
-            return LogStore.open(self._disk, path, cluster_id=cluster_id, sole_voter=False)
-        if store.damage is not None:
-            log.error("the log lost entries: this member does not vote before it has them again", reason=store.damage)
-        return store
-
-    def _committed(self, path: str) -> tuple[int, int]:
-        """Return term and index of the last entry that the state holds, zeros where it cannot be read."""
-        try:
-            engine = LmdbEngine(self._disk, path, map_bytes=self.place.config.metadata.map_bytes)
-        except FsError:
-            return 0, 0
-        applied = applied_of(engine)
-        engine.close()
-        return applied.term, applied.index
-
-    def _open_state(self, store: LogStore, path: str) -> LmdbEngine:
-        """Open the state. One that is damaged is made anew: from the log where that has everything, else by the others.
-        STATE_DAMAGED where there are none."""
-        map_bytes = self.place.config.metadata.map_bytes
-        try:
-            return LmdbEngine(self._disk, path, map_bytes=map_bytes)
-        except FsError as error:
-            if error.code is not Code.STATE_DAMAGED:
-                raise
-            log.error("the state is damaged", reason=error.detail)
-            if not store.whole:
-                if len(self.place.config.members) == 1:
-                    error.detail += ", and no other member has one"
-                    raise
-                log.warning("this member takes its state anew from the others, and does not vote before it has it")
-                store.lose_all()
-        self._disk.remove_directory(path)
-        return LmdbEngine(self._disk, path, map_bytes=map_bytes)
 
     def _build(self, stable: Stable, directory: MemberDirectory) -> Receiver:
         config = self.place.config
@@ -421,7 +353,8 @@ class MetadataMember:
         self._take_introduced()
         self.peers.attach(
             node,
-            self.peers.first or ConfState(),
+            stable.store.first_conf,
+            later=lambda member: came_later(member, stable.directory, stable.conf),
             source=stable.view,
             receiver=receiver,
             lost=stable.store.damaged,

@@ -42,7 +42,7 @@ from node.wire.limits import (
 log = get_logger(__name__)
 
 READIES_PER_TURN_MAX = 16  # then the sockets get their turn
-_NEEDS_MEMORY = frozenset({Kind.VOTE, Kind.PRE_VOTE, Kind.TIMEOUT_NOW})  # not for a member that lost acknowledged data
+_VOTE_REQUESTS = frozenset({Kind.VOTE, Kind.PRE_VOTE})
 
 
 def _nothing() -> None:
@@ -89,6 +89,7 @@ class Node:
         self._clock = clock
         self.member = core.id
         self.core = core
+        core.may_campaign = not stable.store.damaged
         self.stable = stable
         self.machine = machine
         self.role = Role.FOLLOWER
@@ -190,8 +191,8 @@ class Node:
 
     def step(self, message: Message) -> None:
         """Take a message from a peer."""
-        if message.kind in _NEEDS_MEMORY and self.stable.store.damaged:
-            return  # what it acknowledged is lost here: it must not help to elect a leader without it
+        if message.kind in _VOTE_REQUESTS and (message.log_term, message.index) < self.stable.store.lost:
+            return  # a member that has lost entries votes as it would with them (section 5.4.1)
         try:
             self.core.step(message)
         except (LogDamaged, FsError, FatalDiskError) as error:
@@ -212,7 +213,7 @@ class Node:
     def entries_lost(self, peer: int) -> None:
         """``peer``'s disk lost entries that it had acknowledged: what it acknowledged counts for nothing from here on.
 
-        It does not vote before it has them again, so that nobody is elected who lacks what it once confirmed.
+        It votes for nobody who lacks what it once confirmed.
         """
         if self.role is Role.LEADER and peer in self.core.progress:
             log.warning("a member lost entries: sending them again", member=peer)
@@ -276,8 +277,7 @@ class Node:
         self._catch_up()
         self._hooks.tick()
         self._flush_held()
-        if self.stable.store.damaged and self.role is Role.FOLLOWER:
-            return  # never campaigns; its leader's messages need no ticks
+        self.core.may_campaign = not self.stable.store.damaged
         self.core.tick()
         if self._campaign_in:
             self._campaign_in -= 1
@@ -424,6 +424,7 @@ class Node:
             log.warning("a change of membership was not possible", index=entry.index, reason=str(invalid))
             return
         self.stable.set_conf(conf, change)
+        self._flush_held()  # who does not know that this is committed asks the voters of before, which may not suffice
         log.info("membership changed", voters=conf.voters, learners=conf.learners, outgoing=conf.outgoing)
         self._hooks.members()
 

@@ -94,7 +94,8 @@ class Peers:
         self.member = member
         self.incarnation = incarnation
         self.pins = pins
-        self.first: Optional[ConfState] = None  # the membership that the group began with, as far as known
+        self.first: Optional[ConfState] = None  # what the group began with; empty: it has, and nobody knows with what
+        self.joins = False  # this member was not there when the group began, as others have told
         self.peers: dict[int, Peer] = {}
         self.own: Optional[Member] = None
         for other in members:
@@ -108,6 +109,7 @@ class Peers:
         self._node: Optional[Steps] = None
         self._source: Optional[SnapshotSource] = None
         self._receiver: Optional[Receiver] = None
+        self._later: Callable[[int], bool] = lambda member: False
         self._lost = False
         self._tasks = Tasks()
         self._met: set[int] = set()  # peers that greeted back, in this run
@@ -124,10 +126,13 @@ class Peers:
         server.register(methods[StateDigest], self._on_digest)
 
     def attach(
-        self, node: Steps, first: ConfState, *, source: SnapshotSource, receiver: Receiver, lost: bool = False
+        self, node: Steps, first: ConfState, *, later: Callable[[int], bool], source: SnapshotSource,
+        receiver: Receiver, lost: bool,
     ) -> None:
-        """From now on this member has a log, which began with ``first``, and takes part. ``lost``: it lost entries."""
-        self._node, self.first, self._source, self._receiver, self._lost = node, first, source, receiver, lost
+        """From now on this member has a log, which began with ``first``, and takes part. ``later``: whether a member is
+        no founder. ``lost``: this one lost entries."""
+        self._node, self.first, self._source, self._receiver = node, first, source, receiver
+        self._later, self._lost = later, lost
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the connections and introduce this member until cancelled. Raises where a peer says it was wiped."""
@@ -177,15 +182,10 @@ class Peers:
         One without a log does not begin one before: a peer might know its id by another incarnation, that is, as a
         member that has lost its data. A founder has to hear that from everybody. Of a later one most know: they have
         its incarnation from the log since it became a voter. And it has to begin with the membership that the others
-        began with (``first``), which is its own configuration if none has one; a later one with none at all.
+        began with (``first``), which is its own configuration if none has a log; a later one with none at all.
         """
         while not (self.has_met_most if self.joins else self.has_met_all):
             await self._meeting.wait()
-
-    @property
-    def joins(self) -> bool:
-        """Whether this member was not there when the group began, as far as others have told."""
-        return self.first is not None and self.member not in (*self.first.voters, *self.first.learners)
 
     @property
     def has_met_most(self) -> bool:
@@ -225,8 +225,9 @@ class Peers:
         if reply.known != self.incarnation:
             raise Wiped(self.member, peer.member.name)
         known = self.pins.pin(peer.member.id, reply.incarnation)
-        if self.first is None:
+        if reply.first is not None and (self.first is None or not self.first.voters):
             self.first = reply.first
+        self.joins |= reply.later
         self._met.add(peer.member.id)
         self._meeting.set()
         self._meeting = trio.Event()
@@ -245,8 +246,8 @@ class Peers:
         known = self.pins.pin(greet.sender, greet.incarnation)
         if greet.lost and known == greet.incarnation and self._node is not None:
             self._node.entries_lost(greet.sender)
-        first = self.first if self._node is not None and self.first is not None and self.first.voters else None
-        call.reply(GreetReply(self.member, self.incarnation, known, first))
+        first = self.first if self._node is not None else None
+        call.reply(GreetReply(self.member, self.incarnation, known, first, self._later(greet.sender)))
 
     def _introduce(self, greet: Greet) -> None:
         """Somebody whose addition has not reached this member: it may lead by now, and be the one to bring the news."""

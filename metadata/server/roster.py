@@ -64,6 +64,12 @@ def following(directory: Directory, change: ConfChange, before: ConfState, after
     return Directory(records, highest)
 
 
+def came_later(member: int, directory: Directory, conf: ConfState) -> bool:
+    """Whether somebody who asks to take part is no founder: the log has introduced it, or has yet to."""
+    introduced = any(record.member == member for record in directory.members)
+    return introduced or bool(conf.voters) and member not in members_of(conf)
+
+
 def roster(configured: Iterable[Member], directory: Directory, conf: ConfState) -> dict[int, Member]:
     """All members by number. Those of cluster.toml where no membership is known yet (nobody is in ``conf``)."""
     found = {member.id: member for member in configured}

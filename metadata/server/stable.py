@@ -199,14 +199,15 @@ def _directory_of(state: Tables) -> Directory:
     return Directory() if value is None else decode_directory(value)
 
 
-def applied_of(state: Tables | SnapshotView) -> Applied:
-    """Return what a state says of the last entry that it holds."""
-    raw = state.get(APPLIED_KEY)
-    return decode_applied(raw) if raw is not None else Applied()
+def committed_of(state: Tables | SnapshotView) -> SnapshotMeta | None:
+    """Name a state by the last entry that it holds and its membership; None for one that was never begun."""
+    raw_conf, raw = state.get(CONF_KEY), state.get(APPLIED_KEY)
+    if raw_conf is None:
+        return None
+    applied = decode_applied(raw) if raw is not None else Applied()
+    return SnapshotMeta(applied.index, applied.term, _decode_conf(raw_conf))
 
 
 def meta_of(state: Tables | SnapshotView, store: LogStore) -> SnapshotMeta:
-    """Name a state: the applied index in it, and its membership; a new state has the log's first one."""
-    applied, raw_conf = applied_of(state), state.get(CONF_KEY)
-    conf = _decode_conf(raw_conf) if raw_conf is not None else store.initial_state()[1]
-    return SnapshotMeta(applied.index, applied.term, conf)
+    """As ``committed_of``; a new state has the first membership of the log."""
+    return committed_of(state) or SnapshotMeta(0, 0, store.initial_state()[1])

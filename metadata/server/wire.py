@@ -44,12 +44,14 @@ class Greet(msgspec.Struct, frozen=True, array_like=True):
 class GreetReply(msgspec.Struct, frozen=True, array_like=True):
     """``known`` is the incarnation that the answering member remembers of the sender: where it differs, the sender
     was wiped and may not take part under this id. ``first`` is the membership that the group began with, None where
-    the answering member has no log yet: a log must begin with the same one everywhere."""
+    the answering member has no log yet, empty where its log does not tell: a log begins with the same one everywhere,
+    or with none. ``later``: the sender is known to be no founder."""
 
     member: int
     incarnation: bytes
     known: bytes
     first: Optional[ConfState] = None
+    later: bool = False
 
 
 class OfferSnapshot(msgspec.Struct, frozen=True, array_like=True):

@@ -6,6 +6,7 @@
     IDENTITY    who this is; written last, so its presence means that the rest was created completely
     log/        the Raft log (``log.py``)
     state/      the applied state (``engine_lmdb.py``)
+    damaged/    a state that was found damaged, until a start finds all well again
     incoming    a snapshot on its way in (``snapshot.py``)
 
 A member's number is never given twice. A member whose directory was lost comes back under a new number, as a learner:
@@ -62,6 +63,11 @@ class MemberDirectory:
     def state_path(self) -> str:
         """Where the applied state is."""
         return f"{self.path}/state"
+
+    @property
+    def damaged_state_path(self) -> str:
+        """Where a state that was found damaged is set aside."""
+        return f"{self.path}/damaged"
 
     @property
     def spool_path(self) -> str:

@@ -218,9 +218,14 @@ class LogStore:
     def damaged(self) -> bool:
         """Whether entries that this member may have acknowledged are lost and not yet durable again.
 
-        Then it must not vote and not campaign, even after a restart.
+        Then it must not campaign, nor vote for who has less than ``lost``, even after a restart.
         """
         return self._lost != (0, 0)
+
+    @property
+    def lost(self) -> tuple[int, int]:
+        """Term and index at which the log had ended, while it is ``damaged``; else zeros."""
+        return self._lost
 
     def lacks(self, applied: SnapshotMeta) -> bool:
         """Whether anything is lost here that the applied state does not hold either."""
@@ -301,15 +306,23 @@ class LogStore:
         """Whether all entries that there ever were are here, with the first membership."""
         return self._index.first == 1 and self._mark.snapshot.index == 0
 
+    @property
+    def first_conf(self) -> ConfState:
+        """The membership that the group began with; an empty one where this log does not tell."""
+        return self._mark.snapshot.conf if self._mark.snapshot.index == 0 else ConfState()
+
     def lose_all(self) -> None:
         """The state that this log continues is lost: let go of every entry, durably, as where the disk lost them. So
-        this member is ``damaged`` until others have brought it a state and what it had acknowledged."""
+        this member is ``damaged`` until others have brought it a state and what it had acknowledged.
+
+        The membership goes too: entries from the first on would change one that they have changed already."""
         writer = self._ready()
         hard, mark, index = self._hard, self._mark, self._index
         lost_term, lost_index = max((mark.lost_term, mark.lost_index), (index.last_term, index.last))
         self._index = LogIndex(0, 0)
         self._batches.clear()
         self._hard = HardState(hard.term + 1, 0, 0)  # a new term, as after a loss: the leader has to look again
+        self._conf = ConfState()
         self._put_mark(writer, Mark(SnapshotMeta(0, 0, self._conf), 1, 0, True, lost_index, lost_term))
         self._obsolete = True
         self.sync()

@@ -284,6 +284,11 @@ def the_log_is_cut_behind_a_state_that_is_not_durable() -> Sequence[_Patch]:
     return [patch.object(Stable, "commit", commit)]
 
 
+@weakening(_all(_members(3), _trouble(flip=12.0, partition=4.0, heal=2.0, campaign=4.0)))
+def lost_entries_do_not_count_in_a_vote() -> Sequence[_Patch]:
+    return [patch.object(LogStore, "lost", (0, 0))]
+
+
 # --- the state ----------------------------------------------------------------------------------------------------
 
 

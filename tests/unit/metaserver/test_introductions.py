@@ -6,7 +6,6 @@ from typing import Any
 
 import trio
 
-from metadata.raft.messages import ConfState
 from metadata.server.peers import Peers
 from metadata.server.wire import CATALOGUE
 from node.host.cluster import Member
@@ -92,10 +91,8 @@ async def test_a_newcomer_begins_when_it_has_met_most_and_a_founder_when_it_has_
     async with trio.open_nursery() as nursery:
         world = World(nursery)
         founder = await world.start(1, 1, 2, 3)
+        founder._later = lambda number: number == 4
         newcomer = await world.start(4, 1, 2, 3, 4)
-        for peers in (founder, newcomer):
-            peers.first = ConfState((1, 2, 3))
-        assert newcomer.joins and not founder.joins
         await world.start(2, 1, 2, 3, 4)
         await met(newcomer, 1)
         await met(newcomer, 2)

@@ -54,6 +54,10 @@ class Running:
         await self.ended.wait()
 
 
+def _member(number: int) -> Member:
+    return Member(id=number, name=f"metadata-{number}", address=f"ipc://m{number}", peer_address=f"ipc://p{number}")
+
+
 class World:
     """Members of one cluster, started and ended one by one."""
 
@@ -62,6 +66,7 @@ class World:
     ) -> None:
         self.path = path
         self.trailing = trailing
+        self.trailings: dict[int, int] = {}  # of members that keep another number of entries
         self.transport = MemoryTransport()
         self.disks: dict[int, Disk] = {}
         self.running: dict[int, Running] = {}
@@ -71,10 +76,7 @@ class World:
             cluster_id=CLUSTER_ID,
             transport="ipc",
             replicas=replicas,
-            members=tuple(
-                Member(id=n, name=f"metadata-{n}", address=f"ipc://m{n}", peer_address=f"ipc://p{n}")
-                for n in range(1, members + 1)
-            ),
+            members=tuple(map(_member, range(1, members + 1))),
             servers=tuple(
                 ChunkServer(name=f"storage-{n}", address=f"ipc://s{n}") for n in range(1, servers + 1)
             ),
@@ -89,7 +91,7 @@ class World:
             self.transport,
             self.disks.get(number, RealDisk()),
             wall_ns=lambda: self.wall_ns,
-            trailing=self.trailing,
+            trailing=self.trailings.get(number, self.trailing),
         )
 
     async def start(self, *numbers: int) -> None:
@@ -101,6 +103,34 @@ class World:
             self.nursery.start_soon(running.run, events[-1])
         for event in events:
             await event.wait()
+
+    async def connect(self, member: Member) -> None:
+        connection = Connection(self.transport, member.address, api.CATALOGUE, cluster_id=self.config.cluster_id_bytes)
+        await self.nursery.start(connection.run)
+        self.connections[member.id] = connection
+
+    async def add(self, number: int) -> None:
+        """Add a learner, as ``fusefs member add`` does. It is not started."""
+        member = _member(number)
+        reply = await self.ask(api.ChangeMembers("add", member.name, member.address, member.peer_address))
+        assert reply.member == number
+        self.config = msgspec.structs.replace(self.config, members=(*self.config.members, member))
+        await self.connect(member)
+
+    async def promote(self, number: int) -> None:
+        await self.ask(api.ChangeMembers("promote", _member(number).name))
+
+    async def remove(self, number: int) -> None:
+        """Remove a member, as ``fusefs member remove`` does."""
+        try:
+            await self.ask(api.ChangeMembers("remove", _member(number).name))
+        except FsError as error:
+            if error.code is not Code.NOT_FOUND:  # the first answer was lost
+                raise
+        left = tuple(member for member in self.config.members if member.id != number)
+        self.config = msgspec.structs.replace(self.config, members=left)
+        if number in self.running:
+            await self.running[number].stop()
 
     def __getitem__(self, number: int) -> MetadataMember:
         return self.running[number].member
@@ -154,10 +184,7 @@ async def world(path: Path, members: int = 1, *, start: bool = True, **options: 
     async with trio.open_nursery() as nursery:
         made.nursery = nursery
         for member in made.config.members:
-            connection = made.connections[member.id] = Connection(
-                made.transport, member.address, api.CATALOGUE, cluster_id=made.config.cluster_id_bytes
-            )
-            await nursery.start(connection.run)
+            await made.connect(member)
         if start:
             await made.start(*made.connections)
         yield made

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from metadata.raft.core import Role
 from metadata.store.scan import segment_numbers, segment_path
 from metadata.store.disk import RealDisk
 from node.host.exitcodes import Exit, exit_code
+from node.host.seal import seal_path
 from node.wire.errors import FsError
 from tests.unit.metaserver.world import Session, World, make, world
 
@@ -49,17 +51,19 @@ async def test_a_member_that_lost_entries_fetches_them_again(tmp_path: Path, par
         assert isinstance(await session.look(b"more"), api.AttrResult)
 
 
-async def test_a_member_that_lost_entries_elects_nobody(tmp_path: Path) -> None:
+async def test_a_member_that_lost_entries_elects_nobody_who_lacks_them(tmp_path: Path) -> None:
     async with world(tmp_path, 3) as made:
         session = await Session.open(made)
-        for index in range(20):
-            await session.do(make(b"%d" % index))
         leader = await made.leader()
         victim, other = (number for number in (1, 2, 3) if number != leader)
+        await made.running[other].crash()
+        for index in range(20):
+            await session.do(make(b"%d" % index))
         for number in (victim, leader):
             await made.running[number].crash()
-        damage(made, victim, 0.5)
-        await made.start(victim)
+        damage(made, victim, 0.1)  # what is left of its log is less than the other one has
+        shutil.rmtree(made.path / f"metadata-{victim}" / "state")
+        await made.start(victim, other)
         survivor, lost = made[other].node, made[victim].node
         assert survivor is not None and lost is not None and lost.stable.store.damaged
         ticks = survivor.ticker.ticks
@@ -68,6 +72,43 @@ async def test_a_member_that_lost_entries_elects_nobody(tmp_path: Path) -> None:
         await made.start(leader)
         await made.leader(leader, other)
         await made.until(lambda: not lost.stable.store.damaged, 10)
+        assert isinstance(await session.look(b"19"), api.AttrResult)
+
+
+async def agreed(made: World) -> None:
+    """Wait until the members that run have applied all there is."""
+    leader = made[await made.leader()].node
+    assert leader is not None
+    members = [running.member for running in made.running.values() if not running.ended.is_set()]
+    await made.until(lambda: all(one.node and one.node.stable.applied == leader.core.log.last for one in members))
+
+
+async def compacted(made: World, *numbers: int) -> Session:
+    """Make names until the logs of these members have lost their beginnings."""
+    session = await Session.open(made)
+    for index in range(40):
+        await session.do(make(b"%d" % index))
+    await made.until(lambda: all((node := made[n].node) and node.stable.store.first_index() > 1 for n in numbers))
+    await agreed(made)
+    return session
+
+
+async def crash_all(made: World) -> None:
+    for running in made.running.values():
+        running.scope.cancel()
+    for running in made.running.values():
+        await running.ended.wait()
+
+
+async def test_two_members_that_lost_something_elect_the_third(tmp_path: Path) -> None:
+    async with world(tmp_path, 3, trailing=5) as made:
+        session = await compacted(made, 1, 2, 3)
+        await crash_all(made)
+        cut_off(made, 1)
+        cut_off(made, 2)
+        await made.start(1, 2, 3)
+        assert isinstance(await session.look(b"39"), api.AttrResult)
+        await agreed(made)
 
 
 def cut_off(made: World, number: int) -> None:
@@ -101,7 +142,7 @@ async def test_a_lost_state_of_the_only_member_is_said_in_one_line(tmp_path: Pat
         content = state.read_bytes()
         state.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
         for what in ("has changed since .*remove .*-seal beside it.*", "has lost its end"):
-            with pytest.raises(FsError, match=f"{what}, and no other member has one") as refused:
+            with pytest.raises(FsError, match=f"{what}, and no other voter has one") as refused:
                 with made[1]._opened():
                     pass
             assert exit_code(refused.value) is Exit.INTEGRITY
@@ -109,6 +150,75 @@ async def test_a_lost_state_of_the_only_member_is_said_in_one_line(tmp_path: Pat
         state.write_bytes(content)
         await made.start(1)
         assert isinstance(await session.look(b"39"), api.AttrResult)
+
+
+async def test_the_only_voter_gives_nothing_up_for_a_learner(tmp_path: Path) -> None:
+    async with world(tmp_path, 1, trailing=5) as made:
+        session = await compacted(made, 1)
+        await made.add(2)
+        await made.running[1].stop()
+        seal = change(made, 1)
+        with pytest.raises(FsError, match="no other voter has one"), made.make(1)._opened():
+            pass
+        seal.unlink()
+        await made.start(1)
+        assert isinstance(await session.look(b"39"), api.AttrResult)
+
+
+def change(made: World, number: int) -> Path:
+    """Change the file of a sealed state, but nothing that it holds; return the seal."""
+    (state,) = (made.path / f"metadata-{number}" / "state").glob("*.mdb")
+    os.truncate(state, state.stat().st_size + 4096)
+    return seal_path(state)
+
+
+async def test_a_state_can_be_put_back_where_all_were_found_damaged(tmp_path: Path) -> None:
+    async with world(tmp_path, 3, trailing=5) as made:
+        session = await compacted(made, 1, 2, 3)
+        await made.until(lambda: not any(made[n].statistics()["state_uncommitted"] for n in (1, 2, 3)))
+        await crash_all(made)
+        seals = [change(made, number) for number in (1, 2, 3)]
+        await made.start(1, 2, 3)
+        await made.running[1].stop()
+        shutil.rmtree(tmp_path / "metadata-1" / "state")
+        (tmp_path / "metadata-1" / "damaged").rename(tmp_path / "metadata-1" / "state")
+        seals[0].unlink()
+        await made.start(1)
+        assert isinstance(await session.look(b"39"), api.AttrResult)
+        await agreed(made)
+        assert (tmp_path / "metadata-2" / "damaged").exists()
+        await made.running[2].stop()
+        await made.start(2)
+        assert not (tmp_path / "metadata-2" / "damaged").exists()
+
+
+async def test_changes_of_membership_are_not_made_twice_for_a_lost_state(tmp_path: Path) -> None:
+    """The leader's log still has all entries; to apply them to the membership of today would make another state."""
+    async with world(tmp_path, 3, start=False) as made:
+        made.trailings[1] = 5
+        await made.start(1, 2, 3)
+        await made.add(4)
+        await made.remove(2)
+        await compacted(made, 1)
+        await made.running[1].crash()
+        cut_off(made, 1)
+        await made.start(1)
+        assert (node := made[1].node) is not None and not node.stable.conf.voters
+        await agreed(made)
+        assert len({node.machine.digest() for number in (1, 3) if (node := made[number].node)}) == 1
+
+
+async def test_a_dead_member_is_replaced_when_no_founder_is_left(tmp_path: Path) -> None:
+    """Nobody can tell the newcomer with whom the group began; it must not wait for the dead one as a founder would."""
+    async with world(tmp_path, 1) as made:
+        for number in (2, 3, 4):
+            if number == 4:
+                await agreed(made)
+                await made.running[1].crash()
+            await made.add(number)
+            await made.start(number)
+            await agreed(made)
+            await made.promote(number)
 
 
 async def test_a_member_that_lost_its_state_takes_it_from_the_others(tmp_path: Path) -> None:

@@ -1,0 +1,149 @@
+"""A member's start: open log and state, and decide what becomes of one that is damaged.
+
+Nothing is given up that only this member has. Who counts as another one is asked of the membership on disk, because a
+cluster.toml may be out of date, and names learners too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+
+from metadata.raft import membership
+from metadata.raft.messages import ConfState, EntryKind, SnapshotMeta
+from metadata.server.stable import Stable, committed_of
+from metadata.store.disk import Disk
+from metadata.store.engine_lmdb import LmdbEngine
+from metadata.store.layout import MemberDirectory
+from metadata.store.log import LogStore
+from metadata.store.newest import go_on_without
+from metadata.store.replay import Damaged
+from node.host.cluster import ClusterConfig
+from node.host.logging import get_logger
+from node.wire.errors import Code, FsError
+
+log = get_logger(__name__)
+
+
+class Recovery:
+    """One start of the member in ``directory``."""
+
+    def __init__(self, disk: Disk, directory: MemberDirectory, config: ClusterConfig) -> None:
+        self._disk = disk
+        self._directory = directory
+        self._config = config
+        self._own = directory.identity.member
+
+    def open(self, trailing: int) -> Stable:
+        """Return log and state, in step and durable. STATE_DAMAGED where something is lost that nobody can bring back.
+        What others can is marked as lost (``LogStore.damaged``)."""
+        options = self._config.metadata
+        with ExitStack() as failed:
+            store = self._log()
+            failed.callback(store.close)
+            engine = self._state(store)
+            failed.callback(engine.close)
+            stable = Stable(
+                store, engine, commit_entries=options.commit_entries, commit_s=options.commit_interval,
+                trailing=trailing, own=self._own,
+            )  # fmt: skip
+            failed.pop_all()
+        log.info("recovered", applied=stable.applied, last=store.last_index(), voters=stable.conf.voters)
+        return stable
+
+    def _alone_in(self, conf: ConfState) -> bool:
+        return {*conf.voters, *conf.outgoing} == {self._own}
+
+    # --- the log ---------------------------------------------------------------------------------------------
+
+    def _log(self) -> LogStore:
+        """The only voter goes on with a damaged log where its state holds all that there ever was."""
+        try:
+            return self._open_log(sole_voter=True)
+        except Damaged as damage:
+            state = self._committed()
+            if self._alone_in(state.conf) if state is not None else len(self._config.members) == 1:
+                if damage.offset < 0:
+                    damage.detail += f"; {go_on_without(self._directory.log_path)}"
+                if state is None or damage.last == (0, 0) or (state.term, state.index) < damage.last:
+                    raise
+                log.warning("the log is damaged, and begins anew: the state has everything", reason=damage.detail)
+            elif damage.last == (0, 0):
+                damage.detail += "; remove this member from the cluster and add a new one"
+                raise
+            else:
+                log.error("the log lost entries: this member does not lead before it has them again", reason=damage)
+        return self._open_log(sole_voter=False)
+
+    def _open_log(self, *, sole_voter: bool) -> LogStore:
+        path, cluster_id = self._directory.log_path, self._directory.identity.cluster_id
+        return LogStore.open(self._disk, path, cluster_id=cluster_id, sole_voter=sole_voter)
+
+    def _committed(self) -> SnapshotMeta | None:
+        """Return what the state holds, None where it is damaged or gone."""
+        try:
+            engine = self._open_begun_state()
+        except FsError as error:
+            if error.code is not Code.STATE_DAMAGED:
+                raise
+            return None
+        try:
+            return committed_of(engine)
+        finally:
+            engine.close()
+
+    # --- the state -------------------------------------------------------------------------------------------
+
+    def _state(self, store: LogStore) -> LmdbEngine:
+        """One that is damaged or gone is made anew: from the log where that has everything, else by the others."""
+        try:
+            engine = self._open_state() if store.whole else self._open_begun_state()
+        except FsError as error:
+            if error.code is not Code.STATE_DAMAGED:
+                raise
+            log.error("the state is damaged", reason=error.detail)
+            if not store.whole and any(map(self._alone_in, _memberships(store))):
+                error.detail += ", and no other voter has one"
+                raise
+            return self._state_anew(store)
+        if not store.damaged:
+            self._disk.remove_directory(self._directory.damaged_state_path)
+        return engine
+
+    def _state_anew(self, store: LogStore) -> LmdbEngine:
+        """The damaged one is kept until a start finds all well: what has befallen it may have befallen the others too.
+        It goes first, so that a crash in between leaves a state that is gone, and a log that says so."""
+        directory = self._directory
+        if self._disk.exists(directory.state_path):
+            self._disk.remove_directory(directory.damaged_state_path)
+            self._disk.rename(directory.state_path, directory.damaged_state_path)
+            self._disk.sync_directory(directory.path)
+        if not store.whole:
+            log.warning("this member takes its state anew from the others, and does not lead before it has it")
+            store.lose_all()
+        return self._open_state()
+
+    def _open_begun_state(self) -> LmdbEngine:
+        if self._disk.exists(self._directory.state_path):
+            engine = self._open_state()
+            if committed_of(engine) is not None:
+                return engine
+            engine.close()
+        raise FsError(Code.STATE_DAMAGED, f"{self._directory.state_path}: the state is gone")
+
+    def _open_state(self) -> LmdbEngine:
+        return LmdbEngine(self._disk, self._directory.state_path, map_bytes=self._config.metadata.map_bytes)
+
+
+def _memberships(store: LogStore) -> Iterator[ConfState]:
+    """Yield each membership that may be in force, by the log alone: the last that is committed, and those behind it."""
+    hard, first = store.initial_state()
+    conf = membership.restore(first)
+    for index in range(store.snapshot().index + 1, store.last_index() + 1):
+        (entry,) = store.entries(index, index + 1, 0)
+        if entry.kind == EntryKind.CONF:
+            if index > hard.commit:
+                yield conf.state()
+            with suppress(membership.ConfChangeInvalid):
+                conf = membership.change(conf, membership.decode_change(entry.data))
+    yield conf.state()
