@@ -1,0 +1,346 @@
+"""Seeded lives of whole members, with their directories, LMDB and greetings: what the simulator leaves out.
+
+Members are added, promoted and removed, stopped, killed and cut off; their disks run full, fail a sync, or read nothing
+for a moment; and all but one may find their logs or their states damaged. Each life has only some of these, so
+that what is rare in the mix of all is common in one (Groce et al., "Swarm Testing", 2012).
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from typing import Any
+from unittest import mock
+
+import pytest
+import trio
+
+from metadata import api
+from metadata.server.node import Node
+from metadata.server.roster import members_of
+from metadata.store.disk import FatalDiskError, File, RealDisk
+from metadata.store.scan import segment_numbers, segment_path
+from node.host.cluster import Member
+from node.wire.errors import Code, FsError
+from node.wire.types import Buffer
+from tests.harness import LONG, seed
+from tests.seeded import run_seeded
+from tests.unit.metaserver.world import Running, Session, World, make, world
+
+LIVES = 1000 if LONG else 12
+STEPS = 30
+MEMBERS_MAX = 5
+SETTLE_S = 90.0
+INJECTED = "injected"
+
+
+class MoodyDisk(RealDisk):
+    """Real files that are never synced, because no power fails here; what the fields say fails."""
+
+    def __init__(self) -> None:
+        self.full = self.blind = self.broken = False
+
+    def open(self, path: str, *, create: bool = False) -> File:
+        return MoodyFile(self, super().open(path, create=create))
+
+    def sync_directory(self, path: str) -> None:
+        self.sync()
+
+    def free_bytes(self, path: str) -> int:
+        return 0 if self.full else 1 << 40
+
+    def sync(self) -> None:
+        if self.broken:
+            raise FatalDiskError(INJECTED)
+
+    def refuse(self, when: bool, code: Code) -> None:
+        if when:
+            raise FsError(code, INJECTED)
+
+
+class MoodyFile:
+    def __init__(self, disk: MoodyDisk, file: File) -> None:
+        self._disk, self._file = disk, file
+        self.truncate, self.size, self.close = file.truncate, file.size, file.close
+
+    def pread(self, length: int, offset: int) -> bytes:
+        self._disk.refuse(self._disk.blind, Code.IO)
+        return self._file.pread(length, offset)
+
+    def pwrite(self, data: Buffer, offset: int) -> None:
+        self._disk.refuse(self._disk.full and offset + len(data) > self.size(), Code.NO_SPACE)
+        self._file.pwrite(data, offset)
+
+    def allocate(self, size: int) -> None:
+        self._disk.refuse(self._disk.full and size > self.size(), Code.NO_SPACE)
+        self._file.truncate(max(size, self.size()))
+
+    def datasync(self) -> None:
+        self._disk.sync()
+
+
+class Life:
+    """``made``: the names that were acknowledged."""
+
+    def __init__(self, number: int, made: World) -> None:
+        self.rng = Random(number)
+        self.world = made
+        self.disks = {number: MoodyDisk() for number in range(1, STEPS + MEMBERS_MAX)}
+        made.disks.update(self.disks)
+        made.trailings.update({number: self.rng.choice((1, 5, 50_000)) for number in self.disks})
+        self.made: list[bytes] = []
+        self.names = 0
+
+    async def live(self) -> None:
+        kinds: list[Callable[[], Awaitable[None]]] = [
+            self.wait, self.end_one, self.end_one, self.end_all, self.revive, self.revive, self.cut, self.fill,
+            self.blind, self.break_disk, self.mend, self.transfer, self.add, self.promote, self.remove, self.replace,
+            self.rot, self.rot,
+        ]  # fmt: skip
+        kinds = [self.write, self.revive, *self.rng.sample(kinds, self.rng.randrange(2, len(kinds)))]
+        await self.revive()
+        await self.write()
+        for _ in range(STEPS):
+            step = self.rng.choice(kinds)
+            self.say(step.__name__)
+            await step()
+        await self.settle()
+        await self.check()
+        await self.end_all()
+        await self.settle()
+        await self.check()
+
+    def say(self, what: str) -> None:
+        print(f"{trio.current_time():8.2f} {what}")
+
+    # --- processes --------------------------------------------------------------------------------------------
+
+    def any_member(self) -> Member:
+        member = self.rng.choice(self.world.config.members)
+        self.say(f"  {member.id}")
+        return member
+
+    def node(self, number: int) -> Node | None:
+        running = self.world.running.get(number)
+        return None if running is None or running.ended.is_set() else running.member.node
+
+    async def start(self, member: Member) -> None:
+        made = self.world
+        try:
+            whole = made.make(member.id)
+        except (FsError, FatalDiskError) as error:
+            assert INJECTED in str(error)
+            return
+        running = made.running[member.id] = Running(whole)
+        started = trio.Event()
+        made.nursery.start_soon(self.serve, running, started)
+        await started.wait()
+
+    async def serve(self, running: Running, started: trio.Event) -> None:
+        """A member may end of what its disk refuses; of nothing else."""
+        number = running.member.place.own.id
+        try:
+            await running.run(started)
+        except* FsError as errors:
+            self.say(f"  {number} ends: {errors!r}")
+            if errors.subgroup(lambda error: isinstance(error, FsError) and INJECTED not in error.detail):
+                raise
+
+    async def end(self, number: int) -> None:
+        running = self.world.running.get(number)
+        if running is not None:
+            await (running.stop() if self.rng.random() < 0.5 else running.crash())
+
+    async def end_one(self) -> None:
+        await self.end(self.any_member().id)
+
+    async def end_all(self) -> None:
+        for member in self.world.config.members:
+            await self.end(member.id)
+
+    async def revive(self) -> None:
+        for member in self.world.config.members:
+            running = self.world.running.get(member.id)
+            if running is None or running.ended.is_set():
+                await self.start(member)
+
+    # --- work and weather -------------------------------------------------------------------------------------
+
+    async def write(self) -> None:
+        with trio.move_on_after(5), suppress(FsError):
+            session = await Session.open(self.world)
+            for _ in range(self.rng.choice((1, 3, 12))):
+                self.names += 1
+                name = b"%d" % self.names
+                if isinstance((await session.do(make(name)))[0], api.Made):
+                    self.made.append(name)
+            await self.world.ask(api.CloseSession(session.ident))
+
+    async def wait(self) -> None:
+        await trio.sleep(self.rng.choice((0.05, 1.2, 3)))
+
+    async def cut(self) -> None:
+        self.world.transport.cut(self.any_member().peer_address)
+
+    async def fill(self) -> None:
+        self.disks[self.any_member().id].full = True
+
+    async def blind(self) -> None:
+        self.disks[self.any_member().id].blind = True
+
+    async def break_disk(self) -> None:
+        self.disks[self.any_member().id].broken = True
+
+    async def mend(self) -> None:
+        for member in self.world.config.members:
+            self.world.transport.heal(member.peer_address)
+        for disk in self.disks.values():
+            disk.full = disk.blind = disk.broken = False
+
+    # --- the operator -----------------------------------------------------------------------------------------
+
+    async def insist(self, change: Callable[[int], Awaitable[None]], number: int) -> None:
+        """Until it is made or refused; with everything well, if it takes that."""
+        for _ in range(3):
+            with trio.move_on_after(5):
+                try:
+                    return await change(number)
+                except FsError as error:
+                    self.say(f"  {error}")
+                    if error.code is not Code.NO_SPACE:
+                        return None
+            await self.mend()
+            await self.revive()
+        raise AssertionError(f"no answer to {change.__name__} {number}")
+
+    async def transfer(self) -> None:
+        with trio.move_on_after(3), suppress(FsError):
+            await self.world.ask(api.ChangeMembers("transfer", self.any_member().name))
+
+    async def add(self) -> None:
+        if len(self.world.config.members) < MEMBERS_MAX:
+            await self.insist(self.world.add, max(self.world.connections) + 1)
+
+    async def promote(self) -> None:
+        await self.insist(self.world.promote, self.world.config.members[-1].id)
+
+    async def remove(self) -> None:
+        await self.insist(self.world.remove, self.any_member().id)
+
+    async def replace(self) -> None:
+        await self.add()
+        await self.settle()
+        await self.promote()
+        await self.remove()
+
+    # --- rot --------------------------------------------------------------------------------------------------
+
+    async def rot(self) -> None:
+        """When all have everything: one member finds something damaged while the others go on, or several do after
+        everything has ended. One voter is spared."""
+        await self.settle()
+        members = self.world.config.members
+        node = self.node(members[0].id)
+        assert node is not None
+        spared = self.rng.choice(node.stable.conf.voters)
+        others = [member for member in members if member.id != spared]
+        victims = self.rng.sample(others, self.rng.randint(min(1, len(others)), len(others)))
+        if len(victims) == 1 and len(node.stable.conf.voters) > 2:
+            await self.end(victims[0].id)
+        else:
+            for running in self.world.running.values():
+                running.scope.cancel()
+            await self.end_all()
+        for member in victims:
+            damage = self.rng.choice((self.flip_log, self.flip_log, _cut_state, _remove_state, _remove_state_directory))
+            self.say(f"  {member.id} {damage.__name__}")
+            damage(self.world.path / member.name)
+
+    def flip_log(self, data: Path) -> None:
+        path = str(data / "log")
+        file = Path(segment_path(path, self.rng.choice(segment_numbers(RealDisk(), path))))
+        content = bytearray(file.read_bytes())
+        content[self.rng.randrange(len(content.rstrip(b"\0")))] ^= 1 << self.rng.randrange(8)
+        file.write_bytes(content)
+
+    # --- what must be -----------------------------------------------------------------------------------------
+
+    def agreed(self) -> bool:
+        nodes = [self.node(member.id) for member in self.world.config.members]
+        if not all(node is not None and not node.stable.store.damaged for node in nodes):
+            return False
+        here = [node for node in nodes if node is not None]
+        leaders = [node for node in here if node.settled]
+        return bool(leaders) and all(node.stable.applied == leaders[0].core.log.last for node in here)
+
+    async def settle(self) -> None:
+        """Everything is well from now on: all members come to have everything."""
+        await self.mend()
+        for _ in range(int(SETTLE_S / 0.25)):
+            await self.revive()
+            if self.agreed():
+                break
+            await trio.sleep(0.25)
+        else:
+            raise AssertionError(f"no agreement: {[self.describe(member.id) for member in self.world.config.members]}")
+        numbers = [member.id for member in self.world.config.members]
+        nodes = [node for node in map(self.node, numbers) if node is not None]
+        assert len({node.machine.digest() for node in nodes}) == 1
+        assert len({(node.stable.conf, node.stable.directory) for node in nodes}) == 1
+        assert members_of(nodes[0].stable.conf) == set(numbers)
+
+    def describe(self, number: int) -> object:
+        node = self.node(number)
+        return node and (number, node.role, node.core.term, node.stable.applied, node.core.log.last, node.stable.conf)
+
+    async def check(self) -> None:
+        session = await Session.open(self.world)
+        for name in self.made:
+            assert isinstance(await session.look(name), api.AttrResult), name
+        await self.world.ask(api.CloseSession(session.ident))
+
+
+def _cut_state(data: Path) -> None:
+    (state,) = (data / "state").glob("*.mdb")
+    os.truncate(state, 4096)
+
+
+def _remove_state(data: Path) -> None:
+    (state,) = (data / "state").glob("*.mdb")
+    state.unlink()
+
+
+def _remove_state_directory(data: Path) -> None:
+    shutil.rmtree(data / "state")
+
+
+async def _without_a_thread(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Simulated time would run away from one."""
+    await trio.sleep(0.05)
+    return function(*arguments)
+
+
+def live(number: int, path: Path) -> None:
+    random = Random(number)
+
+    async def main() -> None:
+        async with world(path, random.choice((1, 3, 3)), start=False) as made:
+            await Life(number, made).live()
+
+    path.mkdir()
+    with mock.patch("trio.to_thread.run_sync", _without_a_thread), mock.patch("random.SystemRandom", lambda: random):
+        run_seeded(number, main)
+    shutil.rmtree(path)
+
+
+@pytest.mark.timeout(3600 if LONG else 300)
+def test_lives(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    first = seed("lives of members")
+    for number in range(first, first + LIVES):
+        capsys.readouterr()  # only the story of the last one is of interest
+        print(f"SEED={number}")
+        live(number, tmp_path / "cluster")
