@@ -316,14 +316,16 @@ class LogStore:
         this member is ``damaged`` until others have brought it a state and what it had acknowledged.
 
         The membership goes too: entries from the first on would change one that they have changed already."""
-        writer = self._ready()
+        self.sync()
         hard, mark, index = self._hard, self._mark, self._index
         lost_term, lost_index = max((mark.lost_term, mark.lost_index), (index.last_term, index.last))
         self._index = LogIndex(0, 0)
         self._batches.clear()
         self._hard = HardState(hard.term + 1, 0, 0)  # a new term, as after a loss: the leader has to look again
         self._conf = ConfState()
-        self._put_mark(writer, Mark(SnapshotMeta(0, 0, self._conf), 1, 0, True, lost_index, lost_term))
+        self._mark = Mark(SnapshotMeta(0, 0, self._conf), 1, 0, False, lost_index, lost_term)
+        # As a base, of which there are two: no later record repeats the mark, and without it nothing would seem lost.
+        self._begin(encode_segment(self._next_number, self._cluster_id, Cut(0, 0, self._mark, 0, 0, self._hard), []))
         self._obsolete = True
         self.sync()
 

@@ -223,11 +223,11 @@ class _Walk:
         for segment in chain:
             number, at = segment.number, rec.FILE_HEADER_BYTES
             data = read_segment(disk, path, number)
-            stable = stable_end(data, number) if segment.newest and until is None else len(data)
+            stable = stable_end(data, number) if segment.newest and until is None else None
             for item in scan(data, segment):
                 if until is not None and (number, item.offset) >= until:
                     return
-                if self.cut is None and item.offset >= stable:
+                if self.cut is None and stable is not None and item.offset >= stable:
                     self.begin_tail(number, item.offset)
                 if isinstance(item, Hole):
                     self.hole(number, item.offset)

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from metadata.raft.messages import ConfState, Entry, HardState, SnapshotMeta
 from metadata.store.log import LogStore, reconcile
-from metadata.store.record import encode_file_header
-from metadata.store.replay import Damaged
+from metadata.store.record import RecordKind, encode_file_header
+from metadata.store.replay import Damaged, replay
 from metadata.store.scan import segment_numbers, segment_path
 from node.wire.errors import Code, FsError
 from tests.sim.disk import FaultDisk
@@ -363,3 +363,27 @@ def test_a_lost_base_does_not_resurrect_what_was_cut_before_it() -> None:
         disk.crash(Random(seed))
         log = reopen(disk)
         assert log.damaged and log.last_index() <= 2
+
+
+def test_no_flipped_bit_makes_a_member_forget_that_it_let_go_of_everything() -> None:
+    for offset in range(64, 400, 8):
+        disk = two_lives()
+        log = reopen(disk, sole_voter=False)
+        log.lose_all()
+        log.append(HardState(4, 2), [])
+        log.close()
+        disk.flip(segment_path("/log", segment_numbers(disk, "/log")[-1]), offset)
+        log = reopen(disk, sole_voter=False)
+        assert max(log.lost, (log.term(log.last_index()), log.last_index())) == (2, 10), offset
+
+
+def test_an_older_segment_that_was_cut_short_has_no_tail() -> None:
+    """Else all that follows is repeated as one, with its bases, which tell the next start of an earlier end."""
+    disk = two_lives()
+    log = reopen(disk)
+    log.append(HardState(3, 1), [Entry(1, 3)])  # nothing older is needed
+    log.close()
+    older = segment_numbers(disk, "/log")[-2]
+    disk.cut(segment_path("/log", older), 275)
+    found = replay(disk, "/log", CLUSTER)
+    assert found.damage is None and all(record.kind != RecordKind.BASE for record in found.tail)
