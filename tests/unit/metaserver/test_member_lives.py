@@ -20,6 +20,7 @@ import pytest
 import trio
 
 from metadata import api
+from metadata.server.member import PEERS
 from metadata.server.node import Node
 from metadata.server.roster import members_of
 from metadata.store.disk import FatalDiskError, File, RealDisk
@@ -256,13 +257,18 @@ class Life:
                 running.scope.cancel()
             await self.end_all()
         for member in victims:
-            damage = self.rng.choice((self.flip_log, self.flip_log, _cut_state, _remove_state, _remove_state_directory))
+            damage = self.rng.choice((self.flip_log, self.flip_peers, _cut_state, _remove_state, _remove_directory))
             self.say(f"  {member.id} {damage.__name__}")
             damage(self.world.path / member.name)
 
     def flip_log(self, data: Path) -> None:
         path = str(data / "log")
-        file = Path(segment_path(path, self.rng.choice(segment_numbers(RealDisk(), path))))
+        self.flip(Path(segment_path(path, self.rng.choice(segment_numbers(RealDisk(), path)))))
+
+    def flip_peers(self, data: Path) -> None:
+        self.flip(data / PEERS)
+
+    def flip(self, file: Path) -> None:
         content = bytearray(file.read_bytes())
         content[self.rng.randrange(len(content.rstrip(b"\0")))] ^= 1 << self.rng.randrange(8)
         file.write_bytes(content)
@@ -314,7 +320,7 @@ def _remove_state(data: Path) -> None:
     state.unlink()
 
 
-def _remove_state_directory(data: Path) -> None:
+def _remove_directory(data: Path) -> None:
     shutil.rmtree(data / "state")
 
 
