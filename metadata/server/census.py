@@ -8,7 +8,7 @@ CENSUS_BUSY_ROUNDS counts: what is under way comes and goes, what is missing sta
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from metadata.rows import View, live_copies
@@ -34,17 +34,22 @@ class Census:
 
     def __init__(self) -> None:
         self._held: dict[int, dict[int, GroupDigest]] = {}
+        self._current: set[int] = set()
         self._seen: dict[int, _Difference] = {}  # of groups whose members differed when last asked
         self.differing: set[int] = set()  # groups whose members differ, and keep so
 
     def asked(self, server: int, digests: Iterable[GroupDigest]) -> None:
         """Take a server's answer, which is about all groups."""
         self._held[server] = {digest.group: digest for digest in digests if digest.blocks}
+        self._current.add(server)
 
-    def forget(self, servers: Collection[int]) -> None:
-        """These servers are gone, with what they had."""
-        for server in servers:
-            self._held.pop(server, None)
+    def outdated(self, server: int) -> None:
+        """A server is gone, and may have taken more since it was asked. What it said still tells what is missing."""
+        self._current.discard(server)
+
+    def current(self, server: int) -> bool:
+        """Whether the server was asked, and is not ``outdated`` since."""
+        return server in self._current
 
     def known(self, server: int) -> bool:
         """Whether the server was ever asked."""

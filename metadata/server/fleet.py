@@ -185,11 +185,6 @@ def candidate_of(record: ServerRecord) -> Candidate:
     return Candidate(record.server, record.weight * max(record.capacity_bytes, 1), record.host, record.rack)
 
 
-def replacing(record: ServerRecord, servers: Sequence[ServerRecord]) -> list[ServerRecord]:
-    """The other stores that have answered at the address of this one."""
-    return [other for other in servers if other.address == record.address and other.server != record.server]
-
-
 def _spread(rooms: Sequence[int], copies: int) -> int:
     """How much fits with so many copies, each on another server. ``rooms``: the largest first, at least ``copies``."""
     share = sum(rooms) // copies

@@ -17,7 +17,7 @@ from metadata.balance import Move, slots
 from metadata.placement import Candidate
 from metadata.rows import DRAINING, OUT, View, joined, live_copies, readings, settled, vacancies
 from metadata.server.census import Census
-from metadata.server.fleet import Fleet, candidate_of, replacing
+from metadata.server.fleet import Fleet, candidate_of
 from metadata.server.orders import OrderBook
 from metadata.server.shares import Draws, Shares
 from metadata.state.command import SetServerState, SetTable, TableItem
@@ -59,8 +59,11 @@ class Healing:
         rows = slots([group.servers for group in volume.groups])
         for record in volume.servers:
             state, note = self._state(record, fleet, now_s, rows.get(record.server, 0))
-            if _returned(record, volume, fleet) and self._welcomed(record.server, volume):
-                state, note = "serving", ""
+            if _returned(record, volume, fleet):
+                if self._welcomed(record.server, volume):
+                    state, note = "serving", ""
+            elif record.note == "lost":
+                self.census.outdated(record.server)
             if (state, note) != (record.state, record.note):
                 found.append(SetServerState(record.server, state, note=note))
         return found
@@ -131,9 +134,9 @@ class Healing:
                     changed[number] = joined(group, server, volume.pg_epoch + 1)
 
     def _welcomed(self, server: int, volume: Volume) -> bool:
-        """Whether every row of which a server holds anything has it."""
+        """Whether every row of which a server holds anything has it. What else it holds is dropped from then on."""
         strangers = self.census.strangers(volume.groups)
-        return self.census.known(server) and all(stranger != server for stranger, _ in strangers)
+        return self.census.current(server) and all(stranger != server for stranger, _ in strangers)
 
     def _substitute(self, volume: Volume, view: View, shares: Shares, changed: dict[int, Group]) -> None:
         """Let substitutes join where copies or living members lack; those with the fewest living copies first."""
@@ -286,12 +289,12 @@ class Healing:
 
 
 def _returned(record: ServerRecord, volume: Volume, fleet: Fleet) -> bool:
-    """Whether a store that was taken for lost, because another one answered at its address, answers there again. It is
-    so where a disk was not mounted for a while."""
+    """Whether a store that was taken for lost answers again, and no other one at its address. It is so where a disk was
+    not mounted for a while, or somebody gave it up too early."""
     if record.note != "lost" or not fleet.alive(record.server):
         return False
-    others = [server.server for server in replacing(record, volume.servers)]
-    return bool(others) and all(fleet.heard_before(other, record.server) for other in others)
+    others = {other.server for other in volume.servers if other.address == record.address} - {record.server}
+    return all(fleet.heard_before(other, record.server) for other in others)
 
 
 def _whole(group: Group, view: View) -> bool:

@@ -18,7 +18,7 @@ import trio
 
 from metadata.api import ClusterMap, MemberAddress, Result, ServerRecord, TableRow, VolumeStat
 from metadata.server.audits import Audits
-from metadata.server.fleet import Fleet, replacing
+from metadata.server.fleet import Fleet
 from metadata.server.node import Node
 from metadata.server.tables import Tables
 from metadata.state.command import (
@@ -211,12 +211,6 @@ class Leader:
                 Code.STATE_DIFFERS,
                 f"{status.name or status.address} holds {status.blocks} blocks, and the metadata service has a new, "
                 "empty volume: is the data directory of a member missing?",
-            )
-        if record is not None and record.note == "lost" and not replacing(record, self._machine.servers()):
-            raise FsError(
-                Code.STATE_DIFFERS,
-                f"{record.name} was given up as lost, and nobody waits for its data: remove them, and it comes back as "
-                "an empty server",
             )
         if record is not None and record.address != status.address:
             self._check_alone(status, record)

@@ -76,7 +76,8 @@ class Heartbeats:
             except FsError as error:
                 if error.code is Code.STATE_DIFFERS and not self._registered:
                     raise
-                problem = str(error)
+                if not problem or error.code not in (Code.NOT_LEADER, Code.UNREACHABLE):  # the leader's word counts
+                    problem = str(error)
                 self._target = self._next(error, tried)
                 continue
             self._interval_s = min(max(reply.body.interval_s, _INTERVAL_S_MIN), _INTERVAL_S_MAX)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
-import shutil
+import os
+from pathlib import Path
+
+import pytest
 
 from node.host.cluster import load_cluster
 from tests.harness import FUSEFS, Cluster, run, wait_for
@@ -69,11 +72,26 @@ def test_a_server_that_was_removed_comes_back_with_its_directory(cluster: Cluste
     cluster.start("storage-2")
     wait_for(lambda: state(cluster, "storage-2") == ("serving", True), 60, "it to take data")
 
+
+@pytest.mark.root
+def test_the_only_copies_come_back_with_a_store_that_was_given_up(cluster: Cluster, tmp_path: Path) -> None:
+    cluster.flags = ["--servers", "2"]
+    run(FUSEFS, "up", cluster.directory, *cluster.flags, "--no-start")
+    cluster.configure({"metadata": {"silent": "2s", "compare": "0.5s"}, "storage": {"heartbeat_interval": "0.3s"}})
+    cluster.up()
+    mount = cluster.mount(tmp_path / "mount")
+    files = {mount / str(number): os.urandom(100_000) for number in range(20)}
+    for file, content in files.items():
+        file.write_bytes(content)
+    cluster.umount(mount)
+
     cluster.kill(cluster.server_pids()["storage-2"])
     lost = FUSEFS, "server", "remove", "--lost", cluster.config, "storage-2"
     wait_for(lambda: not run(*lost, check=False).returncode, 60, "its silence to be noticed")
+    wait_for(lambda: state(cluster, "storage-2") == ("", False), 60, "its groups to go to the other one")
+    assert cluster.command("fsck", cluster.config).returncode == 3
     run(FUSEFS, "server", "add", cluster.config, "storage-2")
-    assert "given up as lost" in refused("up", cluster.directory, "--only", "storage-2", "--detach", code=7)
-    shutil.rmtree(cluster.directory / "storage-2")
     cluster.start("storage-2")
-    wait_for(lambda: state(cluster, "storage-2") == ("serving", True), 60, "an empty one to take data")
+    cluster.audit(60)
+    cluster.mount(mount)
+    assert all(file.read_bytes() == content for file, content in files.items())

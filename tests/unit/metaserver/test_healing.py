@@ -123,13 +123,13 @@ class World:
             taken += 1
         return taken
 
-    def step(self) -> None:
+    def step(self, *, asking: bool = True) -> None:
         """Heartbeats, questions, decisions, and the work of the servers, or of some of them."""
         self.now_s += 2.0
         self.beat()
         volume = self.volume
         for number, server in self.servers.items():
-            if server.up:
+            if server.up and asking:
                 held = [self.digest(number, group) for group in range(len(volume.groups))]
                 self.healing.census.asked(number, held)
         self.healing.compare(volume, self.view, self.now_s)
@@ -455,3 +455,22 @@ def test_the_only_server_comes_back_empty() -> None:
     fresh = world.wipe(1)
     world.settle()
     assert set(world.table) == {(fresh,)}
+
+
+@pytest.mark.parametrize("servers", [2, 3])
+def test_what_a_store_that_returns_has_is_asked_anew(servers: int) -> None:
+    """It took the only copies of some groups after it was last asked: they are not to be dropped as a stranger's."""
+    world = World(servers, 1)
+    world.settle()
+    world.write(100)
+    world.servers[1].up = False
+    for _ in range(10):
+        world.step()
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "out", note="lost"))
+    world.settle()
+    assert all(1 not in row for row in world.table)
+    world.servers[1].up = True
+    world.step(asking=False)
+    world.settle()
+    world.check()
+    assert world.state(1) == "serving"
