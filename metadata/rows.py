@@ -15,6 +15,9 @@ A member leaves in three steps, each an entry that names the group's epoch:
    quorum of the row), it is gone. It is not enough that the substitute has read: filling members took writes too.
 
 ``tests/sim/repair_explorer.py`` visits every interleaving of this at small scope.
+
+Where a member fails during step 3 there may be too few others to read, and nobody to join. Then the leaving one is the
+substitute, filling: it has missed writes, and what it alone has stays in the row, which is all that step 3 asks.
 """
 
 from __future__ import annotations
@@ -85,9 +88,11 @@ def vacancies(group: Group, view: View) -> int:
 
 
 def joined(group: Group, server: int, epoch: int) -> Group:
-    """The row with a substitute. A row that has no member yet has nothing to read from."""
+    """The row with a substitute, which may be one that was leaving. A row that has no member yet has nothing to read
+    from."""
     filling = (*group.filling, server) if group.servers else ()
-    return Group((*group.servers, server), epoch, filling, group.leaving)
+    servers = group.servers if server in group.leaving else (*group.servers, server)
+    return Group(servers, epoch, filling, tuple([s for s in group.leaving if s != server]))
 
 
 def settled(group: Group, view: View, read: Read, prefer: Callable[[int], float], epoch: int) -> Group | None:

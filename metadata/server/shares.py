@@ -108,11 +108,13 @@ class Shares:
         self._loads[server] = self._loads.get(server, 0.0) + self._size(number)
 
     def best(self, number: int, group: Group) -> int | None:
-        """Who is to join a row: in the least crowded domain, of those the one that has the least of its share."""
+        """Who is to join a row: in the least crowded domain, of those the one that has the least of its share. One that
+        is leaving it, where there is nobody else."""
         domains = Domains()
         for server in prospects(group, self._view):
             domains.place(self.by_id[server])
-        free = [c for c in self.candidates if c.server not in group.servers and c.weight > 0.0]
+        able = [c for c in self.candidates if c.weight > 0.0]
+        free = [c for c in able if c.server not in group.servers] or [c for c in able if c.server in group.leaving]
         if not free:
             return None
 

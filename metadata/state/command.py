@@ -123,9 +123,9 @@ class SetTable(msgspec.Struct, frozen=True, array_like=True):
     """Change the placement table: STALE_EPOCH unless ``base_epoch`` is the table's. ``groups`` sets its length once,
     while it is empty; 0 keeps it. A large table takes several of these. Reply: EpochReply.
 
-    With ``keep`` a row changes only in ways that lose no data: a member goes only where it was leaving, and who was
-    filling or leaving and stays may become complete, or leave, but not come back; else INVALID. ``strategy`` not empty:
-    how tables are planned from now on."""
+    With ``keep`` a row changes only in ways that lose no data: a member goes only where it was leaving, and who
+    joins, or was leaving and is to stay, is filling first; else INVALID. ``strategy`` not empty: how tables are planned
+    from now on."""
 
     base_epoch: int
     items: tuple[TableItem, ...]

@@ -280,8 +280,8 @@ def _check_kept(group: Group, item: TableItem) -> None:
     """Raise where a change of the row could lose the last copy of something."""
     before, after = set(group.servers), set(item.servers)
     gone = before - after - set(group.leaving)
-    back = set(group.leaving) & after - set(item.leaving)
-    emptied = (before - set(group.filling)) & set(item.filling)
+    back = set(group.leaving) & after - {*item.leaving, *item.filling}
+    emptied = (before - {*group.filling, *group.leaving}) & set(item.filling)
     unfilled = (after - before) - set(item.filling) if before else set()
     if gone or back or emptied or unfilled:
         raise FsError(Code.INVALID, f"placement group {item.group} from {group} to {item} could lose data")

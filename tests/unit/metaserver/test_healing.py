@@ -6,6 +6,7 @@ The leader's core and the replicated state are the production code; the servers 
 from __future__ import annotations
 
 import random
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -474,3 +475,81 @@ def test_what_a_store_that_returns_has_is_asked_anew(servers: int) -> None:
     world.settle()
     world.check()
     assert world.state(1) == "serving"
+
+
+@pytest.mark.parametrize(("replicas", "lost"), [(1, True), (2, True), (2, False)])
+def test_who_was_to_leave_stays_where_there_is_nobody_else(replicas: int, lost: bool) -> None:
+    """A member dies while a group moves. Without it not enough others can read from the leaving one for that to go and
+    join again; and no put counts on it."""
+    world = World(replicas, replicas)
+    world.write(200)
+    new = world.add()
+    while not any(group.leaving for group in world.machine.groups):
+        world.step()
+    world.servers[new].up = False
+    for _ in range(10):
+        world.step()
+    if lost:
+        world.committed &= set().union(*[server.blocks for server in world.servers.values() if server.up])
+        _ask_for(world, "lost", new)
+        world.settle()
+        world.check()
+    assert world.write(500) == 500
+
+
+def test_lives_in_which_any_number_are_away_drained_given_up_or_dead() -> None:
+    first = seed("lives")
+    for number in range(first, first + (1000 if LONG else 6)):
+        print(f"SEED={number}")
+        _live(random.Random(number))
+
+
+def _live(rng: random.Random) -> None:
+    """No last copy is dropped; who is left takes writes; and once the dead are given up, all has its copies."""
+    replicas = rng.choice((1, 2, 2, 3))
+    world = World(replicas + rng.randrange(3), replicas, rng)
+    actions = ["down", "up", *rng.sample(["down", "up", "lost", "lost", "die", "drain", "serve", "add", "elect"], 4)]
+    for _ in range(30):
+        number, action = rng.choice(list(world.servers)), rng.choice(actions)
+        if action in ("down", "up"):
+            world.servers[number].up = action == "up"
+        elif action == "die":
+            _die(world, number)
+        elif action == "elect":
+            world.elect()
+        elif action == "add":
+            if len(world.machine.servers()) < 6:
+                world.add()
+        else:
+            _ask_for(world, action, number)
+        for _ in range(rng.choice((0, 1, 2, 7))):
+            world.step(asking=rng.random() < 0.5)
+            world.write(rng.choice((0, 0, 3)))
+        assert world.committed <= set().union(*[server.blocks for server in world.servers.values()])
+    for _ in range(15):
+        world.step()
+    if sum(world.state(number) == "serving" for number in world.servers) > replicas // 2:
+        assert world.write(200) == 200
+    for server in world.servers.values():
+        server.up = True
+    world.step()
+    for record in world.machine.servers():
+        _ask_for(world, "serve" if record.server in world.servers else "lost", record.server)
+    world.settle(600)
+    world.check()
+
+
+def _die(world: World, number: int) -> None:
+    """With what only it had, beside copies that are about to be dropped."""
+    if len(world.servers) > world.replicas:
+        del world.servers[number]
+        rows = [{*group.servers} - {*group.leaving} for group in world.machine.groups]
+        world.committed &= {
+            block for other, server in world.servers.items() for block in server.blocks if other in rows[block[0]]
+        }
+
+
+def _ask_for(world: World, action: str, number: int) -> None:
+    with suppress(FsError):  # refused
+        if (change := world.healing.asked_for(action, f"s{number}", world.volume, world.fleet)) is not None:
+            world.apply(CommandKind.SET_SERVER_STATE, change)

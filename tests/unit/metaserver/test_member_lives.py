@@ -95,6 +95,7 @@ class Life:
         made.trailings.update({number: self.rng.choice((1, 5, 50_000)) for number in self.disks})
         self.made: list[bytes] = []
         self.names = 0
+        self.flipped: set[Path] = set()
 
     async def live(self) -> None:
         kinds: list[Callable[[], Awaitable[None]]] = [
@@ -245,6 +246,10 @@ class Life:
         everything has ended. One voter is spared."""
         await self.settle()
         members = self.world.config.members
+        stables = [node.stable for member in members if (node := self.node(member.id))]
+        # Else the first of two voters takes itself for the only one, and refuses to start.
+        await self.world.until(lambda: all(stable.store.snapshot().conf == stable.conf for stable in stables))
+        await self.settle()
         node = self.node(members[0].id)
         assert node is not None
         spared = self.rng.choice(node.stable.conf.voters)
@@ -266,7 +271,9 @@ class Life:
         self.flip(Path(segment_path(path, self.rng.choice(segment_numbers(RealDisk(), path)))))
 
     def flip_peers(self, data: Path) -> None:
-        self.flip(data / PEERS)
+        if data not in self.flipped:  # the first flip may have hit the name of the checksum
+            self.flipped.add(data)
+            self.flip(data / PEERS)
 
     def flip(self, file: Path) -> None:
         content = bytearray(file.read_bytes())
