@@ -11,6 +11,10 @@ PYTEST_ARGS ?=
 # Three at a time on two cores, because some wait. Those that start processes go by files, because the tests of one may
 # share a cluster. The longest ones come first.
 PURE = tests/test_house.py tests/unit tests/sim tests/golden tests/linear
+ifneq ($(LONG),)
+# Long tests are expected to take long, and to print the stack of a thread that runs can crash Python 3.11.
+export PYTEST_ADDOPTS += -o faulthandler_timeout=0
+endif
 
 .PHONY: setup run test bench clean
 

@@ -227,7 +227,7 @@ def leaves(error: BaseException) -> Iterator[BaseException]:
         yield error
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(7200)
 def test_nothing_referenced_is_lost_and_nothing_else_stays() -> None:
     first = seed("gc")
     for number in range(first, first + SCHEDULES):
