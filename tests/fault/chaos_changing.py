@@ -248,9 +248,9 @@ class Changing(Program):
             path = new / "tree/deep" / f"{self.serial}"
             path.write_bytes(content(path.name))
             if sorted(os.listdir(path.parent)) != sorted(("file", path.name)):
-                raise Wrong(f"{path.parent} has {os.listdir(path.parent)}")
+                raise Missed(f"{path.parent} has {os.listdir(path.parent)}")
             if (old / "tree").exists():
-                raise Wrong(f"{old.name}/tree is there, and was moved")
+                raise Missed(f"{old.name}/tree is there, and was moved")
             os.unlink(path)
         if f"moved-{self.other}" in self.said("done", "moved"):
             self._seek_tree()
