@@ -19,12 +19,27 @@ LOOK_S = 0.001
 LOOKS_MAX = 50
 
 
+def ran_ns(thread: int) -> Optional[int]:
+    """How long a thread has run; None: it cannot be seen."""
+    try:
+        return int(Path(f"/proc/{thread}/schedstat").read_text().split()[0])
+    except (OSError, ValueError, IndexError):
+        return None
+
+
+def sleeps(thread: int) -> bool:
+    """Whether a thread neither runs nor waits for a lock of the kernel's; also where it cannot be seen."""
+    try:
+        return stat_fields(thread)[STATE] not in ("R", "D")
+    except (OSError, ValueError, IndexError):
+        return True
+
+
 def run_ns(thread: int) -> Optional[int]:
     """How long a thread has run that wants to run at this moment. None: it sleeps, so it has looked at all that has
     woken it before, or it cannot be seen."""
     try:
-        state = stat_fields(thread)[STATE]
-        return int(Path(f"/proc/{thread}/schedstat").read_text().split()[0]) if state == "R" else None
+        return ran_ns(thread) if stat_fields(thread)[STATE] == "R" else None
     except (OSError, ValueError, IndexError):
         return None
 

@@ -79,6 +79,11 @@ class KernelView:
         known = self._inodes.get(attr.ino)
         return known is not None and self._told(known, attr, compared=compared, crossed=crossed)
 
+    def outdates(self, attr: Attr) -> bool:
+        """Whether these attributes tell of other data than the kernel was told of last."""
+        known = self._inodes.get(attr.ino)
+        return known is not None and known.version != attr.data_version
+
     def doubt(self, inos: Iterable[int]) -> None:
         """Another mount may have changed these. The next reply that tells of new data must not rely on the kernel to
         drop pages: it ignores attributes that were asked for before it was made to forget others."""

@@ -130,6 +130,10 @@ class Mappable:
         """Whether programs have it open for reading."""
         return ino in self._readable
 
+    def shows(self, ino: int) -> bool:
+        """Whether programs may be reading pages of it that a recall has left."""
+        return ino in self._filled and ino not in self._open
+
     def changeable(self) -> list[int]:
         """All inodes whose pages programs may have changed."""
         return list(self._open)

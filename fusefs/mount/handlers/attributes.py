@@ -28,17 +28,22 @@ class AttributeHandlers(Handlers):
             self.mappable.asking.enter(inode)
         try:
             attr = await self.volume.getattr(inode)
+            if self.dropping:
+                attr = await self._in_turn(attr, ctx.pid, reads=of_reader)
         finally:
             if of_reader:
                 self.mappable.asking.leave(inode)
         cache = self.cache
         if of_reader and cache is not None and (kept := cache.kept(attr, ctx.pid)) is not None:
             return entry_of(kept)
+        drops = self._drops(attr, ctx.pid, reads=of_reader)
         if self.kernel.told(attr, crossed=self._crossings.crossed(inode, asked_s)):
             await self._dropper.drop_now(inode)  # the read that asks must not find them
+            self.dropping.done(inode)
         if cache is None:
             return entry_of(attr)
-        return entry_of(attr, cache.asked_s(attr, ctx.pid) if of_reader else cache.attr_s(attr))
+        attr_s = cache.asked_s(attr, ctx.pid) if of_reader else cache.attr_s(attr)
+        return entry_of(attr, 0.0 if drops else attr_s)
 
     @handler
     async def setattr(

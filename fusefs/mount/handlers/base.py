@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -11,6 +12,7 @@ import pyfuse3
 
 from fusefs.mount.attributes import entry_of
 from fusefs.mount.crossing import Crossings
+from fusefs.mount.dropping import Dropping
 from fusefs.mount.errors import Complaints
 from fusefs.mount.groups import is_member
 from fusefs.mount.handles import HandleTable
@@ -22,6 +24,7 @@ from fusefs.mount.names import Busy
 from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
 from metadata.api import Attr
+from node.wire.errors import FsError
 from node.wire.types import Buffer
 
 if TYPE_CHECKING:
@@ -29,6 +32,8 @@ if TYPE_CHECKING:
     from fusefs.client.directories import DirHandle
     from fusefs.client.handles import Handle
     from fusefs.client.volume import Volume
+
+TURNS_MAX = 3  # that a thread lets others have before it
 
 
 class Handlers(pyfuse3.Operations):
@@ -49,12 +54,13 @@ class Handlers(pyfuse3.Operations):
         self._directories: HandleTable[DirHandle] = HandleTable()
         self._dropper = dropper
         self.mappable = Mappable()
+        self.dropping = Dropping(self._crossings.now_s)
         self.busy = Busy()
         self.profile = Profile()
         self.cache: KernelCache | None = None
         self.flusher: Callable[[], int] = int  # says, when a flush begins, whose locks end
         self.paged: Callable[[], bool] | None = None  # says, when a read or write begins, whether it is of pages
-        self.reader: Callable[[], int] = int  # the thread of a read that begins; 0: not known
+        self.reader: Callable[[], int] = int  # the thread of a read or a listing that begins; 0: not known
         self.writer: Callable[[], tuple[int, int, int]] | None = None  # of a write that begins: user, thread, flags
         self.follow: Callable[[int, int, int], None] | None = None  # has writes that follow one gathered, for ``take``
         self.only: Callable[[], int] = int  # when an attribute is set, XATTR_CREATE or _REPLACE where it is asked for
@@ -81,6 +87,23 @@ class Handlers(pyfuse3.Operations):
             return entry_of(attr)
         cache.show(parent)
         return entry_of(attr, *cache.made_s(parent, name, attr, new=new))
+
+    async def _in_turn(self, attr: Attr, thread: int, *, reads: bool = False) -> Attr:
+        """Return the attributes of this inode when it is this thread's turn to be told them (``dropping``)."""
+        for _ in range(TURNS_MAX):
+            if not await self.dropping.turn(attr.ino, thread, reads=reads, news=self.kernel.outdates(attr)):
+                break
+            with suppress(FsError):  # an old size would take the place of the one that a reader asks for just then
+                attr = await self.volume.getattr(attr.ino)
+        return attr
+
+    def _drops(self, attr: Attr, thread: int, *, reads: bool = False) -> bool:
+        """Whether these attributes, which go to a thread now, have it drop pages that others may be reading. Then they
+        are to be believed for no time, so that these ask (``dropping``)."""
+        drops = self.mappable.shows(attr.ino) and self.kernel.outdates(attr)
+        if drops:
+            self.dropping.begins(attr.ino, thread, reads=reads)
+        return drops
 
     def _show(self, *directories: int) -> None:
         """These were changed by name, and the kernel is about to ask for their attributes."""

@@ -70,10 +70,14 @@ class DirectoryHandlers(Handlers):
     async def _list(self, directory: DirHandle, start: int, token: pyfuse3.ReaddirToken) -> None:
         """Reply with what is left of one page. Nothing is awaited until the kernel has it: what it may believe of these
         entries could be recalled while the next page is waited for."""
-        cache, parent = self.cache, directory.ino
-        for name, attr, following in await self.volume.readdir(directory, start):
+        cache, parent, thread = self.cache, directory.ino, self.reader()
+        page = await self.volume.readdir(directory, start)
+        for at, (name, attr, following) in enumerate(page if self.dropping else ()):
+            if attr.ino in self.dropping:
+                page[at] = name, await self._in_turn(attr, thread), following
+        for name, attr, following in page:
             attr_s = name_s = 0.0
-            if cache is not None:
+            if not self._drops(attr, thread) and cache is not None:
                 attr_s = cache.attr_s(attr)
                 name_s = cache.names.listed_s(parent, name, attr.ino) if attr_s else 0.0
             position = following + DOTDOT

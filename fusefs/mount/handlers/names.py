@@ -38,10 +38,13 @@ class NameHandlers(Handlers):
             if not missing_s:
                 raise
             return missing_entry(missing_s)
-        known = self.kernel.knows(attr.ino)
+        if self.dropping:
+            attr = await self._in_turn(attr, ctx.pid)
+        known, drops = self.kernel.knows(attr.ino), self._drops(attr, ctx.pid)
         if self.kernel.looked_up(attr):
             await self._dropper.drop_now(attr.ino)
-        if cache is None:
+            self.dropping.done(attr.ino)
+        if cache is None or drops:
             return entry_of(attr)
         attr_s = cache.attr_s(attr)
         if not attr_s:
