@@ -19,7 +19,7 @@ import pytest
 from node.wire.limits import SESSION_LEASE_S
 from tests.fault.chaos_worker import HUNG_S, NAME, verify
 from tests.fault.wired import Wired, wired
-from tests.harness import LONG, need_fuse, run, seed, wait_for
+from tests.harness import LONG, need_fuse, run, seed
 
 KINDS = (
     "files", "database", "records", "replaced", "mapped", "counter", "sqlite", "copies", "commits", "queue", "tail",
@@ -191,6 +191,17 @@ def small_disks(data: Path) -> Iterator[None]:
             subprocess.run(["umount", "-l", str(disk)], capture_output=True)
 
 
+def whereabouts(pid: int) -> str:
+    """What a process and its descendants are doing."""
+    said = ""
+    with contextlib.suppress(OSError):
+        for name in ("cmdline", "stat", "syscall", "stack"):
+            said += Path(f"/proc/{pid}/{name}").read_text(errors="replace").replace("\0", " ").rstrip() + "\n"
+        for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+            said += whereabouts(int(child))
+    return said
+
+
 def judge(faults: Faults, journal: Path, mount: Path) -> None:
     """Nothing was wrong, nothing failed on a mount that was well, and nothing hung."""
     for line in journal.read_text().splitlines():
@@ -233,7 +244,9 @@ def test_chaos(tmp_path: Path) -> None:
             for _, worker in workers.values():
                 worker.terminate()
             for journal, (_, worker) in workers.items():
-                assert wait_for(lambda worker=worker: worker.poll() is not None, HUNG_S, f"{journal.name} to end")
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    worker.wait(HUNG_S)
+                assert worker.poll() is not None, f"{journal.name} does not end:\n{whereabouts(worker.pid)}"
                 assert not worker.returncode, journal.name
         finally:
             for _, worker in workers.values():
