@@ -26,7 +26,7 @@ class _Told(NamedTuple):
     thread: int
     reads: bool
     at_s: float
-    ran_ns: int | None  # how long it had run until then
+    ran_ns: int | None  # how long a reader had run until then
 
 
 class Dropping:
@@ -48,7 +48,7 @@ class Dropping:
     def begins(self, ino: int, thread: int, *, reads: bool) -> None:
         """This thread is told now. ``reads``: it has asked by read(2)."""
         self._told.pop(ino, None)
-        self._told[ino] = _Told(thread, reads, self._clock_s(), ran_ns(thread))
+        self._told[ino] = _Told(thread, reads, self._clock_s(), ran_ns(thread) if reads else None)
         if len(self._told) > INODES_MAX:
             self._told.popitem(last=False)
 

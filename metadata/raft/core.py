@@ -30,7 +30,7 @@ __all__ = [
 
 _LOCAL_TERM = frozenset((Kind.READ_INDEX, Kind.FORWARD_PROPOSAL, Kind.TRANSFER_LEADER, Kind.APPLY_DONE))
 _FROM_LEADER = frozenset((Kind.APPEND, Kind.HEARTBEAT, Kind.SNAPSHOT))
-_VOTE_REQUESTS = frozenset((Kind.VOTE, Kind.PRE_VOTE))
+VOTE_REQUESTS = frozenset((Kind.VOTE, Kind.PRE_VOTE))
 _FROM_WORKERS = frozenset((Kind.APPEND_DONE, Kind.APPLY_DONE))
 
 
@@ -158,7 +158,7 @@ class RawNode(Core):
     def _step_higher_term(self, message: Message) -> bool:
         """Learn of a higher term. False where the message is to be ignored."""
         kind = message.kind
-        if kind in _VOTE_REQUESTS:
+        if kind in VOTE_REQUESTS:
             if not message.force and election.sticky(self):
                 return False
             if kind == Kind.PRE_VOTE:

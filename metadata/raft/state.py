@@ -147,8 +147,8 @@ class Core:
         self.election_elapsed = 0
         self.heartbeat_elapsed = 0
         self.ticks = 0
-        # Before the restart this member may have supported a lease that another member still relies on.
         self.may_campaign = True  # the driver's word
+        # Before the restart this member may have supported a lease that another member still relies on.
         self.sticky_until = config.election_ticks if config.read_mode == ReadMode.LEASE and hard.term > 0 else 0
         self.transferee = NONE
         self.transferred = False  # a transfer was begun in this leadership: no lease any more

@@ -23,7 +23,7 @@ from typing import Optional
 
 import trio
 
-from metadata.raft.core import ProposalDropped, RawNode, Ready, Role, StorageAppend, StorageApply
+from metadata.raft.core import VOTE_REQUESTS, ProposalDropped, RawNode, Ready, Role, StorageAppend, StorageApply
 from metadata.raft.log import LogCut, LogDamaged
 from metadata.raft.membership import ConfChangeInvalid, decode_change
 from metadata.raft.messages import ConfChange, Entry, EntryKind, Kind, Message, SnapshotMeta
@@ -42,7 +42,6 @@ from node.wire.limits import (
 log = get_logger(__name__)
 
 READIES_PER_TURN_MAX = 16  # then the sockets get their turn
-_VOTE_REQUESTS = frozenset({Kind.VOTE, Kind.PRE_VOTE})
 
 
 def _nothing() -> None:
@@ -191,7 +190,7 @@ class Node:
 
     def step(self, message: Message) -> None:
         """Take a message from a peer."""
-        if message.kind in _VOTE_REQUESTS and (message.log_term, message.index) < self.stable.store.lost:
+        if message.kind in VOTE_REQUESTS and (message.log_term, message.index) < self.stable.store.lost:
             return  # a member that has lost entries votes as it would with them (section 5.4.1)
         try:
             self.core.step(message)

@@ -68,8 +68,8 @@ class DirectoryHandlers(Handlers):
             await self._list(directory, max(start_id - DOTDOT, 0), token)
 
     async def _list(self, directory: DirHandle, start: int, token: pyfuse3.ReaddirToken) -> None:
-        """Reply with what is left of one page. Nothing is awaited until the kernel has it: what it may believe of these
-        entries could be recalled while the next page is waited for."""
+        """Reply with what is left of one page. From its first entry on nothing is awaited until the kernel has it: what
+        it may believe of these entries could be recalled meanwhile."""
         cache, parent, thread = self.cache, directory.ino, self.reader()
         page = await self.volume.readdir(directory, start)
         for at, (name, attr, following) in enumerate(page if self.dropping else ()):
