@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -63,6 +64,13 @@ def state(cluster: Cluster, name: str) -> tuple[str, bool]:
     return next(((row["state"], row["groups"] > 0) for row in found if row["name"] == name), ("", False))
 
 
+def give_up(cluster: Cluster, name: str) -> None:
+    """Kill a chunk server and declare it lost."""
+    cluster.kill(cluster.server_pids()[name])
+    lost = FUSEFS, "server", "remove", "--lost", cluster.config, name
+    wait_for(lambda: not run(*lost, check=False).returncode, 60, "its silence to be noticed")
+
+
 def test_a_server_that_was_removed_comes_back_with_its_directory(cluster: Cluster) -> None:
     cluster.flags = ["--servers", "2"]
     cluster.up()
@@ -71,6 +79,12 @@ def test_a_server_that_was_removed_comes_back_with_its_directory(cluster: Cluste
     run(FUSEFS, "server", "add", cluster.config, "storage-2")
     cluster.start("storage-2")
     wait_for(lambda: state(cluster, "storage-2") == ("serving", True), 60, "it to take data")
+
+    give_up(cluster, "storage-2")
+    run(FUSEFS, "server", "add", cluster.config, "storage-2")
+    shutil.rmtree(cluster.directory / "storage-2")
+    cluster.start("storage-2")
+    wait_for(lambda: state(cluster, "storage-2") == ("serving", True), 60, "an empty one to take data")
 
 
 @pytest.mark.root
@@ -85,9 +99,7 @@ def test_the_only_copies_come_back_with_a_store_that_was_given_up(cluster: Clust
         file.write_bytes(content)
     cluster.umount(mount)
 
-    cluster.kill(cluster.server_pids()["storage-2"])
-    lost = FUSEFS, "server", "remove", "--lost", cluster.config, "storage-2"
-    wait_for(lambda: not run(*lost, check=False).returncode, 60, "its silence to be noticed")
+    give_up(cluster, "storage-2")
     wait_for(lambda: state(cluster, "storage-2") == ("", False), 60, "its groups to go to the other one")
     assert cluster.command("fsck", cluster.config).returncode == 3
     run(FUSEFS, "server", "add", cluster.config, "storage-2")
