@@ -33,6 +33,7 @@ from tests.harness import wait_for
 HUNG_S = 60.0
 PAGE = 4096
 PAGES = 256  # of a database
+SAID_BYTES_MAX = 1 << 20  # by one program
 TREE = Path(email.__file__).parent
 BACK_S = 90.0
 NAME = "chaos"  # the directory on the mount
@@ -120,9 +121,14 @@ class Worker(Sharing, Changing):
     def run(self, *command: str | Path) -> None:
         """Run a program; OSError where it fails. How long it takes counts by itself."""
         self.went_on(f"{self.kind} before {command[:4]}")
-        ended = subprocess.run(command, capture_output=True, stdin=subprocess.DEVNULL)
-        if ended.returncode:
-            raise OSError(f"{command[:4]} exited with {ended.returncode}: {(ended.stdout + ended.stderr)[-300:]!r}")
+        program = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        with program:
+            assert program.stdout is not None
+            said = program.stdout.read(SAID_BYTES_MAX)
+            if len(said) == SAID_BYTES_MAX:  # git 2.39 warns for ever of a directory whose mount died while it was open
+                program.kill()
+        if program.returncode:
+            raise OSError(f"{command[:4]} exited with {program.returncode}: {said[-300:]!r}")
 
     @contextlib.contextmanager
     def watched(self, what: str) -> Iterator[None]:
