@@ -10,7 +10,7 @@
 static bool paged;      /* a read or write is of pages in the kernel */
 static bool by_handle;  /* a question for attributes names an open file */
 static uid_t writer;    /* whose a write is */
-static pid_t thread;    /* and which thread's, or whose a read or a listing is */
+static pid_t thread;    /* and which thread's, or whose a read is */
 static int write_flags; /* and by which flags of open(2) it goes */
 static int only;        /* XATTR_CREATE or XATTR_REPLACE of an attribute that is set, or 0 */
 static struct fuse_lowlevel_ops behind;
@@ -31,12 +31,6 @@ static void op_write_buf(fuse_req_t req, fuse_ino_t ino, struct fuse_bufvec *buf
     thread = fuse_req_ctx(req)->pid;
     write_flags = paged ? 0 : fi->flags; /* since then fcntl(2) may have changed them, and pwritev2(2) adds some */
     behind.write_buf(req, ino, bufv, off, fi);
-}
-
-static void op_readdirplus(fuse_req_t req, fuse_ino_t ino, size_t size, off_t off, struct fuse_file_info *fi)
-{
-    thread = fuse_req_ctx(req)->pid;
-    behind.readdirplus(req, ino, size, off, fi);
 }
 
 /* Who reads has the size asked for through the open file; stat and fstat do not name it. */
@@ -78,8 +72,6 @@ void origin_before(struct fuse_lowlevel_ops *ops)
         ops->read = op_read;
     if (behind.write_buf)
         ops->write_buf = op_write_buf;
-    if (behind.readdirplus)
-        ops->readdirplus = op_readdirplus;
     if (behind.getattr)
         ops->getattr = op_getattr;
     if (behind.setattr)

@@ -26,7 +26,7 @@ __attribute__((visibility("hidden"))) PyObject *take_only(PyObject *module, PyOb
      "Whether the question for attributes that begins now is a reader's; then False."}, \
     {"take_writer", take_writer, METH_NOARGS, \
      "Whose the write is that begins now, and by which flags of open(2) it goes."}, \
-    {"take_reader", take_reader, METH_NOARGS, "The thread whose read or listing begins now."}, \
+    {"take_reader", take_reader, METH_NOARGS, "The thread whose read begins now."}, \
     {"take_only", take_only, METH_NOARGS, \
      "XATTR_CREATE or XATTR_REPLACE, where the attribute that is set now must be new or there; else 0."},
 

@@ -10,8 +10,6 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Optional
 
-import trio
-
 from node.host.identity import STATE, stat_fields
 
 ARRIVAL_S = 0.002  # for a reply to reach who asked, at least
@@ -19,39 +17,27 @@ LOOK_S = 0.001
 LOOKS_MAX = 50
 
 
-def ran_ns(thread: int) -> Optional[int]:
-    """How long a thread has run; None: it cannot be seen."""
-    try:
-        return int(Path(f"/proc/{thread}/schedstat").read_text().split()[0])
-    except (OSError, ValueError, IndexError):
-        return None
-
-
-def sleeps(thread: int) -> bool:
-    """Whether a thread neither runs nor waits for a lock of the kernel's; also where it cannot be seen."""
-    try:
-        return stat_fields(thread)[STATE] not in ("R", "D")
-    except (OSError, ValueError, IndexError):
-        return True
-
-
 def run_ns(thread: int) -> Optional[int]:
     """How long a thread has run that wants to run at this moment. None: it sleeps, so it has looked at all that has
     woken it before, or it cannot be seen."""
     try:
-        return ran_ns(thread) if stat_fields(thread)[STATE] == "R" else None
+        state = stat_fields(thread)[STATE]
+        return int(Path(f"/proc/{thread}/schedstat").read_text().split()[0]) if state == "R" else None
     except (OSError, ValueError, IndexError):
         return None
 
 
-async def looked(threads: Collection[int], running_ns: Callable[[int], Optional[int]] = run_ns) -> None:
-    """Return when each of these has run since it was answered, or does not want to; not for ever."""
-    for pause_s in pauses(threads, running_ns):
-        await trio.sleep(pause_s)
+def blocked(thread: int) -> bool:
+    """Whether a thread waits for a lock of the kernel's, as far as it can be seen."""
+    try:
+        return stat_fields(thread)[STATE] == "D"
+    except (OSError, ValueError, IndexError):
+        return False
 
 
 def pauses(threads: Collection[int], running_ns: Callable[[int], Optional[int]] = run_ns) -> Iterator[float]:
-    """How long to sleep, again and again, until that is so."""
+    """How long to sleep, again and again, until each of these has run since it was answered, or does not want to; not
+    for ever."""
     waiting = {thread: ran for thread in threads if (ran := running_ns(thread)) is not None}
     for _ in range(LOOKS_MAX):
         if not waiting:

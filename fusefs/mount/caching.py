@@ -17,16 +17,16 @@ page does not wait for the recall, is answered again by the service until a leas
 (``Session.read``, ``held``), and where the recall has met it the pages go once more. Who has mapped a file for reading
 never asks us again, so pages of what is mapped so (``mappings``) go, too.
 
-Void means also that a read which had asked goes on with the size and the pages that were there before. So attributes
-that were sent a moment ago are given time to arrive before they are recalled (``arrival``), and attributes whose time
-is over are not recalled at all. Pages go with the recall where any were filled since the last one: then the size was
-told under the same lease, and it does not matter that it is told again in vain. But those of a file that somebody reads
-just then do not go at once, for the answer about attributes makes the kernel drop them; if it does not they go some
-moments later. What is locked, and so cannot be dropped in time, goes before the next attributes are sent instead
-(``KernelView.doubt``); those the kernel does not compare then, so a file that has grown shows that one look later. Such
-a file is one that several mounts change at this moment; so what was recalled lately is opened for direct I/O
-(``contended``), which asks us for bytes and size together, and only who had it open before can notice. What is read in
-the pages of others and ends before the file that they see does is refused once (``fusefs.mount.crossing``).
+Pages of other open files go with the recall where attributes are believed. Else, and where they are locked for too
+long, they stay in doubt (``KernelView.doubt``), and go before anybody is told of new data: the kernel would take the
+new size first, and who reads meanwhile would see zeros behind the old end.
+
+Void means also that who had asked goes on with the attributes that were there before. So those that were sent a moment
+ago are given time to arrive before they are recalled, and those whose time is over are not recalled at all. A reader
+does not depend on that. Of a longer file the kernel is told before he is answered (``Notifier.extend``); what he
+reads in a shorter one, and ends before the file that he sees does, is refused once (``fusefs.mount.crossing``). Both
+cost time, so what was recalled lately is opened for direct I/O (``contended``), which asks us for bytes and size
+together.
 
 A directory's own attributes the kernel forgets with each change by name, and asks for them before the next one, because
 it checks permissions. They are answered by the extension, where a lease says that they are true (``show``); and so is,
@@ -42,14 +42,13 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable
-from contextlib import nullcontext
 from typing import Any, Protocol
 
 import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fusefs.mount.arrival import ARRIVAL_S, LOOK_S, looked
+from fusefs.mount.arrival import ARRIVAL_S
 from fusefs.mount.attributes import IO_BYTES
 from fusefs.mount.entries import KernelNames, LeasedNames
 from fusefs.mount.incapable import Incapable
@@ -57,17 +56,14 @@ from fusefs.mount.kernel import MARGIN_S, KernelView
 from fusefs.mount.mapped import Mappable
 from fusefs.mount.names import Busy
 from fusefs.mount.notify import Notifier
-from fusefs.mount.pages import CHANGED, READ, Pages
+from fusefs.mount.pages import CHANGED, READ, Pages, Patience
 from metadata.api import Attr
 from node.wire.limits import KERNEL_NAMES_BYTES
 
 INLINE_MAX = 16  # inodes; a thread hop costs as much as many of them
 LISTINGS_MAX = 16_384
 TIDIED_MAX = 64  # at a time: more go than come
-OWED_S = 0.02  # for the next question about what was asked for a moment ago
 SHOWN_S = 1.0  # what is to be believed for less is promised anew
-LOOKED_S = 0.25  # from then on whoever asked has looked at it, on a busy machine too
-THREADS_MAX = 8  # that have asked for the attributes of one inode lately
 WANTED_S = 0.25  # the kernel is told nothing for so long of what was recalled, or made where others look
 CONTENDED_S = 3.0  # a file is opened for direct I/O for so long after a recall
 CONTENDED_MAX = 4096
@@ -99,11 +95,10 @@ class Shown(Protocol):
 
 
 class _Told(Struct, frozen=True, gc=False):
-    """When the kernel was sent attributes, until when it believes them, and which threads asked for them lately."""
+    """When the kernel was sent attributes, and until when it believes them."""
 
     at_s: float
     until_s: float
-    threads: tuple[int, ...] = ()
 
 
 class KernelCache:
@@ -131,7 +126,6 @@ class KernelCache:
         self.names = KernelNames(leased, notifier, clock_s, busy, self._wanted, names_bytes_max)
         self._recalled: OrderedDict[int, float] = OrderedDict()  # inodes by the time when they were recalled last
         self._wants: OrderedDict[int, float] = OrderedDict()  # inodes that others want, until when it counts
-        self._owed: dict[int, float] = {}  # inodes whose pages are left to the next question, until when
         self._wake = trio.Event()
         self.names.on_renamed = lambda: self._wake.set()
         self._notifier = notifier
@@ -145,19 +139,14 @@ class KernelCache:
 
     # --- time-outs ----------------------------------------------------------------------------------------------
 
-    def attr_s(self, attr: Attr, thread: int = 0) -> float:
-        """How long the kernel may believe attributes that are sent to it now, before anything else is awaited.
-        ``thread``: as in ``asked_s``."""
+    def attr_s(self, attr: Attr) -> float:
+        """How long the kernel may believe attributes that are sent to it now, before anything else is awaited."""
         left_s = self._leased.attr_left_s(attr) - MARGIN_S
         now_s = self._clock_s()
         if left_s <= 0 or self._wanted(attr.ino, now_s):
             left_s = 0.0
-        attrs = self._attrs
-        threads: tuple[int, ...] = (thread,) if thread else ()
-        older = attrs.pop(attr.ino, None)
-        if older is not None and older.threads and older.at_s > now_s - LOOKED_S:
-            threads += tuple([one for one in older.threads if one != thread][: THREADS_MAX - 1])
-        attrs[attr.ino] = _Told(now_s, now_s + left_s + ARRIVAL_S if left_s else now_s, threads)
+        self._attrs.pop(attr.ino, None)
+        self._attrs[attr.ino] = _Told(now_s, now_s + left_s + ARRIVAL_S if left_s else now_s)
         if now_s >= self._tidy_at_s:
             self._tidy(now_s)
         return left_s
@@ -195,20 +184,15 @@ class KernelCache:
             for ino in inos:
                 self._shown.hide(ino)
 
-    def asked_s(self, attr: Attr, thread: int) -> float:
-        """The same for who reads the file, and acts on the size that he is told."""
-        self._mapped.asked(attr.ino, self._clock_s())
-        return self.attr_s(attr, thread)
-
-    def kept(self, attr: Attr, thread: int) -> Attr | None:
+    def kept(self, attr: Attr) -> Attr | None:
         """What is told for no time at all to who reads a file that only programs here have changed, so that the kernel
-        keeps the pages that they have written. None: the truth. ``thread``: as in ``asked_s``."""
+        keeps the pages that they have written. None: the truth."""
         if self._shown is None:  # nobody tells readers from those who want to know the time
             return None
         mtime_ns = self._view.kept_ns(attr, self._leased.owned_since(attr))
         if mtime_ns is None:
             return None
-        self.asked_s(attr, thread)
+        self.attr_s(attr)
         return replace(attr, mtime_ns=mtime_ns)
 
     def made_s(self, parent: int, name: bytes, attr: Attr, *, new: bool) -> tuple[float, float]:
@@ -258,10 +242,8 @@ class KernelCache:
     async def run(self) -> None:
         """Serve until cancelled."""
         while True:
-            with trio.move_on_after(OWED_S / 2) if self._owed else nullcontext():
-                await self._wake.wait()
+            await self._wake.wait()
             self._wake = trio.Event()
-            await self._drop_owed()
             await self.names.forget_renamed()
 
     # --- forgetting ---------------------------------------------------------------------------------------------
@@ -333,60 +315,29 @@ class KernelCache:
         for ino in inos:
             self._listings.pop(ino, None)
         await self.names.forget(inos)
-        sent = self._take(inos)
-        told = self._believed(sent)
-        mapped = self._mapped.among(inos)
-        # Where there are none nothing is told, or who begins to read now goes on with a size that others have changed
-        filled = self._mapped.filled(mapped)
-        self._view.doubt(filled)
-        await self._pages.drop(filled, CHANGED)
-        await self._forget_read([ino for ino in inos if ino not in mapped], sent, told)
+        told = self._believed(self._take(inos))
+        # Where there are none nothing is told: that would make answers void for nothing
+        await self._drop(self._mapped.filled(self._mapped.among(inos)), CHANGED)
         await self._forget_attrs(told)
+        await self._forget_read(inos, told)
         if self._open:
             await self._pages.drop([ino for ino in inos if ino in self._open], READ)
 
-    async def _forget_read(self, inos: Collection[int], sent: dict[int, _Told], told: dict[int, _Told]) -> None:
-        """Drop pages that no program can have changed. Where attributes are not believed the kernel asks, and compares,
-        before it shows them to who reads; but not to who has mapped them, so these are looked for. Dropping them makes
-        the answer to such a question void, so where one is under way they are left to it, or are dropped when it tells
-        nothing new (``run``). Files that nobody has open keep their pages until somebody opens them."""
-        read = [ino for ino in self._view.paged(told) if self._mapped.readable(ino)]
-        mapped = await self._mapped.mapped(self._readers([ino for ino in inos if ino not in told]))
-        asked = await self._questioned(mapped)
-        for ino in mapped:
-            if ino in asked:
-                self._view.owe(ino)
-                self._owed[ino] = self._clock_s() + OWED_S
-                self._wake.set()
-            else:
-                read.append(ino)
-        self._view.doubt(read)
-        await self._arrive({ino: sent[ino] for ino in read if ino in sent})
-        await self._pages.drop(read, READ)
+    async def _forget_read(self, inos: Collection[int], told: Collection[int] = ()) -> None:
+        """Drop pages that no program can have changed. Where attributes are not believed the kernel asks before it
+        shows them to who reads, so they are left until then: a reader and a writer do not wait for each other. But it
+        does not ask for who has mapped them, so these are looked for."""
+        readers = self._readers(inos)
+        if readers:
+            self._view.doubt(readers)
+            mapped = await self._mapped.mapped([ino for ino in readers if ino not in told])
+            await self._drop([ino for ino in readers if ino in told or ino in mapped], READ)
 
-    async def _questioned(self, inos: Collection[int]) -> list[int]:
-        """Those whose size a reader asks for now. Who has done so lately may be about to, and is given a moment."""
-        asking, now_s = self._mapped.asking, self._clock_s()
-        likely = [ino for ino in inos if self._mapped.asks(ino, now_s)]
-        for _ in range(round(OWED_S / LOOK_S)):  # only time counts in which requests are read
-            if all([asking.any_of((ino,)) for ino in likely]):
-                break
-            await trio.sleep(LOOK_S)
-        return [ino for ino in inos if asking.any_of((ino,))]
-
-    async def _drop_owed(self) -> None:
-        """Drop pages that were left to a question which was answered with nothing new."""
-        now_s, due = self._clock_s(), []
-        for ino, at_s in list(self._owed.items()):
-            if not self._view.owes(ino):
-                del self._owed[ino]
-            elif self._mapped.asking.any_of((ino,)):
-                self._owed[ino] = now_s + OWED_S
-            elif at_s <= now_s:
-                del self._owed[ino]
-                due.append(ino)
-        self._view.doubt(due)
-        await self._pages.drop(due, READ)
+    async def _drop(self, inos: Collection[int], patience: Patience) -> None:
+        """Drop pages of open files; what is left stays in doubt. Others keep theirs until somebody opens them."""
+        if inos:
+            self._view.doubt(inos)
+            await self._pages.drop(inos, patience)
 
     def _readers(self, inos: Collection[int]) -> list[int]:
         """Those of these that may be mapped for reading, and may have pages."""
@@ -403,10 +354,8 @@ class KernelCache:
         told = self._believed(self._take(list(self._attrs)))
         self._view.doubt(told)  # and no others: what nobody tells of them is compared
         await self._forget_attrs(told)
-        changed = [*self._mapped.filled(self._mapped.changeable()), *self._open]
-        self._view.doubt(changed)
-        await self._pages.drop(changed, CHANGED)
-        await self._pages.drop(await self._mapped.mapped(self._readers(self._mapped.read_only())), READ)
+        await self._drop([*self._mapped.filled(self._mapped.changeable()), *self._open], CHANGED)
+        await self._forget_read(self._mapped.read_only())
 
     def _take(self, inos: Iterable[int]) -> dict[int, _Told]:
         """What the kernel was told of some inodes, and will not believe any more."""
@@ -429,8 +378,6 @@ class KernelCache:
             wait_s = max(one.at_s for one in told.values()) + ARRIVAL_S - self._clock_s()
             if wait_s > 0:
                 await trio.sleep(wait_s)
-            since_s = self._clock_s() - LOOKED_S
-            await looked({thread for one in told.values() if one.at_s > since_s for thread in one.threads})
 
     async def _forget_attrs(self, told: dict[int, _Told]) -> None:
         inos = set(told)

@@ -5,8 +5,10 @@ reads on with the size that was there before, and fills what is missing with zer
 answer is not given. The read is refused: what the kernel reads in advance, and that is how it asks first for nearly all
 pages, it asks for again page by page when somebody needs them, and the second answer is taken.
 
-That one the kernel looks at only when the thread that asked runs again, which on a busy machine takes milliseconds. An
-invalidation until then would cross it just the same, and so waits for that thread.
+Nothing must cross that one, so the two exclude each other. A short answer waits for invalidations that are under way to
+have had their effect. An invalidation waits for the second question, and then for the thread that asked: the kernel
+looks at the answer only when that runs again, which on a busy machine takes milliseconds. None of these waits is longer
+than some 50 ms.
 
 Should the kernel ask for a page without having read it in advance, the program gets EINTR, and most then read again
 by themselves.
@@ -17,15 +19,18 @@ from __future__ import annotations
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from fusefs.mount.arrival import ARRIVAL_S, pauses
+import trio
+
+from fusefs.mount.arrival import ARRIVAL_S, LOOK_S, LOOKS_MAX, blocked, pauses
 
 QUEUE_S = 0.25  # a request that the kernel made before it was told something is read by us so much later at most
 AGAIN_S = 1.0  # a read that was refused comes again so soon, or never
 INODES_MAX = 4096
 REFUSED_MAX = 1024
+YIELDS_MAX = 3  # times that an invalidation lets others go first
 
 
 class Crossings:
@@ -37,7 +42,9 @@ class Crossings:
         self._lock = threading.Lock()
         self._invalidated: OrderedDict[int, float] = OrderedDict()  # inode -> when it was last
         self._others_s = float("-inf")  # when one was that is not in there any more, at latest
+        self._calling: dict[int, int] = {}  # thread of ours -> inode that it invalidates at any moment
         self._refused: OrderedDict[tuple[int, int], tuple[int, float]] = OrderedDict()  # inode, start -> end, when
+        self._awaited: dict[int, float] = {}  # inode -> when a read was refused, after which none was answered short
         self._short: dict[tuple[int, int], float] = {}  # inode, thread -> when it was given a short answer
         self._count = 0
 
@@ -50,60 +57,117 @@ class Crossings:
 
     def crossed(self, ino: int, asked_s: float) -> bool:
         """Whether the kernel was told something of this inode since: then it takes no notice of the answer."""
-        return self._since(ino, asked_s)
+        with self._lock:
+            return self._crossed(ino, asked_s)
+
+    def _crossed(self, ino: int, since_s: float) -> bool:
+        return self._invalidated.get(ino, self._others_s) > since_s or ino in self._calling.values()
+
+    # --- who invalidates ----------------------------------------------------------------------------------------
 
     @contextmanager
-    def invalidating(self, *inos: int) -> Iterator[None]:
-        """While the kernel is being told. From any thread."""
-        self._note(inos)
-        if self._short:
-            self._let_arrive(inos)
+    def invalidating(self, ino: int, *, in_thread: bool = False) -> Iterator[None]:
+        """While the kernel is being told, in one call. From any thread; only one that is not the loop can wait for a
+        question."""
+        caller = threading.get_native_id()
+        for yields in range(YIELDS_MAX + 1):
+            with self._lock:
+                awaited, given = in_thread and self.awaits(ino), self._given(ino)
+                if yields == YIELDS_MAX or not (awaited or given):
+                    self._calling[caller] = ino
+                    break
+            self._let_arrive(ino, in_thread)
         try:
             yield
         finally:
-            self._note(inos)
+            self._effected(caller)
 
-    def _let_arrive(self, inos: tuple[int, ...]) -> None:
+    def _given(self, ino: int) -> dict[int, float]:
+        since_s = self._clock_s() - QUEUE_S
+        return {thread: at_s for (one, thread), at_s in self._short.items() if one == ino and at_s > since_s}
+
+    def _let_arrive(self, ino: int, in_thread: bool) -> None:
         """Sleep until short answers have been looked at. In the loop too: it is rare and brief, and who has to run
         needs nothing of us, but may need our CPU."""
+        for _ in range(LOOKS_MAX if in_thread else 0):
+            if not self.awaits(ino):
+                break
+            time.sleep(LOOK_S)
         with self._lock:
-            now_s = self._clock_s()
-            self._short = {key: at_s for key, at_s in self._short.items() if at_s > now_s - QUEUE_S}
-            given = {thread: at_s for (ino, thread), at_s in self._short.items() if ino in inos}
+            given = self._given(ino)
+            if in_thread:
+                self._awaited.pop(ino, None)
         if given:
-            time.sleep(max(0.0, max(given.values()) + ARRIVAL_S - now_s))  # it may not even be sent yet
+            time.sleep(max(0.0, max(given.values()) + ARRIVAL_S - self._clock_s()))  # it may not even be sent yet
             for pause_s in pauses(given):
                 time.sleep(pause_s)
+            since_s = self._clock_s() - QUEUE_S
+            with self._lock:
+                arrived = {((ino, thread), at_s) for thread, at_s in given.items()}
+                self._short = dict([one for one in self._short.items() if one[1] > since_s and one not in arrived])
 
-    def _note(self, inos: Iterable[int]) -> None:
+    def _effected(self, caller: int) -> None:
+        """What this thread of ours tells the kernel has made void what it ever will."""
         with self._lock:
-            now_s, noted = self._clock_s(), self._invalidated
-            for ino in inos:
-                noted[ino] = now_s
+            ino, noted = self._calling.pop(caller, None), self._invalidated
+            if ino is not None:
+                noted[ino] = self._clock_s()
                 noted.move_to_end(ino)
-            while len(noted) > INODES_MAX:
-                self._others_s = noted.popitem(last=False)[1]
+                if len(noted) > INODES_MAX:
+                    self._others_s = noted.popitem(last=False)[1]
 
-    def lately(self, ino: int) -> bool:
-        """Whether what the kernel is told of this inode now may be void when it arrives."""
-        return self._since(ino, self._clock_s() - QUEUE_S)
+    def awaits(self, ino: int) -> bool:
+        """Whether a read was refused that is about to come again."""
+        return self._awaited.get(ino, float("-inf")) > self._clock_s() - QUEUE_S
 
-    def _since(self, ino: int, since_s: float) -> bool:
+    async def repeated(self, ino: int) -> None:
+        """Return when that has been answered; not for ever, because what was read in advance nobody may need."""
+        for _ in range(LOOKS_MAX):
+            if not self.awaits(ino):
+                return
+            await trio.sleep(LOOK_S)
         with self._lock:
-            return self._invalidated.get(ino, self._others_s) > since_s
+            self._awaited.pop(ino, None)
+
+    # --- who answers --------------------------------------------------------------------------------------------
+
+    async def effected(self, ino: int) -> None:
+        """Return when what the kernel is being told of an inode has had its effect. That comes first in a call, which
+        may then wait for a page: maybe for the very one that is about to be filled."""
+        for left in reversed(range(LOOKS_MAX)):
+            with self._lock:
+                callers = [caller for caller, one in self._calling.items() if one == ino]
+            over = [caller for caller in callers if not left or blocked(caller)]
+            for caller in over:
+                self._effected(caller)
+            if over == callers:
+                return
+            await trio.sleep(LOOK_S)
+
+    def protects(self, ino: int, thread: int, asked_s: float) -> bool:
+        """A thread is given an answer that must not be void. Return whether nothing has crossed its question; then
+        nothing will cross the answer."""
+        with self._lock:  # an invalidation either is seen here, or sees this
+            if self._crossed(ino, asked_s):
+                return False
+            self._short.pop((ino, thread), None)
+            self._short[ino, thread] = self._clock_s()
+            if len(self._short) > REFUSED_MAX:
+                del self._short[next(iter(self._short))]
+            return True
 
     def refuses(self, ino: int, offset: int, end: int, came_s: float, thread: int = 0) -> bool:
         """Whether a read of [offset, end) that came at ``came_s``, and is short, is refused. What comes again is not,
         unless there was another invalidation since the kernel heard of the first refusal: it may have asked before."""
         again_s = self._again_s(ino, offset)
-        with self._lock:  # an invalidation either is seen here, or sees this
-            if self._invalidated.get(ino, self._others_s) <= (came_s - QUEUE_S if again_s is None else again_s):
-                self._short.pop((ino, thread), None)
-                self._short[ino, thread] = self._clock_s()
-                if len(self._short) > REFUSED_MAX:
-                    del self._short[next(iter(self._short))]
-                return False
-        self._refused[ino, offset] = end, self._clock_s()
+        taken = self.protects(ino, thread, came_s - QUEUE_S if again_s is None else again_s)
+        now_s = self._clock_s()
+        with self._lock:
+            awaited = {one: at_s for one, at_s in self._awaited.items() if one != ino and at_s > now_s - QUEUE_S}
+            self._awaited = awaited if taken else awaited | {ino: now_s}
+        if taken:
+            return False
+        self._refused[ino, offset] = end, now_s
         self._refused.move_to_end((ino, offset))
         if len(self._refused) > REFUSED_MAX:
             self._refused.popitem(last=False)

@@ -54,7 +54,7 @@ class PageDropper:
             if not self._calls.begin():
                 return
             try:
-                with self._crossings.invalidating(ino):
+                with self._crossings.invalidating(ino, in_thread=True):
                     pyfuse3.invalidate_inode(ino)
             except OSError as error:
                 if error.errno != errno.ENOENT:  # the kernel has forgotten it, so there is nothing to drop

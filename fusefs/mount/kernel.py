@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable
-from itertools import islice
-
-from msgspec import Struct
 
 from fusefs.mount.crossing import Crossings
+from fusefs.mount.sizes import Sizes
 from metadata.api import Attr
 from node.wire.types import ROOT_INO
 
@@ -15,24 +14,31 @@ MARGIN_S = 0.5  # between the end of what the kernel believes and the end of our
 KEPT_READS = 16  # after a write; who reads more often is better off when the kernel need not ask each time
 
 
-class _Known(Struct, eq=False, gc=False):
+class _Known(Sizes):
     """One inode in the kernel. ``pages`` is the data version that its page cache holds at oldest, 0: not known.
-    ``doubted``: another mount may have changed it since attributes were last sent. ``opened``: it may have pages.
-    ``shown``: where it lets the file end at most. ``owed``: its pages have to go, unless the next answer makes
-    the kernel drop them. ``since``: the time of ours alone in which readers were told the truth, 0: none. ``kept``:
-    how many have been spared it since the last write."""
+    ``doubted``: it may be changed, and keep its pages. ``stale``: not 0 from when it is found that it was until they
+    are gone; each finding has its number. ``opened``: it may have pages. ``since``: the time of ours alone in which
+    readers were told the truth, 0: none. ``kept``: how many have been spared it since the last write."""
 
     count: int = 0
     version: int = 0  # data version that the kernel was told last
     pages: int = 0
     mtime_ns: int = 0  # told last; with size all that the kernel compares to drop pages by itself
-    size: int = 0
-    shown: int = 0
+    access: int = 0  # stands for the mode and the owners that it was told when it asked for attributes alone
     doubted: bool = False
+    stale: int = 0
     opened: bool = False
-    owed: bool = False
     since: int = 0
     kept: int = 0
+
+
+def _access(attr: Attr) -> int:
+    return hash((attr.mode, attr.uid, attr.gid))
+
+
+def _notices(known: _Known, attr: Attr) -> bool:
+    """Whether the kernel finds these attributes new, whichever size it has."""
+    return known.mtime_ns != attr.mtime_ns or not known.least <= attr.size <= known.shown
 
 
 class KernelView:
@@ -46,13 +52,14 @@ class KernelView:
     def __init__(self, crossings: Crossings | None = None) -> None:
         self._inodes: dict[int, _Known] = {}
         self._crossings = crossings or Crossings()
+        self._findings = itertools.count(1)
 
     def __len__(self) -> int:
         return len(self._inodes)
 
     def oldest(self, count: int) -> list[int]:
         """Those that have been here for longest, but not the root; asked again, others come first."""
-        inos = [ino for ino in islice(self._inodes, count) if ino != ROOT_INO]
+        inos = [ino for ino in itertools.islice(self._inodes, count) if ino != ROOT_INO]
         for ino in inos:
             self._inodes[ino] = self._inodes.pop(ino)
         return inos
@@ -61,40 +68,69 @@ class KernelView:
         """A reply hands this inode to the kernel, which now holds one reference more. Returns what ``told`` does."""
         known = self._inodes.get(attr.ino)
         if known is None:
+            size = attr.size
             self._inodes[attr.ino] = _Known(
-                count=1, version=attr.data_version, mtime_ns=attr.mtime_ns, size=attr.size, shown=attr.size
-            )
+                count=1, version=attr.data_version, mtime_ns=attr.mtime_ns, size=size, least=size, shown=size,
+                access=_access(attr),
+            )  # fmt: skip
             return False
         known.count += 1
-        return self._told(known, attr, compared=True, crossed=True)
+        return self._told(known, attr, compared=True)
 
-    def told(self, attr: Attr, *, compared: bool = True, crossed: bool = True) -> bool:
-        """A reply carries these attributes. Return whether pages must be dropped that the kernel would not drop itself:
+    def told(self, attr: Attr, *, compared: bool = True) -> bool:
+        """A reply carries these attributes. Return whether pages must go before it; then ``sends`` is due after that.
 
-        the data changed, but mtime and size, which are all it compares, are as before (somebody set mtime back). In
-        the reply to a setattr it does not even compare mtime (``compared`` false). Or it may take no notice of the
-        reply, because it was made to forget something after it had asked (``crossed``: that may be). Where it was not,
-        dropping pages would be what makes the reply void.
+        The kernel would not drop them where the data changed, but mtime and size, which are all it compares, are as
+        before (somebody set mtime back). In the reply to a setattr it does not even compare mtime (``compared`` false).
+        And those that are in ``doubt`` it would drop too late, or not at all.
         """
         known = self._inodes.get(attr.ino)
-        return known is not None and self._told(known, attr, compared=compared, crossed=crossed)
+        return known is not None and self._told(known, attr, compared=compared)
 
-    def outdates(self, attr: Attr) -> bool:
-        """Whether these attributes tell of other data than the kernel was told of last."""
+    def takes(self, attr: Attr, thread: int, asked_s: float, *, reads: bool) -> bool:
+        """A thread has asked for attributes, and is to be ``told`` these. Return whether it is left to the kernel to
+        drop pages, because the thread acts on what only an answer that is not void can change: who ``reads`` on a
+        smaller size, others on who may do what."""
         known = self._inodes.get(attr.ino)
-        return known is not None and known.version != attr.data_version
+        if known is None or (attr.size >= known.shown if reads else known.access == _access(attr)):
+            return False
+        if not (reads or known.doubted or known.stale):
+            known.access = _access(attr)
+            return False
+        unseen = known.opened and known.version != attr.data_version and not _notices(known, attr)
+        if unseen or not self._crossings.protects(attr.ino, thread, asked_s):
+            return False
+        known.shown, known.access = attr.size, _access(attr)
+        return True
+
+    def sends(self, attr: Attr) -> None:
+        """A reply goes now for which pages had to go."""
+        self.sizes(attr.ino).sends(attr.size, self._crossings.now_s())
+
+    def sizes(self, ino: int) -> Sizes:
+        """Where the kernel lets a file end."""
+        return self._inodes.get(ino) or Sizes()
+
+    def behind(self, attr: Attr) -> bool:
+        """Whether pages that are in doubt have to go before these attributes are told, and until ``dropped``."""
+        known = self._inodes.get(attr.ino)
+        return known is not None and (known.doubted or known.stale != 0) and self._behind(known, attr)
+
+    def _behind(self, known: _Known, attr: Attr) -> bool:
+        same = (known.version, known.size, known.mtime_ns) == (attr.data_version, attr.size, attr.mtime_ns)
+        if known.doubted and known.opened and not same:  # what is not written back yet has no version of its own
+            known.stale = next(self._findings)
+            known.doubted = False
+        return known.stale != 0
 
     def doubt(self, inos: Iterable[int]) -> None:
-        """Another mount may have changed these. The next reply that tells of new data must not rely on the kernel to
-        drop pages: it ignores attributes that were asked for before it was made to forget others."""
+        """These may be changed, and keep their pages. A reply that tells of new data must not rely on the kernel to
+        drop them. It takes the new size first, so that who reads meanwhile sees zeros where the file has grown; and it
+        ignores attributes that were asked for before it was told anything else."""
         for ino in inos:
             known = self._inodes.get(ino)
             if known is not None:
                 known.doubted = True
-
-    def paged(self, inos: Iterable[int]) -> list[int]:
-        """Those of which the kernel may have pages."""
-        return [ino for ino in inos if (known := self._inodes.get(ino)) is not None and known.opened]
 
     def outdate(self, inos: Iterable[int]) -> None:
         """Nobody has these open, and their pages may be old: they go when the kernel opens them next."""
@@ -103,39 +139,33 @@ class KernelView:
             if known is not None:
                 known.pages = 0
 
-    def dropped(self, inos: Iterable[int]) -> None:
-        """The pages of these are gone, and what is read from now on is asked for: there is nothing to doubt."""
-        for ino in inos:
-            known = self._inodes.get(ino)
-            if known is not None:
-                known.doubted = known.owed = False
-
-    def owe(self, ino: int) -> None:
-        """Another mount may have changed this: if the kernel is told of new data next, it drops pages by itself."""
+    def emptied(self, ino: int) -> None:
+        """The pages are gone for a recall, and what is read from now on is asked for: there is nothing to doubt."""
         known = self._inodes.get(ino)
         if known is not None:
-            known.owed = True
+            known.doubted = False
 
-    def owes(self, ino: int) -> bool:
-        """Whether it was not, so that the pages have to go."""
+    def stale(self, ino: int) -> int:
+        """What to say to ``dropped`` of pages that begin to be dropped now."""
         known = self._inodes.get(ino)
-        return known is not None and known.owed
+        return 0 if known is None else known.stale
 
-    def _told(self, known: _Known, attr: Attr, *, compared: bool, crossed: bool) -> bool:
-        unseen = known.doubted and crossed and known.version != attr.data_version
-        known.doubted = False
+    def dropped(self, ino: int, stale: int) -> None:
+        """They are gone. What was found stale meanwhile stays so."""
+        known = self._inodes.get(ino)
+        if known is not None and known.stale == stale:
+            known.stale = 0
+
+    def _told(self, known: _Known, attr: Attr, *, compared: bool) -> bool:
+        unseen = (known.doubted or known.stale != 0) and self._behind(known, attr)
         if known.opened and known.version != attr.data_version:
             known.pages = 0
-            known.owed = False
-            seen = known.size != attr.size
-            if compared:  # with the size that it has, also by what was written here since
-                seen = (seen and known.shown != attr.size) or known.mtime_ns != attr.mtime_ns
-            unseen = unseen or not seen
+            unseen = unseen or not (_notices(known, attr) if compared else known.size != attr.size)
         known.version = attr.data_version
         known.mtime_ns = attr.mtime_ns
-        known.size = attr.size
-        if attr.size > known.shown or (attr.size < known.shown and not self._crossings.lately(attr.ino)):
-            known.shown = attr.size  # lately it may not take that
+        known.told(attr.size)
+        if not unseen:
+            known.sends(attr.size, self._crossings.now_s() if known.opened else 0.0)
         return unseen
 
     def kept_ns(self, attr: Attr, since: int) -> int | None:
@@ -145,7 +175,7 @@ class KernelView:
 
         None: it is to be told the truth, and believes that for longer."""
         known = self._inodes.get(attr.ino)
-        if known is None or known.doubted or known.owed:
+        if known is None or known.doubted or known.stale:
             return None
         if known.since == since != 0 and known.mtime_ns != attr.mtime_ns and known.kept < KEPT_READS:
             known.kept += 1
@@ -158,23 +188,21 @@ class KernelView:
         written in its pages."""
         known = self._inodes.get(ino)
         if known is not None:
-            known.shown = max(known.shown, end)
+            known.grown(end)
             known.kept = 0
             if not paged:
                 known.since = 0
-
-    def cut(self, ino: int, size: int) -> None:
-        """The kernel makes a file so long, for a program here: that answer it takes whatever has crossed it."""
-        known = self._inodes.get(ino)
-        if known is not None:
-            known.shown = size
 
     def refuses(self, ino: int, offset: int, end: int, length: int, came_s: float, thread: int = 0) -> bool:
         """Whether the answer of so many bytes to ``thread``'s read of [offset, end) would be filled up with zeros."""
         known = self._inodes.get(ino)
         if known is None or min(known.shown, end) <= offset + length:
             return False
-        return self._crossings.refuses(ino, offset, end, came_s, thread)
+        if self._crossings.refuses(ino, offset, end, came_s, thread):
+            return True
+        known.shown = offset + length
+        known.sends(known.shown, self._crossings.now_s())  # taking it makes void what ends sooner and was asked before
+        return False
 
     def untouched(self, ino: int) -> tuple[int, int] | None:
         """Data version and size that the kernel was told of a file that it never opened since it knows it: so it has no

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import mmap
 import os
-from collections import OrderedDict
 from collections.abc import Collection
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
@@ -24,8 +23,6 @@ if TYPE_CHECKING:
     from fusefs.client.handles import Handle
 
 
-ASKS_S = 1.0  # who reads a file that others change reads it again within so much time, or seldom
-ASKED_MAX = 4096
 MAPS_S = 0.1  # to look at lists of mappings
 
 _NOTHING = nullcontext()
@@ -41,15 +38,17 @@ class Dropper(Protocol):
 
 class Held:
     """Pages from ``start`` to ``end`` that the kernel may have locked until a request is answered, which ``fills`` them
-    or writes to a part of them. ``overtaken``: a recall has gone on without them, so others may have changed them."""
+    or writes to a part of them. ``overtaken``: a recall has gone on without them, so others may have changed them.
+    ``again``: how often they were read anew for that."""
 
-    __slots__ = ("start", "end", "fills", "overtaken")
+    __slots__ = ("start", "end", "fills", "overtaken", "again")
 
     def __init__(self, start: int, end: int, fills: bool) -> None:
         self.start = start - start % mmap.PAGESIZE
         self.end = end + -end % mmap.PAGESIZE
         self.fills = fills
         self.overtaken = False
+        self.again = 0
 
 
 class Piece(NamedTuple):
@@ -70,8 +69,6 @@ class Mappable:
         self._held: dict[int, list[Held]] = {}
         self._filled: set[int] = set()  # open inodes of which the kernel may have pages
         self._truncating = Busy()  # inodes by requests while which the kernel writes no pages back
-        self.asking = Busy()  # and by questions for their size, of who reads them by read(2)
-        self._asked: OrderedDict[int, float] = OrderedDict()  # inode -> when it was asked about last
 
     def opened(self, handle: Handle, thread: int, *, kept: bool = True) -> None:
         """``kept``: the kernel keeps the pages that it has."""
@@ -95,7 +92,6 @@ class Mappable:
                 del self._open[handle.ino]
         if handle.ino not in self._readable:
             self.empty(handle.ino)  # what is kept of it is told at the next opening
-            self._asked.pop(handle.ino, None)  # who has asked will not again
 
     def fill(self, ino: int) -> None:
         """The kernel is about to have pages of this, or has some still."""
@@ -106,21 +102,14 @@ class Mappable:
         """It is about to have none, but for what it fills from now on."""
         self._filled.discard(ino)
 
+    @property
+    def has_pages(self) -> bool:
+        """Whether it may have some of any open inode."""
+        return bool(self._filled)
+
     def filled(self, inos: Collection[int]) -> list[int]:
         """Those of these open inodes of which it may have some."""
         return [ino for ino in inos if ino in self._filled]
-
-    def asked(self, ino: int, now_s: float) -> None:
-        """Somebody who reads an inode has had the kernel ask for its size."""
-        if ino in self._readable:
-            self._asked[ino] = now_s
-            self._asked.move_to_end(ino)
-            if len(self._asked) > ASKED_MAX:
-                self._asked.popitem(last=False)
-
-    def asks(self, ino: int, now_s: float) -> bool:
-        """Whether that is likely to happen again soon."""
-        return self.asking.any_of((ino,)) or now_s < self._asked.get(ino, now_s - ASKS_S) + ASKS_S
 
     def among(self, inos: Collection[int]) -> list[int]:
         """Those of these inodes whose pages programs may have changed."""
@@ -131,8 +120,8 @@ class Mappable:
         return ino in self._readable
 
     def shows(self, ino: int) -> bool:
-        """Whether programs may be reading pages of it that a recall has left."""
-        return ino in self._filled and ino not in self._open
+        """Whether programs may be reading pages of it by read(2)."""
+        return ino in self._filled and not all([handle.direct for handle in self._readable[ino]])
 
     def changeable(self) -> list[int]:
         """All inodes whose pages programs may have changed."""
@@ -177,6 +166,10 @@ class Mappable:
     def read(self, ino: int) -> bool:
         """Whether pages of the inode are being read."""
         return any(held.fills for held in self._held.get(ino, ()))
+
+    def fills(self, ino: int) -> set[Held]:
+        """Which are."""
+        return {held for held in self._held.get(ino, ()) if held.fills}
 
     def locked(self, ino: int) -> bool:
         """Whether another request is under way for which the kernel may hold pages of it back, and which may wait for a

@@ -1,5 +1,5 @@
 """Notifications to the kernel, as writes to /dev/fuse: forget attributes, pages, one name, all names, inodes; or take
-pages.
+pages, or a size.
 
 Forgetting attributes, and forgetting all names, waits for nobody. Forgetting one name waits for the lock of its
 directory, and so for whatever request holds it: only from a thread. Forgetting pages, and inodes, waits for pages
@@ -9,9 +9,10 @@ likewise, and so does giving pages, of a file that has some.
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import pyfuse3
 
@@ -23,8 +24,10 @@ from node.wire.types import Buffer
 log = get_logger(__name__)
 
 _HEADER = struct.Struct("<IiQ")  # length, notification, no request
-_INVAL_INODE, _INVAL_ENTRY, _INC_EPOCH, _PRUNE = 2, 3, 8, 9
+_INVAL_INODE, _INVAL_ENTRY, _STORE, _INC_EPOCH, _PRUNE = 2, 3, 4, 8, 9
 _RANGE = struct.Struct("<Qqq")  # inode, where its pages begin that go, and how many bytes of it; 0: all that follow
+_STORED = struct.Struct("<QQII")  # inode, where the bytes belong that follow, how many they are
+_UNREADABLE = mmap.mmap(-1, 1, flags=mmap.MAP_PRIVATE, prot=0)  # one byte
 _PRUNED = struct.Struct("<IIQ")  # how many inodes follow
 _ENTRY = struct.Struct("<QII")  # directory, length of the name, flags
 _EXPIRE_ONLY = 1  # look it up again, but keep it, its pages and what is mounted on it
@@ -46,10 +49,10 @@ class Notifier:
         self, fd: int | None, *, names_too: bool = True, minor: int = 0, crossings: Crossings | None = None,
         calls: KernelCalls | None = None,
     ) -> None:
-        self._crossings = crossings or Crossings()
+        self.crossings = crossings or Crossings()
         self._calls = calls or KernelCalls()
         self._fd = fd
-        self.counts = {"attributes": 0, "names": 0, "epochs": 0, "inodes": 0, "pages": 0, "stored": 0}
+        self.counts = {"attributes": 0, "names": 0, "epochs": 0, "inodes": 0, "pages": 0, "stored": 0, "sizes": 0}
         self.epochs = names_too and self.forget_all_names()
         self.names_too = self.epochs or (names_too and fd is not None and minor >= EXPIRE_MINOR)
 
@@ -61,7 +64,7 @@ class Notifier:
         try:
             for ino in inos:
                 try:
-                    with self._crossings.invalidating(ino):
+                    with self.crossings.invalidating(ino):
                         pyfuse3.invalidate_inode(ino, attr_only=True)
                     self.counts["attributes"] += 1
                 except OSError as error:
@@ -83,12 +86,11 @@ class Notifier:
         if not self._calls.begin():
             return
         try:
-            with self._crossings.invalidating(ino):
+            with self.crossings.invalidating(ino, in_thread=True):
                 if self._fd is None:
                     pyfuse3.invalidate_inode(ino)
                 else:
-                    body = _RANGE.pack(ino, start, 0 if end is None else end - start)
-                    os.write(self._fd, _HEADER.pack(_HEADER.size + len(body), _INVAL_INODE, 0) + body)
+                    _forget_range(self._fd, ino, start, 0 if end is None else end - start)
             self.counts["pages"] += 1
         except OSError as error:
             if error.errno not in _GONE and error.errno not in _ENDED:
@@ -138,6 +140,35 @@ class Notifier:
         self.counts["stored"] += 1
         return True
 
+    def extend(self, ino: int, size_of: Callable[[], int]) -> None:
+        """Make a file so long as it is said to be at the last moment, unless it is longer; 0: not at all. Then waits
+        for its last page while that is locked, and drops it.
+
+        FUSE has no word for that. But given the last byte of a file the kernel takes the size before it copies the
+        byte, and this one it cannot read. A true byte might have to be fetched, and be old by the time it arrives."""
+        if self._fd is None or not self._calls.begin():
+            return
+        try:
+            with self.crossings.invalidating(ino, in_thread=True):
+                size = size_of()
+                if not size:
+                    return
+                body = _STORED.pack(ino, size - 1, 1, 0)
+                try:
+                    os.writev(self._fd, (_HEADER.pack(_HEADER.size + len(body) + 1, _STORE, 0) + body, _UNREADABLE))
+                except OSError as error:
+                    if error.errno != errno.EFAULT:
+                        raise
+            # The page that was made for the byte would not be read in advance, and so not be asked for twice
+            with self.crossings.invalidating(ino, in_thread=True):
+                _forget_range(self._fd, ino, size - 1, 1)
+            self.counts["sizes"] += 1
+        except OSError as error:
+            if error.errno not in _GONE and error.errno not in _ENDED:
+                log.warning("telling a size failed", ino=ino, error=str(error))
+        finally:
+            self._calls.end()
+
     def prune(self, inos: Sequence[int]) -> bool:
         """Have inodes forgotten that nobody uses. Waits for pages that are being read. False: this kernel cannot."""
         body = _PRUNED.pack(len(inos), 0, 0) + struct.pack(f"<{len(inos)}Q", *inos)
@@ -158,6 +189,11 @@ class Notifier:
             self._calls.end()
         self.counts[counted] += count
         return True
+
+
+def _forget_range(fd: int, ino: int, start: int, length: int) -> None:
+    body = _RANGE.pack(ino, start, length)
+    os.write(fd, _HEADER.pack(_HEADER.size + len(body), _INVAL_INODE, 0) + body)
 
 
 def fuse_descriptor() -> int | None:

@@ -6,6 +6,9 @@ for this very recall (rule 5). So after a while the recall goes on without what 
 shows nobody anything old: what is locked is not shown before it was filled, and who fills it reads anew
 (``Held.overtaken``).
 
+Readers must get on all the same, however often others change the file. So what is being read when a recall comes is
+let arrive before any page goes, and is waited for twice as long each time that it had to be read anew.
+
 What is left over are pages that programs have changed, while a truncation is under way: the kernel writes none of them
 back then, and does not say which these are. They come later, with all that lie behind the first of them.
 """
@@ -17,6 +20,7 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
+from fusefs.mount.arrival import ARRIVAL_S
 from fusefs.mount.kernel import KernelView
 from fusefs.mount.mapped import Mappable, Piece
 from fusefs.mount.notify import Notifier
@@ -102,13 +106,29 @@ class Pages:
             for ino in inos:
                 nursery.start_soon(self._drop, ino, patience)
 
+    async def _let_read(self, ino: int, patience: Patience) -> Patience:
+        """Return when what is being read now has arrived, as far as it can be waited for, and what is left for that."""
+        left, fills = replace(patience), self._mapped.fills(ino)
+        if fills:
+            more_s = min(patience.read_s * 2 ** max([held.again for held in fills]), PAGES_S) - patience.read_s
+            left.all_s += more_s
+            left.read_s += more_s
+            while fills & self._mapped.fills(ino):
+                began = trio.current_time()
+                await trio.sleep(LOOK_S)
+                if not left.spend(trio.current_time() - began, locked=self._mapped.locked(ino), read=True):
+                    return left
+            await trio.sleep(ARRIVAL_S)
+        await self._notifier.crossings.repeated(ino)
+        return replace(patience)
+
     async def _drop(self, ino: int, patience: Patience) -> None:
-        left = replace(patience)
+        left = await self._let_read(ino, patience)
         pieces = [WHOLE]
         self._mapped.empty(ino)
         for _ in range(TRIES_MAX):
             if await self._pieces(ino, pieces, left):
-                self._view.dropped((ino,))
+                self._view.emptied(ino)
                 if len(pieces) > 1:
                     self._mapped.fill(ino)  # with what is locked
                     self.counts["pages_around"] += 1

@@ -337,6 +337,7 @@ class _Kernel:
             crossings=self._crossings,
             calls=self._calls,
         )
+        operations.extend, operations.void = self._notifier.extend, self._notifier.forget_attributes
         self._pruner = Pruner(operations.kernel, self._notifier, limits.kernel_inodes_bytes)
         nursery.start_soon(self._pruner.run)
         if leasing:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -11,9 +12,10 @@ from pathlib import Path
 import pytest
 
 from node.wire.limits import MIB
-from tests.harness import cluster, need_fuse
+from tests.harness import LONG, cluster, need_fuse
 
 ROUNDS = 6
+APPENDS = 3000 if LONG else 100
 SIZE = 32 * MIB + 100  # so many pages that the kernel takes milliseconds to drop them, the last one last
 RECORD = b"record\n"
 
@@ -46,3 +48,54 @@ def test_the_reader_sees_no_zeros_where_the_file_has_grown(mounts: tuple[Path, P
             time.sleep(0.001 * (1 + round_))
             assert os.pread(descriptor, MIB, SIZE) == RECORD * 2 * (round_ + 1)
             looking.result()
+
+
+@pytest.mark.parametrize("where", ["there", "here"])
+def test_readers_follow_a_file_that_grows_all_the_time(mounts: tuple[Path, Path], where: str) -> None:
+    """Neither zeros nor an end that is too early, whoever else reads, looks and lists."""
+    there, here = (mount / where for mount in mounts)
+    there.write_bytes(b"x" * MIB)
+    written, end = [MIB], threading.Event()
+
+    def follow(descriptor: int) -> None:
+        while not end.is_set():
+            least = written[0]
+            data = os.pread(descriptor, 2 * MIB, 0)
+            assert len(data) >= least and b"\0" not in data, (least, len(data), data.find(b"\0"))
+
+    def look(how: str, descriptor: int) -> None:
+        while not end.wait(0.001):
+            LOOKS[how](here, descriptor)
+
+    with open(here, "rb") as one, open(here, "rb") as two, ThreadPoolExecutor(2 + len(LOOKS)) as others:
+        running = [others.submit(follow, file.fileno()) for file in (one, two)]
+        running += [others.submit(look, how, one.fileno()) for how in LOOKS]
+        try:
+            with open(here if where == "here" else there, "ab", buffering=0) as log:
+                for _ in range(APPENDS):
+                    written[0] += log.write(RECORD)
+                    time.sleep(0.001)
+        finally:
+            end.set()
+        for one_running in running:
+            one_running.result()
+
+
+def test_each_way_to_ask_is_told_at_once_while_pages_are_in_doubt(mounts: tuple[Path, Path]) -> None:
+    """Dropping them makes answers void, which must not leave the kernel with the size or the mode of before."""
+    there, here = (mount / "ways" for mount in mounts)
+    there.write_bytes(b"x" * 100)
+    with open(there, "r+b", buffering=0) as writer, open(here, "rb", buffering=0) as reader:
+        for round_, size in enumerate((200, 5000, 150, 170, 9000, 0, 10, 4096, 4097, 1) * 2):
+            os.pread(reader.fileno(), MIB, 0)
+            writer.truncate(0)
+            os.pwrite(writer.fileno(), b"x" * size, 0)
+            if round_ % 3 == 0:
+                os.listdir(here.parent)
+            assert reader.seek(0, os.SEEK_END) == size
+            assert os.pread(reader.fileno(), MIB, 0) == b"x" * size
+        for mode in (0o755, 0o644) * 3:
+            os.pread(reader.fileno(), MIB, 0)
+            there.chmod(mode)
+            os.pwrite(writer.fileno(), b"x", there.stat().st_size)
+            assert os.access(f"/proc/self/fd/{reader.fileno()}", os.X_OK) == (mode == 0o755)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import LONG, wait_for
+from tests.harness import LONG
 
 TRIALS = 10_000 if LONG else 500
 
@@ -197,8 +197,8 @@ def test_a_mapping_shows_what_was_written_before_it_was_made(pair: tuple[int, in
 
 @pytest.mark.parametrize("also_read", [False, True])
 def test_a_mapping_for_reading_shows_what_is_synced(also_read: bool, work: Path, other: Path) -> None:
-    """Whoever looks into it asks nobody. Where another program of that mount reads the file all the time, the recalls
-    cross its questions, which must not be made void: then it takes a moment."""
+    """Whoever looks into it asks nobody. That holds also where another program of that mount reads the file all the
+    time, so that the recalls cross its questions."""
     content = bytearray(4 * 4096)
     (work / "f").write_bytes(content)
     ended = threading.Event()
@@ -222,8 +222,6 @@ def test_a_mapping_for_reading_shows_what_is_synced(also_read: bool, work: Path,
             content[at] = i % 255 + 1
             os.pwrite(writer, content[at : at + 1], at)
             os.fsync(writer)
-            if also_read:
-                assert wait_for(lambda: mapped[:] == content, 5, f"trial {i} to be seen")
             assert mapped[:] == content, f"trial {i}"
     finally:
         ended.set()

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import stat
+from functools import partial
 
 import pyfuse3
+import trio
 
 from fusefs.client.fileio import is_setid
 from fusefs.mount.attributes import entry_of, permitted, storable_time
@@ -16,6 +18,8 @@ from metadata import acl
 from metadata.api import TIME_NOW
 from node.wire.errors import Code, FsError
 
+ASKED_MAX = 4  # times for one reader's size, while other reads find the file shorter: theirs may be the older word
+
 
 class AttributeHandlers(Handlers):
     """They also decide when setuid and setgid go, where the kernel leaves that to us."""
@@ -24,26 +28,27 @@ class AttributeHandlers(Handlers):
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         of_reader, asked_s = self.of_reader(), self._crossings.asked_s()  # before anything is awaited
         self._heard(ctx)
-        if of_reader:
-            self.mappable.asking.enter(inode)
-        try:
-            attr = await self.volume.getattr(inode)
-            if self.dropping:
-                attr = await self._in_turn(attr, ctx.pid, reads=of_reader)
-        finally:
-            if of_reader:
-                self.mappable.asking.leave(inode)
         cache = self.cache
-        if of_reader and cache is not None and (kept := cache.kept(attr, ctx.pid)) is not None:
-            return entry_of(kept)
-        drops = self._drops(attr, ctx.pid, reads=of_reader)
-        if self.kernel.told(attr, crossed=self._crossings.crossed(inode, asked_s)):
-            await self._dropper.drop_now(inode)  # the read that asks must not find them
-            self.dropping.done(inode)
-        if cache is None:
-            return entry_of(attr)
-        attr_s = cache.asked_s(attr, ctx.pid) if of_reader else cache.attr_s(attr)
-        return entry_of(attr, 0.0 if drops else attr_s)
+        for _ in range(ASKED_MAX):
+            attr = await self.volume.getattr(inode)
+            if cache is None:
+                self._doubt(inode)
+            elif of_reader and (kept := cache.kept(attr)) is not None:
+                return entry_of(kept)
+            taken = self.kernel.takes(attr, ctx.pid, asked_s, reads=of_reader)
+            drops, sizes = self.kernel.told(attr), self.kernel.sizes(inode)
+            cuts = sizes.cuts
+            if taken and drops:
+                return entry_of(attr)  # for no time: others must not read before the pages are gone
+            if drops:
+                await self._drop(attr)  # the read that asks must not find them
+            if not of_reader or taken or self.extend is None or sizes.least >= attr.size:
+                break
+            size_of = partial(sizes.extends, attr.size, cuts)
+            await trio.to_thread.run_sync(self.extend, inode, size_of, abandon_on_cancel=True)
+            if sizes.extended(attr.size, cuts):
+                break
+        return entry_of(attr, 0.0 if cache is None else cache.attr_s(attr))
 
     @handler
     async def setattr(
@@ -75,9 +80,9 @@ class AttributeHandlers(Handlers):
             )
         unseen = self.kernel.told(changed, compared=False)
         if fields.update_size:
-            self.kernel.cut(inode, changed.size)
+            await self._cut(inode, changed.size)
         if unseen:
-            self._dropper.drop(inode)  # without waiting: while it truncates, the kernel holds back writes of pages
+            self._drop_soon(changed)  # while it truncates, the kernel holds back writes of pages
         if handle is not None:
             await self.strip(handle, ctx.uid, ctx.pid)
         return entry_of(changed)

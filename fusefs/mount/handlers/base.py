@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import stat
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
 import pyfuse3
+import trio
 
 from fusefs.mount.attributes import entry_of
 from fusefs.mount.crossing import Crossings
-from fusefs.mount.dropping import Dropping
 from fusefs.mount.errors import Complaints
 from fusefs.mount.groups import is_member
 from fusefs.mount.handles import HandleTable
@@ -24,7 +23,6 @@ from fusefs.mount.names import Busy
 from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
 from metadata.api import Attr
-from node.wire.errors import FsError
 from node.wire.types import Buffer
 
 if TYPE_CHECKING:
@@ -32,8 +30,6 @@ if TYPE_CHECKING:
     from fusefs.client.directories import DirHandle
     from fusefs.client.handles import Handle
     from fusefs.client.volume import Volume
-
-TURNS_MAX = 3  # that a thread lets others have before it
 
 
 class Handlers(pyfuse3.Operations):
@@ -53,14 +49,14 @@ class Handlers(pyfuse3.Operations):
         self.files: HandleTable[Handle] = HandleTable()
         self._directories: HandleTable[DirHandle] = HandleTable()
         self._dropper = dropper
+        self._going: dict[int, trio.Event] = {}  # pages that are being dropped, by the number of their being stale
         self.mappable = Mappable()
-        self.dropping = Dropping(self._crossings.now_s)
         self.busy = Busy()
         self.profile = Profile()
         self.cache: KernelCache | None = None
         self.flusher: Callable[[], int] = int  # says, when a flush begins, whose locks end
         self.paged: Callable[[], bool] | None = None  # says, when a read or write begins, whether it is of pages
-        self.reader: Callable[[], int] = int  # the thread of a read or a listing that begins; 0: not known
+        self.reader: Callable[[], int] = int  # the thread of a read that begins; 0: not known
         self.writer: Callable[[], tuple[int, int, int]] | None = None  # of a write that begins: user, thread, flags
         self.follow: Callable[[int, int, int], None] | None = None  # has writes that follow one gathered, for ``take``
         self.only: Callable[[], int] = int  # when an attribute is set, XATTR_CREATE or _REPLACE where it is asked for
@@ -69,6 +65,8 @@ class Handlers(pyfuse3.Operations):
         self.quiet = 0  # marks the numbers of files whose closing we need not hear of
         self.quiet_answers: Callable[[], tuple[int, ...]] = lambda: ()
         self.store: Callable[[int, Buffer], bool] | None = None  # puts a file into pages of the kernel, which has none
+        self.extend: Callable[[int, Callable[[], int]], None] | None = None  # ``Notifier.extend``
+        self.void: Callable[[Iterable[int]], object] = list  # makes void what is on its way about inodes
         self.incapable: Incapable | None = None  # set where something is made of it
         self.keep_listing: Callable[[bool], None] | None = None  # has the kernel keep the listing that is opened next
         self.unmasked: Callable[[], bool] = bool  # says whether the kernel leaves the umask to us
@@ -80,30 +78,57 @@ class Handlers(pyfuse3.Operations):
 
         Attributes of an inode that it knew before it would not compare with what was recalled since it asked."""
         new = not self.kernel.knows(attr.ino)
-        if self.kernel.looked_up(attr):
-            await self._dropper.drop_now(attr.ino)
         cache = self.cache
+        if cache is None:
+            self._doubt(attr.ino)
+        if self.kernel.looked_up(attr):
+            await self._drop(attr)
         if cache is None:
             return entry_of(attr)
         cache.show(parent)
         return entry_of(attr, *cache.made_s(parent, name, attr, new=new))
 
-    async def _in_turn(self, attr: Attr, thread: int, *, reads: bool = False) -> Attr:
-        """Return the attributes of this inode when it is this thread's turn to be told them (``dropping``)."""
-        for _ in range(TURNS_MAX):
-            if not await self.dropping.turn(attr.ino, thread, reads=reads, news=self.kernel.outdates(attr)):
-                break
-            with suppress(FsError):  # an old size would take the place of the one that a reader asks for just then
-                attr = await self.volume.getattr(attr.ino)
-        return attr
+    def _doubt(self, ino: int) -> None:
+        """This may be changed, and no recall takes its pages away before. Matters where programs read them."""
+        if self.mappable.shows(ino):
+            self.kernel.doubt((ino,))
 
-    def _drops(self, attr: Attr, thread: int, *, reads: bool = False) -> bool:
-        """Whether these attributes, which go to a thread now, have it drop pages that others may be reading. Then they
-        are to be believed for no time, so that these ask (``dropping``)."""
-        drops = self.mappable.shows(attr.ino) and self.kernel.outdates(attr)
-        if drops:
-            self.dropping.begins(attr.ino, thread, reads=reads)
-        return drops
+    async def _drop(self, attr: Attr) -> None:
+        """Return when the pages are gone that the kernel has now, and these attributes may be sent. Only for requests
+        during which it holds none."""
+        await self._drop_pages(attr.ino)
+        if self.kernel.sizes(attr.ino).size < attr.size:  # it has been cut meanwhile
+            self.void((attr.ino,))
+        else:
+            self.kernel.sends(attr)
+
+    async def _drop_pages(self, ino: int) -> None:
+        stale = self.kernel.stale(ino)
+        while (going := self._going.get(stale)) is not None:
+            await going.wait()
+        if stale and not self.kernel.stale(ino):
+            return  # a second time would cross the reads of who has waited for the first
+        going = trio.Event()
+        if stale:
+            self._going[stale] = going
+        try:
+            await self._dropper.drop_now(ino)
+            self.kernel.dropped(ino, stale)
+        finally:
+            self._going.pop(stale, None)
+            going.set()
+
+    def _drop_soon(self, attr: Attr) -> None:
+        """The same where the reply cannot wait."""
+        self.kernel.sends(attr)
+        self._dropper.drop(attr.ino)
+
+    async def _cut(self, ino: int, size: int) -> None:
+        """A file was made so long for a program here. Return when nothing can make it longer that was meant before."""
+        sizes = self.kernel.sizes(ino)
+        if sizes.shorter(size):
+            await self._crossings.effected(ino)
+        sizes.cut(size)
 
     def _show(self, *directories: int) -> None:
         """These were changed by name, and the kernel is about to ask for their attributes."""

@@ -10,6 +10,7 @@ import pyfuse3
 from fusefs.mount.attributes import bare_entry, entry_of
 from fusefs.mount.errors import handler
 from fusefs.mount.handlers.base import Handlers
+from metadata.api import Attr
 from node.wire.errors import Code, FsError
 
 if TYPE_CHECKING:
@@ -70,14 +71,13 @@ class DirectoryHandlers(Handlers):
     async def _list(self, directory: DirHandle, start: int, token: pyfuse3.ReaddirToken) -> None:
         """Reply with what is left of one page. From its first entry on nothing is awaited until the kernel has it: what
         it may believe of these entries could be recalled meanwhile."""
-        cache, parent, thread = self.cache, directory.ino, self.reader()
+        cache, parent = self.cache, directory.ino
         page = await self.volume.readdir(directory, start)
-        for at, (name, attr, following) in enumerate(page if self.dropping else ()):
-            if attr.ino in self.dropping:
-                page[at] = name, await self._in_turn(attr, thread), following
+        if self.mappable.has_pages:
+            await self._drop_stale([attr for _, attr, _ in page if self.mappable.shows(attr.ino)])
         for name, attr, following in page:
             attr_s = name_s = 0.0
-            if not self._drops(attr, thread) and cache is not None:
+            if cache is not None:
                 attr_s = cache.attr_s(attr)
                 name_s = cache.names.listed_s(parent, name, attr.ino) if attr_s else 0.0
             position = following + DOTDOT
@@ -90,7 +90,18 @@ class DirectoryHandlers(Handlers):
             if not pyfuse3.readdir_reply(token, name, entry_of(attr, attr_s, name_s), position):
                 return
             if self.kernel.looked_up(attr):
-                self._dropper.drop(attr.ino)
+                self._drop_soon(attr)
+
+    async def _drop_stale(self, attrs: list[Attr]) -> None:
+        """These files are being read, and are about to be listed."""
+        if self.cache is None:
+            for attr in attrs:
+                self._doubt(attr.ino)
+        stale = {attr.ino for attr in attrs if self.kernel.behind(attr)}
+        for ino in stale:
+            await self._drop_pages(ino)
+        if stale:  # they may have been cut meanwhile
+            self.void([attr.ino for attr in attrs if self.kernel.sizes(attr.ino).size < attr.size])
 
     @handler
     async def releasedir(self, fh: int) -> None:

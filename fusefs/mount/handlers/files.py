@@ -54,7 +54,7 @@ class FileHandlers(Handlers):
             await self.reopening.opened(ctx.pid)
         handle.uid = ctx.uid
         if truncates:
-            self.kernel.cut(inode, 0)
+            await self._cut(inode, 0)
         return self._opened(handle, ctx.pid)
 
     def _opened(self, handle: Handle, thread: int) -> pyfuse3.FileInfo:
@@ -122,9 +122,14 @@ class FileHandlers(Handlers):
         try:
             for _ in range(FILLS_MAX):
                 data = await self.volume.read(handle, off, size, held=True)
+                if len(data) < size and (sizes := self.kernel.sizes(handle.ino)).shorter(off + len(data)):
+                    if sizes.overtaken(off + len(data), self._crossings.now_s()):
+                        self.void((handle.ino,))
+                    await self._crossings.effected(handle.ino)
                 if not held.overtaken:
                     return data
                 held.overtaken = False
+                held.again += 1
         finally:
             self.mappable.gives(handle.ino, held)
         raise FsError(Code.TIMEOUT, "others changed the file again and again while it was read")
@@ -138,9 +143,12 @@ class FileHandlers(Handlers):
         held = None if handle.direct or paged else self.mappable.holds(handle.ino, off, off + len(buf), fills=False)
         try:
             told = None if self.paged is None else paged
+            self._past_pages(handle)
             written = await self.volume.write(handle, off, buf, flags=flags, paged=told)
+            self._past_pages(handle)
             self.kernel.grown(handle.ino, off + written, paged=not handle.direct)
             if flags & os.O_APPEND and not handle.direct and not self.volume.ends(handle, off + written):
+                self._doubt(handle.ino)
                 self._dropper.drop(handle.ino)  # the kernel has it in its pages where the file ended before
             if not paged and (handle.direct or self.paged is not None):  # a recall would wait for what waits for this
                 await self.strip(handle, uid, thread)
@@ -152,10 +160,16 @@ class FileHandlers(Handlers):
             self.follow(fh, uid, flags)
         return written
 
+    def _past_pages(self, handle: Handle) -> None:
+        """Something is written to this. With direct I/O the kernel drops pages only when the writer runs again."""
+        if handle.direct:
+            self._doubt(handle.ino)
+
     def take(self, fh: int, pieces: Sequence[tuple[int, bytes]], count: int) -> None:
         """So many writes have followed the last one to this file, and were answered."""
         handle = self.files[fh]
         self.volume.take(handle, pieces)
+        self._past_pages(handle)
         self.kernel.grown(handle.ino, max([offset + len(data) for offset, data in pieces]))
         self.profile.operations["write"].add_quick(count, sum([len(data) for _, data in pieces]))
 

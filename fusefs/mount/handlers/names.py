@@ -38,13 +38,12 @@ class NameHandlers(Handlers):
             if not missing_s:
                 raise
             return missing_entry(missing_s)
-        if self.dropping:
-            attr = await self._in_turn(attr, ctx.pid)
-        known, drops = self.kernel.knows(attr.ino), self._drops(attr, ctx.pid)
+        known = self.kernel.knows(attr.ino)
+        if cache is None:
+            self._doubt(attr.ino)
         if self.kernel.looked_up(attr):
-            await self._dropper.drop_now(attr.ino)
-            self.dropping.done(attr.ino)
-        if cache is None or drops:
+            await self._drop(attr)
+        if cache is None:
             return entry_of(attr)
         attr_s = cache.attr_s(attr)
         if not attr_s:

@@ -9,39 +9,31 @@ import threading
 import time
 from typing import Optional
 
-import trio
-
-from fusefs.mount.arrival import LOOK_S, LOOKS_MAX, looked, run_ns
+from fusefs.mount.arrival import LOOK_S, LOOKS_MAX, blocked, pauses, run_ns
 from tests.harness import wait_for
 
 
-async def test_who_sleeps_has_looked(autojump_clock: object) -> None:
-    began = trio.current_time()
-    await looked([1, 2], lambda thread: None)
-    await looked([])
-    assert trio.current_time() == began
+def test_who_sleeps_has_looked() -> None:
+    assert not list(pauses([1, 2], lambda thread: None)) and not list(pauses([]))
 
 
-async def test_who_wants_to_run_is_waited_for_until_he_has(autojump_clock: object) -> None:
-    began = trio.current_time()
+def test_who_wants_to_run_is_waited_for_until_he_has() -> None:
+    slept: list[float] = []
 
     def running_ns(thread: int) -> Optional[int]:
-        looks = round((trio.current_time() - began) / LOOK_S)
         if thread == 1:
-            return 500 if looks < 3 else 501
-        return 500 if looks < 7 else None
+            return 500 if len(slept) < 3 else 501
+        return 500 if len(slept) < 7 else None
 
-    await looked([1], running_ns)
-    assert round((trio.current_time() - began) / LOOK_S) == 3
-    began = trio.current_time()
-    await looked([1, 2], running_ns)
-    assert round((trio.current_time() - began) / LOOK_S) == 7
+    for threads, looks in (([1], 3), ([1, 2], 7)):
+        slept.clear()
+        for pause_s in pauses(threads, running_ns):
+            slept.append(pause_s)
+        assert slept == [LOOK_S] * looks
 
 
-async def test_nobody_is_waited_for_for_ever(autojump_clock: object) -> None:
-    began = trio.current_time()
-    await looked([1], lambda thread: 500)
-    assert round((trio.current_time() - began) / LOOK_S) == LOOKS_MAX
+def test_nobody_is_waited_for_for_ever() -> None:
+    assert len(list(pauses([1], lambda thread: 500))) == LOOKS_MAX
 
 
 def test_threads_of_the_kernel() -> None:
@@ -53,6 +45,7 @@ def test_threads_of_the_kernel() -> None:
     try:
         assert asleep.stdout is not None and asleep.stdout.readline()
         assert wait_for(lambda: run_ns(asleep.pid) is None, 10, "it to sleep")
+        assert not blocked(asleep.pid) and not blocked(threading.get_native_id()) and not blocked(-1)
     finally:
         asleep.kill()
         asleep.wait()

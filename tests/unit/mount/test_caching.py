@@ -12,12 +12,10 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from fusefs.mount.caching import (
-    ARRIVAL_S, CONTENDED_MAX, CONTENDED_S, LOOKED_S, OWED_S, WANTED_S, KernelCache,
-)  # fmt: skip
+from fusefs.mount.caching import ARRIVAL_S, CONTENDED_MAX, CONTENDED_S, WANTED_S, KernelCache
 from fusefs.mount.entries import BRIEF_S, NEGATIVE_AFTER
 from fusefs.mount.kernel import MARGIN_S, KernelView
-from fusefs.mount.mapped import ASKS_S, Mappable
+from fusefs.mount.mapped import Mappable
 from fusefs.mount.names import Busy
 from fusefs.mount.notify import Notifier
 from fusefs.mount.options import parse_options
@@ -250,81 +248,31 @@ async def test_pages_that_nobody_has_open_go_at_the_next_opening(leased: Leased,
     mapped.released(handle)
 
 
-async def test_no_size_that_a_reader_asks_for_is_made_void_for_the_sake_of_pages(
-    leased: Leased, kernel: Kernel, autojump_clock: object
+async def test_pages_that_are_only_read_stay_in_doubt_where_the_reader_asks_anyway(
+    leased: Leased, kernel: Kernel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What he is told makes the kernel drop them. If he is told nothing new, or asks no more, they go all the same."""
     cache, view, mapped, notifier = with_pages(leased)
-    opened(mapped, view, 5, os.O_RDONLY)
-
-    async def filled_and_recalled() -> None:
-        mapped.fill(5)
-        await cache.forget([5])
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(cache.run)
-        mapped.asking.enter(5)
-        await filled_and_recalled()
-        leased.now_s = 10 * OWED_S
-        await trio.sleep(10 * OWED_S)
-        assert not notifier.dropped, "he still waits for the answer"
-        mapped.asking.leave(5)
-        assert not view.told(attr_of(5))
-        leased.now_s = 20 * OWED_S
-        await trio.sleep(10 * OWED_S)
-        assert notifier.dropped == [5], "nothing new"
-        mapped.asked(5, leased.now_s)
-        nursery.start_soon(filled_and_recalled)
-        await trio.sleep(OWED_S / 2)
-        with mapped.asking.during(5):
-            await trio.sleep(OWED_S / 4)
-        leased.now_s = 30 * OWED_S
-        assert not view.told(attr_of(5, data_version=2, mtime_ns=9))
-        await trio.sleep(10 * OWED_S)
-        assert notifier.dropped == [5], "this the kernel compares"
-        await filled_and_recalled()
-        assert notifier.dropped == [5, 5], "he asks no more, and the recall has waited for that"
-        leased.now_s += ASKS_S
-        began_s = trio.current_time()
-        await filled_and_recalled()
-        assert notifier.dropped == [5, 5, 5] and trio.current_time() < began_s + OWED_S, "he reads seldom"
-        leased.now_s += WANTED_S
-        mapped.asked(5, leased.now_s)
-        assert cache.attr_s(attr_of(5))
-        await filled_and_recalled()
-        assert notifier.dropped == [5, 5, 5, 5], "what is believed is taken back in any case"
-        nursery.cancel_scope.cancel()
+    mapped.device = "00:01"
+    monkeypatch.setattr("fusefs.mount.mapped.mapped", lambda openers, device: [ino for ino in openers if ino == 7])
+    for ino in (5, 6, 7):
+        opened(mapped, view, ino, os.O_RDONLY)
+    cache.attr_s(attr_of(6))
+    await cache.forget([5, 6, 7])
+    assert sorted(notifier.dropped) == [6, 7], "what is believed, and what is mapped"
+    assert [ino for ino in (5, 6, 7) if view.told(attr_of(ino, version=2, size=9))] == [5]
+    mapped.fill(6)
+    await cache.forget_all()
+    assert view.told(attr_of(6, version=3, size=10))
 
 
-async def test_a_recall_lets_replies_arrive(
-    leased: Leased, kernel: Kernel, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_recall_lets_replies_arrive(leased: Leased, kernel: Kernel, autojump_clock: object) -> None:
     """The kernel acts on one in the time of the thread that asked."""
     cache, view, mapped, notifier = with_pages(leased)
     opened(mapped, view, 5, os.O_RDONLY)
-    leased.until_s = 20.0
-    asked: list[set[int]] = []
-
-    async def looked(threads: set[int]) -> None:
-        await trio.lowlevel.checkpoint()
-        asked.append(threads)
-
-    monkeypatch.setattr("fusefs.mount.caching.looked", looked)
-    cache.asked_s(attr_of(5), 77)
-    cache.asked_s(attr_of(5), 78)
-    cache.asked_s(attr_of(5), 77)
     cache.attr_s(attr_of(5))
     began = trio.current_time()
     await cache.forget([5])
     assert trio.current_time() - began >= ARRIVAL_S and notifier.dropped == [5] == kernel.forgot
-    assert {77, 78} in asked
-    leased.now_s = 2.0
-    cache.asked_s(attr_of(5), 77)
-    leased.now_s += LOOKED_S
-    mapped.fill(5)
-    asked.clear()
-    await cache.forget([5])
-    assert not set().union(*asked), "long ago"
 
 
 async def test_names_are_recalled_one_by_one(leased: Leased, kernel: Kernel) -> None:
@@ -540,13 +488,17 @@ def test_a_recall_makes_new_data_drop_pages_itself() -> None:
     view.looked_up(attr_of(5, data_version=1, mtime_ns=1))
     view.opened(5)
     view.doubt([5])
-    assert not view.told(attr_of(5, data_version=1, mtime_ns=1))
-    view.doubt([5])
+    assert not view.told(attr_of(5, data_version=1, mtime_ns=1)), "that may be from before the recall"
     assert view.told(attr_of(5, data_version=2, mtime_ns=2))
-    assert not view.told(attr_of(5, data_version=3, mtime_ns=3)), "compared by the kernel, as before"
+    first = view.stale(5)
+    assert view.told(attr_of(5, data_version=2, mtime_ns=2)), "nobody is told while they are being dropped"
     view.doubt([5])
-    assert not view.told(attr_of(5, data_version=4, mtime_ns=4), crossed=False), "it was asked for after the recall"
-    assert view.told(attr_of(5, data_version=5, mtime_ns=4), crossed=False), "which the kernel does not see"
+    assert view.told(attr_of(5, data_version=2, mtime_ns=2, size=7)), "what is not written back has no version"
+    view.dropped(5, first)
+    assert view.told(attr_of(5, data_version=2, mtime_ns=2, size=7)), "that began too early"
+    view.dropped(5, view.stale(5))
+    assert not view.told(attr_of(5, data_version=3, mtime_ns=3)), "compared by the kernel, as before"
+    assert view.told(attr_of(5, data_version=4, mtime_ns=3)), "which the kernel does not see"
 
 
 async def test_when_all_is_forgotten_only_what_is_told_of_is_in_doubt(

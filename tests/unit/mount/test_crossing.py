@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
+import trio
 
 from fusefs.mount import crossing
+from fusefs.mount.arrival import LOOK_S, LOOKS_MAX
 from fusefs.mount.crossing import AGAIN_S, QUEUE_S, Crossings
 from fusefs.mount.kernel import KernelView
 from tests.unit.mount.attrs import attr
@@ -106,8 +110,9 @@ def test_many_invalidations_at_once_stand_for_all(
 ) -> None:
     monkeypatch.setattr(crossing, "INODES_MAX", 10)
     came_s = clock()
-    with crossings.invalidating(*range(100, 120)):
-        pass
+    for ino in range(100, 120):
+        with crossings.invalidating(ino):
+            pass
     assert crossings.refuses(100, 0, 4096, came_s) and crossings.refuses(119, 0, 4096, came_s)
     assert crossings.statistics()["invalidated"] == 10
 
@@ -132,9 +137,11 @@ def test_what_the_kernel_was_told_while_that_may_be_void_does_not_count(crossing
     view = shown(crossings, 1000)
     with crossings.invalidating(5):
         pass
+    assert not view.takes(attr(5, size=10), 0, crossings.asked_s(), reads=True)
     view.told(attr(5, size=10))
     assert view.refuses(5, 0, 4096, 10, clock())
     clock.now_s += QUEUE_S + 0.01
+    assert view.takes(attr(5, size=10), 0, crossings.asked_s(), reads=True)
     view.told(attr(5, size=10))
     with crossings.invalidating(5):
         pass
@@ -149,8 +156,8 @@ def test_the_kernel_moves_the_end_itself(crossings: Crossings, clock: Clock) -> 
     with crossings.invalidating(5):
         pass
     assert view.refuses(5, 0, 4096, 1500, clock())
-    view.cut(5, 0)
-    view.cut(6, 0)
+    view.sizes(5).cut(0)
+    view.sizes(6).cut(0)
     assert not view.refuses(5, 8192, 12288, 0, clock())
 
 
@@ -173,3 +180,67 @@ def test_an_invalidation_waits_until_a_short_answer_has_been_looked_at(
     clock.now_s += 2 * QUEUE_S
     with crossings.invalidating(5):
         assert awaited == [77]
+
+
+def test_an_invalidation_waits_for_what_was_refused_to_come_again(
+    crossings: Crossings, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """But not in the loop, which has to answer it, and not for ever."""
+    slept: list[float] = []
+    comes_at = [7]
+
+    def sleep(pause_s: float) -> None:
+        slept.append(pause_s)
+        if len(slept) in comes_at:
+            assert not crossings.refuses(5, 0, 4096, clock())
+
+    monkeypatch.setattr("fusefs.mount.crossing.time.sleep", sleep)
+    with crossings.invalidating(5):
+        pass
+    assert crossings.refuses(5, 0, 4096, clock())
+    with crossings.invalidating(5), crossings.invalidating(6, in_thread=True):
+        assert not slept
+    with crossings.invalidating(5, in_thread=True):
+        assert slept.count(LOOK_S) == 7
+    assert crossings.refuses(5, 8192, 12288, clock())
+    slept.clear()
+    comes_at.clear()
+    with crossings.invalidating(5, in_thread=True):
+        assert len(slept) == LOOKS_MAX
+
+
+@pytest.mark.parametrize("how", ["ends", "waits for a page", "is not seen"])
+async def test_a_short_answer_waits_for_an_invalidation_that_is_under_way(
+    how: str, crossings: Crossings, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else that might cross the second question. What waits for a page crosses nothing when it ends."""
+    inside, leave = threading.Event(), threading.Event()
+    looks: list[int] = []
+
+    def invalidate() -> None:
+        with crossings.invalidating(5, in_thread=True):
+            inside.set()
+            leave.wait(60)
+
+    def blocked(thread: int) -> bool:
+        looks.append(thread)
+        if len(looks) == 3 and how == "ends":
+            leave.set()
+            caller.join()
+        return len(looks) == 3 and how == "waits for a page"
+
+    monkeypatch.setattr(crossing, "blocked", blocked)
+    caller = threading.Thread(target=invalidate)
+    caller.start()
+    try:
+        assert await trio.to_thread.run_sync(inside.wait, 60)
+        await crossings.effected(6)
+        assert not looks
+        await crossings.effected(5)
+        assert looks == [caller.native_id] * (LOOKS_MAX - 1 if how == "is not seen" else 3)
+        assert crossings.refuses(5, 0, 4096, clock())
+        clock.now_s += 0.01
+    finally:
+        leave.set()
+        caller.join()
+    assert not crossings.refuses(5, 0, 4096, clock())

@@ -136,7 +136,7 @@ def test_no_change_of_others_hides_behind_one_from_here() -> None:
     view.opened(7)
     view.grown(7, 9)
     assert view.told(attr(7, version=3, mtime_ns=1, size=9)), "the kernel finds nothing new by itself"
-    view.cut(7, 0)
+    view.sizes(7).cut(0)
     view.grown(7, 4)
     assert view.told(attr(7, version=5, mtime_ns=1, size=4))
     view.grown(7, 6)

@@ -402,36 +402,6 @@ async def test_pages_that_others_have_changed_meanwhile_are_read_anew() -> None:
     assert caught.value.errno == errno.ETIMEDOUT and len(operations.mappable.overtake(5)) == 1
 
 
-@pytest.mark.parametrize("reader", [True, False])
-async def test_a_reader_that_asks_for_the_size_is_noted(reader: bool) -> None:
-    """Not who calls stat(2), whose answer nothing makes void."""
-    operations, volume = mounted(open=handle(5))
-    operations.of_reader = lambda: reader
-    operations.cache = SimpleNamespace(  # type: ignore[assignment]
-        contended=lambda ino: False, names=SimpleNamespace(proven=lambda thread: None),
-        kept=lambda attr, thread: None,
-        asked_s=lambda attr, thread: 2.0 if thread == CTX.pid else 0.0, attr_s=lambda attr: 1.0,
-    )  # fmt: skip
-    info = await operations.open(5, os.O_RDONLY, CTX)
-
-    def getattr_(*_: Any) -> Attr:
-        assert operations.mappable.asks(5, 7.0) is reader
-        return attr(5)
-
-    volume.answers["getattr"] = getattr_
-    assert (await operations.getattr(5, CTX)).attr_timeout == (2.0 if reader else 1.0)
-    volume.answers["getattr"] = FsError(Code.TIMEOUT)
-    with pytest.raises(pyfuse3.FUSEError):
-        await operations.getattr(5, CTX)
-    assert not operations.mappable.asks(5, 7.0)
-    operations.mappable.asked(5, 7.0)
-    operations.mappable.asked(6, 7.0)
-    assert operations.mappable.asks(5, 7.9) and not operations.mappable.asks(5, 8.1)
-    assert not operations.mappable.asks(6, 7.1), "it is not open"
-    await operations.release(info.fh)
-    assert not operations.mappable.asks(5, 7.1), "who has asked has closed it"
-
-
 async def test_pages_survive_a_reopen_of_unchanged_data() -> None:
     operations, volume = mounted(lookup=attr(5, version=1), open=handle(5))
     keeps = []
@@ -665,6 +635,7 @@ async def test_a_short_read_that_crossed_an_invalidation_is_made_again() -> None
     await operations.lookup(1, b"f", CTX)
     number = (await operations.open(5, os.O_RDONLY, CTX)).fh
     assert await operations.read(number, 0, 4096) == b"x" * 10, "nothing was invalidated"
+    await operations.lookup(1, b"f", CTX)
     with operations._crossings.invalidating(5):
         pass
     with pytest.raises(pyfuse3.FUSEError) as refused:

@@ -14,7 +14,7 @@ import trio
 from fusefs.mount.kernel import KernelView
 from fusefs.mount.mapped import Mappable, Piece
 from fusefs.mount.notify import Notifier
-from fusefs.mount.pages import CHANGED, LOCKED_S, PAGES_S, Pages, Patience
+from fusefs.mount.pages import CHANGED, LOCKED_S, PAGES_S, READ, Pages, Patience
 from tests.harness import wait_for
 
 PAGE = 4096
@@ -146,3 +146,19 @@ def test_pieces() -> None:
     assert mapped.overtake(5) == [
         Piece(start * PAGE, None if end is None else end * PAGE, start in (1, 2, 3, 9)) for start, end in spans
     ]
+
+
+@pytest.mark.parametrize("again", [0, 6])
+async def test_what_was_read_anew_is_waited_for_longer(again: int, autojump_clock: object) -> None:
+    """Else who reads slowly would never end beside who writes all the time."""
+    pages, _, mapped = made(5)
+    held = mapped.holds(5, 0, PAGE, fills=True)
+    held.again = again
+
+    async def read() -> None:
+        await trio.sleep(5 * READ.read_s)
+        mapped.gives(5, held)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(read)
+        assert (await pages._let_read(5, READ) == READ) == (not mapped.read(5)) == bool(again)

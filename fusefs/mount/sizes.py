@@ -1,0 +1,73 @@
+"""Where the kernel lets a file end. We know bounds only: it takes no notice of an answer about attributes if it was
+told anything of the inode since it *asked*, and does not say so. The read that has asked goes on with the size before.
+
+With too small a size it would miss what has been appended. So a file is made longer by a notification before a reader
+is answered (``Notifier.extend``). With too large a size it would show zeros; how it is made shorter ``crossing`` says.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from fusefs.mount.crossing import QUEUE_S
+
+
+class Sizes(Struct, eq=False, gc=False):
+    """Of one file, in bytes."""
+
+    size: int = 0  # told last, or less where the file was found to end sooner since
+    least: int = 0  # the kernel lets it end here at least
+    shown: int = 0  # and here at most
+    sent: int = 0  # the largest in replies that may be on their way still
+    sent_s: float = 0.0  # when the last of them went
+    cuts: int = 0  # how often it was found to be shorter than before
+
+    def told(self, size: int) -> None:
+        """It is so long now, and a reply is going to say that."""
+        if size < self.size or size < self.least:
+            self._ends(size)
+        self.size = size
+
+    def sends(self, size: int, now_s: float) -> None:
+        """That reply goes now."""
+        self.shown = max(self.shown, size)
+        self.sent = size if self.sent_s < now_s - QUEUE_S else max(self.sent, size)
+        self.sent_s = now_s
+
+    def grown(self, end: int) -> None:
+        """A change was answered that lets the kernel believe that it reaches up to here."""
+        self.least, self.shown = max(self.least, end), max(self.shown, end)
+
+    def cut(self, size: int) -> None:
+        """The kernel makes it so long, for a program here: that answer it takes whatever has crossed it."""
+        self._ends(size)
+        self.least = self.shown = self.sent = size
+
+    def shorter(self, end: int) -> bool:
+        """It is found to end here at the latest, and is not made longer from now on. Return whether the kernel may let
+        it reach further."""
+        if max(self.size, self.shown, self.sent) > end:
+            self._ends(end)
+        return max(self.shown, self.sent) > end
+
+    def _ends(self, end: int) -> None:
+        self.size, self.least = min(self.size, end), min(self.least, end)
+        self.cuts += 1
+
+    def overtaken(self, end: int, now_s: float) -> bool:
+        """Whether a reply may still be on its way that tells of more than that, and would have the kernel show zeros.
+        Who is told so makes it void."""
+        if self.sent <= end or self.sent_s < now_s - QUEUE_S:
+            return False
+        self.shown, self.sent = max(self.shown, self.sent), 0
+        return True
+
+    def extends(self, size: int, cuts: int) -> int:
+        """The size that the kernel is made to take at this moment, 0: none, for one that was told after so many
+        ``cuts``. From any thread."""
+        return size if cuts == self.cuts else 0
+
+    def extended(self, size: int, cuts: int) -> bool:
+        """That is done. Return whether it holds."""
+        self.least = max(self.least, self.extends(size, cuts))
+        return cuts == self.cuts

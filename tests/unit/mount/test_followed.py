@@ -1,0 +1,179 @@
+"""In which order the kernel hears of pages and sizes, of a file that is read while it is changed elsewhere."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable
+from typing import Any
+
+import pyfuse3
+import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
+
+from fusefs.mount.operations import Operations
+from tests.unit.mount.attrs import Opened, attr
+from tests.unit.mount.test_operations import CTX, FakeVolume, fields
+
+INO = 5
+
+
+class Followed:
+    """A file that is open for reading, on a mount without leases: it may change at any moment. ``heard``: what the
+    kernel was told, in order. Pages go when ``unlocked``."""
+
+    def __init__(self) -> None:
+        self.heard: list[object] = []
+        self.unlocked = trio.Event()
+        self.unlocked.set()
+        self.volume = FakeVolume(open=Opened(ino=INO, flags=os.O_RDONLY, append=False))
+        self.operations = Operations(self.volume, self)  # type: ignore[arg-type]
+        self.operations.extend = self._extend
+        self.operations.void = lambda inos: self.heard.extend("void" for _ in inos)
+        self._version = 0
+        self.becomes(100)
+
+    async def open(self) -> None:
+        await self.operations.lookup(1, b"f", CTX)
+        self.number = (await self.operations.open(INO, os.O_RDONLY, CTX)).fh
+        await self.read()
+
+    def becomes(self, size: int, **changes: int) -> None:
+        self._version += 1
+        now = attr(INO, size=size, version=self._version, mtime_ns=self._version, **changes)
+        self.volume.answers.update(getattr=now, lookup=now, setattr=now, read=b"x" * size)
+
+    def drop(self, ino: int) -> None:
+        self.heard.append("soon")
+
+    async def drop_now(self, ino: int) -> None:
+        await self.unlocked.wait()
+        self.heard.append("dropped")
+
+    def _extend(self, ino: int, size_of: Callable[[], int]) -> None:
+        self.heard.append(("extended", size_of()))
+
+    async def ask(self, who: str) -> Any:
+        self.operations.of_reader = lambda: who == "reader"
+        entry = await (self.operations.lookup(1, b"f", CTX) if who == "lookup" else self.operations.getattr(INO, CTX))
+        self.heard.append((who, entry.st_size))
+        return entry
+
+    async def read(self) -> Any:
+        return await self.operations.read(self.number, 0, 4096)
+
+
+@pytest.fixture
+async def file() -> Followed:
+    made = Followed()
+    await made.open()
+    return made
+
+
+async def test_a_reader_is_answered_when_the_pages_are_gone_and_the_size_is_taken(file: Followed) -> None:
+    await file.ask("reader")
+    file.becomes(200)
+    await file.ask("reader")
+    await file.ask("reader")
+    assert file.heard == [("reader", 100), "dropped", ("extended", 200), ("reader", 200), ("reader", 200)]
+
+
+@pytest.mark.parametrize("who", ["stat", "lookup"])
+async def test_what_another_was_told_may_have_been_void(who: str, file: Followed) -> None:
+    file.becomes(200)
+    await file.ask(who)
+    await file.ask("reader")
+    assert file.heard == ["dropped", (who, 200), ("extended", 200), ("reader", 200)]
+
+
+async def test_all_who_ask_wait_for_the_same_pages(file: Followed) -> None:
+    file.becomes(200)
+    file.unlocked = trio.Event()
+    async with trio.open_nursery() as nursery:
+        for who in ("stat", "lookup", "stat"):
+            nursery.start_soon(file.ask, who)
+        await wait_all_tasks_blocked()
+        assert not file.heard
+        assert await file.operations.read(file.number, 0, 4096), "who holds a page is not refused for that"
+        file.unlocked.set()
+    assert file.heard[0] == "dropped" and len(file.heard) == 4
+
+
+async def test_a_size_is_not_taken_that_a_read_has_overtaken(file: Followed) -> None:
+    file.becomes(200)
+    file.unlocked = trio.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(file.ask, "reader")
+        await wait_all_tasks_blocked()
+        file.becomes(150)
+        await file.read()
+        file.unlocked.set()
+    assert file.heard == ["dropped", "void", ("extended", 0), "dropped", ("extended", 150), ("reader", 150)]
+
+
+async def test_an_old_read_does_not_hold_the_size_back(file: Followed) -> None:
+    file.becomes(200)
+    file.volume.answers["read"] = b"x" * 100
+    file.unlocked = trio.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(file.ask, "reader")
+        await wait_all_tasks_blocked()
+        await file.read()
+        file.unlocked.set()
+    assert file.heard[-2:] == [("extended", 200), ("reader", 200)]
+
+
+async def test_nor_is_one_taken_after_a_program_here_has_cut_the_file(file: Followed) -> None:
+    file.becomes(200)
+    file.unlocked = trio.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(file.ask, "reader")
+        await wait_all_tasks_blocked()
+        file.becomes(10)
+        await file.operations.setattr(INO, pyfuse3.EntryAttributes(), fields("size"), None, CTX)
+        file.unlocked.set()
+    assert ("extended", 200) not in file.heard and file.heard[-1] == ("reader", 10)
+
+
+@pytest.mark.parametrize(("who", "size", "mode"), [("reader", 50, 0o100644), ("stat", 200, 0o100600)])
+async def test_nothing_makes_void_what_only_an_answer_can_tell(who: str, size: int, mode: int, file: Followed) -> None:
+    """A smaller size, and who may read. The kernel drops the pages then; the next one does not rely on that."""
+    file.becomes(size, mode=mode)
+    await file.ask(who)
+    await file.ask("stat")
+    assert file.heard == [(who, size), "dropped", ("stat", size)]
+
+
+async def test_what_is_void_anyway_does_not_leave_the_pages(file: Followed) -> None:
+    file.becomes(50)
+    with file.operations._crossings.invalidating(INO):
+        pass
+    await file.ask("reader")
+    assert file.heard == ["dropped", ("reader", 50)]
+
+
+async def test_a_larger_size_that_may_be_on_its_way_is_made_void(file: Followed) -> None:
+    def void(inos: Any) -> None:
+        with file.operations._crossings.invalidating(INO):
+            file.heard.append("void")
+
+    file.operations.void = void
+    await file.ask("stat")
+    file.becomes(50)
+    with pytest.raises(pyfuse3.FUSEError) as refused:
+        await file.read()
+    assert refused.value.errno == errno.EINTR
+    assert await file.read() == b"x" * 50 and file.heard == [("stat", 100), "void"]
+
+
+async def test_a_short_answer_that_ends_later_is_let_arrive_first(file: Followed) -> None:
+    """That of a read behind the end says only that the file does not reach it."""
+    file.becomes(10_000)
+    await file.ask("stat")
+    file.operations.kernel.sizes(INO).sent_s -= 60
+    file.heard.clear()
+    file.becomes(0)
+    assert await file.operations.read(file.number, 8192, 4096) == b"" and not file.heard
+    await file.read()
+    assert file.heard == ["void"]
