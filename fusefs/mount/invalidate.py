@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Callable
 
 import pyfuse3
 import trio
 
 from fusefs.mount.calls import KernelCalls
 from fusefs.mount.crossing import Crossings
+from fusefs.mount.pages import THREADS_MAX
 from node.host.logging import get_logger
 
 log = get_logger(__name__)
@@ -22,6 +24,7 @@ class PageDropper:
         self._calls = calls or KernelCalls()
         self._pending: set[int] = set()
         self._wake = trio.Event()
+        self._threads = trio.CapacityLimiter(THREADS_MAX)  # not those that recalls need, for which reads wait
         self._dropped = 0
 
     def drop(self, ino: int) -> None:
@@ -34,8 +37,12 @@ class PageDropper:
 
         For handlers of lookup and getattr only, which the kernel calls without holding a page.
         """
-        await trio.to_thread.run_sync(self._drop_all, [ino], abandon_on_cancel=True)
+        await self.in_thread(lambda: self._drop_all([ino]))
         self._dropped += 1
+
+    async def in_thread(self, call: Callable[[], None]) -> None:
+        """Make another call of the kernel that may wait for pages, for the same handlers."""
+        await trio.to_thread.run_sync(call, abandon_on_cancel=True, limiter=self._threads)
 
     async def run(self) -> None:
         """Serve until cancelled."""

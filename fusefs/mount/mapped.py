@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import mmap
 import os
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
 
@@ -34,6 +34,8 @@ class Dropper(Protocol):
     def drop(self, ino: int) -> None: ...
 
     async def drop_now(self, ino: int) -> None: ...
+
+    async def in_thread(self, call: Callable[[], None]) -> None: ...
 
 
 class Held:

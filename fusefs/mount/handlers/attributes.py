@@ -7,7 +7,6 @@ import stat
 from functools import partial
 
 import pyfuse3
-import trio
 
 from fusefs.client.fileio import is_setid
 from fusefs.mount.attributes import entry_of, permitted, storable_time
@@ -44,8 +43,7 @@ class AttributeHandlers(Handlers):
                 await self._drop(attr)  # the read that asks must not find them
             if not of_reader or taken or self.extend is None or sizes.least >= attr.size:
                 break
-            size_of = partial(sizes.extends, attr.size, cuts)
-            await trio.to_thread.run_sync(self.extend, inode, size_of, abandon_on_cancel=True)
+            await self._dropper.in_thread(partial(self.extend, inode, partial(sizes.extends, attr.size, cuts)))
             if sizes.extended(attr.size, cuts):
                 break
         return entry_of(attr, 0.0 if cache is None else cache.attr_s(attr))

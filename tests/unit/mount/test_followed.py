@@ -51,6 +51,10 @@ class Followed:
         await self.unlocked.wait()
         self.heard.append("dropped")
 
+    async def in_thread(self, call: Callable[[], None]) -> None:
+        await trio.lowlevel.checkpoint()
+        call()
+
     def _extend(self, ino: int, size_of: Callable[[], int]) -> None:
         self.heard.append(("extended", size_of()))
 
