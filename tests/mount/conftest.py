@@ -30,3 +30,9 @@ def work(volume: Cluster, request: pytest.FixtureRequest) -> Path:
     path = volume.mounts[0] / request.node.name.replace("/", "_").replace("[", "-").rstrip("]")
     path.mkdir()
     return path
+
+
+@pytest.fixture
+def other(work: Path, second_mount: Path) -> Path:
+    """The same directory through the second mount."""
+    return second_mount / work.name

@@ -17,12 +17,6 @@ from tests.harness import LONG, Cluster, cluster, need_fuse, wait_for
 TRIALS = 1000 if LONG else 50
 
 
-@pytest.fixture
-def other(work: Path, second_mount: Path) -> Path:
-    """The same directory through the second mount."""
-    return second_mount / work.name
-
-
 @pytest.fixture(scope="module")
 def mount_without_names(volume: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     path = volume.mount(tmp_path_factory.mktemp("third") / "c", "-o", "leases=attributes")

@@ -19,12 +19,6 @@ NAMES = [f"file {number:02}" for number in range(60)]
 libc = ctypes.CDLL(None, use_errno=True)
 
 
-@pytest.fixture
-def other(work: Path, second_mount: Path) -> Path:
-    """The same directory through the second mount."""
-    return second_mount / work.name
-
-
 @contextmanager
 def opened(path: Path) -> Iterator[int]:
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)

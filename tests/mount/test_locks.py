@@ -31,12 +31,6 @@ sys.stdin.read()
 """
 
 
-@pytest.fixture
-def other(work: Path, second_mount: Path) -> Path:
-    """The same directory through the second mount."""
-    return second_mount / work.name
-
-
 @contextmanager
 def holder(
     path: Path, how: str = "flock", operation: int = fcntl.LOCK_EX, *rest: int

@@ -20,12 +20,6 @@ pytestmark = pytest.mark.timeout(1200 if LONG else 300)
 
 
 @pytest.fixture
-def other(work: Path, second_mount: Path) -> Path:
-    """The same directory through the second mount."""
-    return second_mount / work.name
-
-
-@pytest.fixture
 def pair(work: Path, other: Path) -> Iterator[tuple[int, int]]:
     """Descriptors of one file, one on each mount."""
     writer = os.open(work / "f", os.O_RDWR | os.O_CREAT)

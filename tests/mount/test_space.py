@@ -19,12 +19,6 @@ MIB = 1 << 20
 
 
 @pytest.fixture
-def other(work: Path, second_mount: Path) -> Path:
-    """The same directory through the second mount."""
-    return second_mount / work.name
-
-
-@pytest.fixture
 def local(request: pytest.FixtureRequest) -> Iterator[Path]:
     """A file on tmpfs."""
     path = Path("/dev/shm") / f"fusefs-space-{os.getpid()}"

@@ -6,18 +6,11 @@ import os
 import stat
 from pathlib import Path
 
-import pytest
 
 from tests.harness import LONG
 from tests.mount.test_acls import as_user
 
 TRIALS = 300 if LONG else 60
-
-
-@pytest.fixture
-def other(work: Path, second_mount: Path) -> Path:
-    """The same directory through the second mount."""
-    return second_mount / work.name
 
 
 def test_names_are_seen_at_once(work: Path, other: Path) -> None:
