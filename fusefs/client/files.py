@@ -68,6 +68,7 @@ class File(Struct, eq=False):
     late_writes: int = 0  # those that are brought without waiting for others, who may still see what was before
     shown: int = 0  # up to which of these nobody does any more
     uncovered: bool = False  # dirty bytes were read that no recall will take from the kernel
+    fetching: int = 0  # reads that know where their bytes lie: no recall holds them up
     written: int = 0  # bytes that were, since the last ones went into the journal
     since: int = 0  # the newest entry there when the first of them was
     journaled: int = 0  # entries in the journal that are about the data

@@ -152,12 +152,15 @@ class Reader:
         if ahead:
             later = [extent for extent in extents[len(near) :] if extent.offset < end + ahead_bytes]
             self._blocks.ahead([(extent.block, extent.block_length) for extent in later])
+        file.fetching += 1
         try:
             return join(await self._gather(segments, whole, deadline))
         except FsError as error:
             if error.code is not Code.IO:
                 raise
             raise Missed(error, near) from None
+        finally:
+            file.fetching -= 1
 
     def _expect(self, ino: int, offset: int, extents: Sequence[Extent]) -> None:
         """A file of some size is read: its large blocks may lie on this host, those around this place as well."""

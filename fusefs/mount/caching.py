@@ -297,6 +297,7 @@ class KernelCache:
             self._incapable.forget(inos)
         self.changed(inos)
         self._want(inos)
+        self._view.lag(inos)
         self._view.outdate([ino for ino in inos if not self._mapped.readable(ino)])
         now_s, recalled = self._clock_s(), self._recalled
         for ino in inos:
@@ -326,12 +327,13 @@ class KernelCache:
     async def _forget_read(self, inos: Collection[int], told: Collection[int] = ()) -> None:
         """Drop pages that no program can have changed. Where attributes are not believed the kernel asks before it
         shows them to who reads, so they are left until then: a reader and a writer do not wait for each other. But it
-        does not ask for who has mapped them, so these are looked for."""
+        does not ask for who has mapped them, so these are looked for; nor before a write here makes the file longer."""
         readers = self._readers(inos)
         if readers:
             self._view.doubt(readers)
-            mapped = await self._mapped.mapped([ino for ino in readers if ino not in told])
-            await self._drop([ino for ino in readers if ino in told or ino in mapped], READ)
+            left = {ino for ino in readers if ino not in told and not self._mapped.written(ino)}
+            left.difference_update(await self._mapped.mapped(left))
+            await self._drop([ino for ino in readers if ino not in left], READ)
 
     async def _drop(self, inos: Collection[int], patience: Patience) -> None:
         """Drop pages of open files; what is left stays in doubt. Others keep theirs until somebody opens them."""
@@ -350,6 +352,7 @@ class KernelCache:
         if self._shown is not None:
             self._shown.hide_all()
         self._listings.clear()
+        self._view.lag([*self._attrs, *self._mapped.writable()])
         await self.names.forget_all()
         told = self._believed(self._take(list(self._attrs)))
         self._view.doubt(told)  # and no others: what nobody tells of them is compared

@@ -39,6 +39,8 @@ class Crossings:
     def __init__(self, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._clock_s = clock_s
         self.idle_s: Callable[[], float] = float  # when no request was there for us last, by the same clock
+        self.idle: Callable[[], bool] = bool  # whether none is there now
+        self._idle_s = 0.0  # when that was so last
         self._lock = threading.Lock()
         self._invalidated: OrderedDict[int, float] = OrderedDict()  # inode -> when it was last
         self._others_s = float("-inf")  # when one was that is not in there any more, at latest
@@ -53,7 +55,13 @@ class Crossings:
 
     def asked_s(self) -> float:
         """When the kernel made the request whose handler begins now, at the earliest."""
-        return max(self._clock_s() - QUEUE_S, self.idle_s())
+        return max(self._clock_s() - QUEUE_S, self.idle_s(), self._idle_s)
+
+    def look(self) -> None:
+        """The kernel has been told something. Unless it has asked before, that crosses nothing. Only in the loop."""
+        now_s = self._clock_s()
+        if self.idle():
+            self._idle_s = now_s
 
     def crossed(self, ino: int, asked_s: float) -> bool:
         """Whether the kernel was told something of this inode since: then it takes no notice of the answer."""
@@ -143,6 +151,12 @@ class Crossings:
             if over == callers:
                 return
             await trio.sleep(LOOK_S)
+
+    def waits(self, ino: int) -> bool:
+        """Whether all that the kernel is being told of an inode waits for pages, and something does."""
+        with self._lock:
+            callers = [caller for caller, one in self._calling.items() if one == ino]
+        return bool(callers) and all(map(blocked, callers))
 
     def protects(self, ino: int, thread: int, asked_s: float) -> bool:
         """A thread is given an answer that must not be void. Return whether nothing has crossed its question; then

@@ -87,14 +87,14 @@ class KernelView:
         known = self._inodes.get(attr.ino)
         return known is not None and self._told(known, attr, compared=compared)
 
-    def takes(self, attr: Attr, thread: int, asked_s: float, *, reads: bool) -> bool:
+    def takes(self, attr: Attr, thread: int, asked_s: float, *, reads: bool, voids: bool = False) -> bool:
         """A thread has asked for attributes, and is to be ``told`` these. Return whether it is left to the kernel to
         drop pages, because the thread acts on what only an answer that is not void can change: who ``reads`` on a
-        smaller size, others on who may do what."""
+        smaller size, others on who may do what. ``voids``: else it is made void even where no pages are in doubt."""
         known = self._inodes.get(attr.ino)
         if known is None or (attr.size >= known.shown if reads else known.access == _access(attr)):
             return False
-        if not (reads or known.doubted or known.stale):
+        if not (reads or voids or known.doubted or known.stale):
             known.access = _access(attr)
             return False
         unseen = known.opened and known.version != attr.data_version and not _notices(known, attr)
@@ -131,6 +131,13 @@ class KernelView:
             known = self._inodes.get(ino)
             if known is not None:
                 known.doubted = True
+
+    def lag(self, inos: Iterable[int]) -> None:
+        """Others may make these longer from now on."""
+        for ino in inos:
+            known = self._inodes.get(ino)
+            if known is not None:
+                known.lags = True
 
     def outdate(self, inos: Iterable[int]) -> None:
         """Nobody has these open, and their pages may be old: they go when the kernel opens them next."""

@@ -41,9 +41,9 @@ class Dropper(Protocol):
 class Held:
     """Pages from ``start`` to ``end`` that the kernel may have locked until a request is answered, which ``fills`` them
     or writes to a part of them. ``overtaken``: a recall has gone on without them, so others may have changed them.
-    ``again``: how often they were read anew for that."""
+    ``again``: how often they were read anew for that. ``moves``: whether the request gets on while a recall waits."""
 
-    __slots__ = ("start", "end", "fills", "overtaken", "again")
+    __slots__ = ("start", "end", "fills", "overtaken", "again", "moves")
 
     def __init__(self, start: int, end: int, fills: bool) -> None:
         self.start = start - start % mmap.PAGESIZE
@@ -51,6 +51,7 @@ class Held:
         self.fills = fills
         self.overtaken = False
         self.again = 0
+        self.moves: Callable[[], object] = bool
 
 
 class Piece(NamedTuple):
@@ -61,6 +62,14 @@ class Piece(NamedTuple):
     held: bool
 
 
+class _Fills(NamedTuple):
+    """Pages from ``start`` to ``end`` were filled, or some of them. ``thread``: for this one only; 0: not known."""
+
+    start: int
+    end: int
+    thread: int
+
+
 class Mappable:
     """Files that are open, so that programs may have mapped them."""
 
@@ -68,6 +77,8 @@ class Mappable:
         self.device = ""  # of the mount, as in a process's list of mappings; "": not known
         self._open: dict[int, int] = {}  # inode -> handles for reading and writing
         self._readable: dict[int, dict[Handle, int]] = {}  # inode -> handles for reading, and who has opened them
+        self._written: dict[int, int] = {}  # inode -> handles for writing
+        self._refilled: dict[int, _Fills] = {}  # of those: what was filled since the last write to pages
         self._held: dict[int, list[Held]] = {}
         self._filled: set[int] = set()  # open inodes of which the kernel may have pages
         self._truncating = Busy()  # inodes by requests while which the kernel writes no pages back
@@ -79,6 +90,8 @@ class Mappable:
             self._readable.setdefault(handle.ino, {})[handle] = thread
         if kept:
             self.fill(handle.ino)
+        if mode != os.O_RDONLY:
+            self._written[handle.ino] = self._written.get(handle.ino, 0) + 1
         if mode == os.O_RDWR:
             self._open[handle.ino] = self._open.get(handle.ino, 0) + 1
 
@@ -88,6 +101,11 @@ class Mappable:
             del self._readable[handle.ino][handle]
             if not self._readable[handle.ino]:
                 del self._readable[handle.ino]
+        if mode != os.O_RDONLY:
+            self._written[handle.ino] -= 1
+            if not self._written[handle.ino]:
+                del self._written[handle.ino]
+                self._refilled.pop(handle.ino, None)
         if mode == os.O_RDWR:
             self._open[handle.ino] -= 1
             if not self._open[handle.ino]:
@@ -121,6 +139,14 @@ class Mappable:
         """Whether programs have it open for reading."""
         return ino in self._readable
 
+    def written(self, ino: int) -> bool:
+        """Whether programs have it open for writing."""
+        return ino in self._written
+
+    def writable(self) -> list[int]:
+        """All that they have."""
+        return list(self._written)
+
     def shows(self, ino: int) -> bool:
         """Whether programs may be reading pages of it by read(2)."""
         return ino in self._filled and not all([handle.direct for handle in self._readable[ino]])
@@ -151,6 +177,10 @@ class Mappable:
         """While a request is answered that may truncate a file: the kernel writes no pages of it back."""
         return self._truncating.during(ino) if really else _NOTHING
 
+    def cutting(self, ino: int) -> bool:
+        """Whether such a one is under way."""
+        return self._truncating.any_of((ino,))
+
     def holds(self, ino: int, start: int, end: int, *, fills: bool) -> Held:
         """A request comes for which the kernel has these pages locked, until ``gives``."""
         held = Held(start, end, fills)
@@ -165,13 +195,32 @@ class Mappable:
         if not all_held:
             del self._held[ino]
 
+    def refills(self, ino: int, held: Held, thread: int) -> None:
+        """These pages are filled now, for this thread."""
+        if ino in self._written:
+            start, end, before = self._refilled.get(ino, (held.start, held.end, thread))
+            self._refilled[ino] = _Fills(min(start, held.start), max(end, held.end), thread if thread == before else 0)
+
+    def wrote(self, ino: int, held: Held, thread: int) -> bool:
+        """What this thread has written to these pages is taken. Return whether the kernel may have them without that.
+
+        It puts the bytes into a page that it has, and lets go of it before we hear of them: meanwhile that page may be
+        dropped, and filled for somebody else. What is still being filled is read anew."""
+        for other in self._held.get(ino, ()):
+            if other.fills and other.start < held.end and held.start < other.end:
+                other.overtaken = True
+        fills = self._refilled.pop(ino, None)
+        if fills is None or (thread and thread == fills.thread):
+            return False
+        return fills.start < held.end and held.start < fills.end
+
     def read(self, ino: int) -> bool:
         """Whether pages of the inode are being read."""
         return any(held.fills for held in self._held.get(ino, ()))
 
     def fills(self, ino: int) -> set[Held]:
-        """Which are."""
-        return {held for held in self._held.get(ino, ()) if held.fills}
+        """Those of them for which it pays to wait."""
+        return {held for held in self._held.get(ino, ()) if held.fills and held.moves()}
 
     def locked(self, ino: int) -> bool:
         """Whether another request is under way for which the kernel may hold pages of it back, and which may wait for a

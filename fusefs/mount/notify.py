@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import mmap
 import os
+import select
 import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
@@ -55,6 +56,14 @@ class Notifier:
         self.counts = {"attributes": 0, "names": 0, "epochs": 0, "inodes": 0, "pages": 0, "stored": 0, "sizes": 0}
         self.epochs = names_too and self.forget_all_names()
         self.names_too = self.epochs or (names_too and fd is not None and minor >= EXPIRE_MINOR)
+
+    def idle(self) -> bool:
+        """Whether the kernel has no request for us."""
+        if self._fd is None:
+            return False
+        poll = select.poll()
+        poll.register(self._fd, select.POLLIN)
+        return not poll.poll(0)
 
     def forget_attributes(self, inos: Iterable[int]) -> list[int]:
         """Return those that the kernel does not know."""

@@ -6,8 +6,8 @@ for this very recall (rule 5). So after a while the recall goes on without what 
 shows nobody anything old: what is locked is not shown before it was filled, and who fills it reads anew
 (``Held.overtaken``).
 
-Readers must get on all the same, however often others change the file. So what is being read when a recall comes is
-let arrive before any page goes, and is waited for twice as long each time that it had to be read anew.
+Readers must get on all the same, however often others change the file. So what is being fetched when a recall comes
+is let arrive before any page goes, and is waited for twice as long each time that it had to be read anew.
 
 What is left over are pages that programs have changed, while a truncation is under way: the kernel writes none of them
 back then, and does not say which these are. They come later, with all that lie behind the first of them.
@@ -129,6 +129,7 @@ class Pages:
         for _ in range(TRIES_MAX):
             if await self._pieces(ino, pieces, left):
                 self._view.emptied(ino)
+                self._notifier.crossings.look()
                 if len(pieces) > 1:
                     self._mapped.fill(ino)  # with what is locked
                     self.counts["pages_around"] += 1

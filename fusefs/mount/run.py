@@ -197,6 +197,7 @@ class _Kernel:
         self._calls = KernelCalls()
         self._dropper = PageDropper(self._crossings, self._calls)
         self._operations = Operations(volume, self._dropper, self._crossings)
+        self._operations.timeout_s = client_options(plan.config, plan.options).request_timeout_s
         volume.locking.on_lost = self._operations.misled.lost
         volume.losses(self._dropper.drop)
         self._notifier: Notifier | None = None
@@ -338,6 +339,7 @@ class _Kernel:
             calls=self._calls,
         )
         operations.extend, operations.void = self._notifier.extend, self._notifier.forget_attributes
+        operations.forget_pages, self._crossings.idle = self._notifier.forget_pages, self._notifier.idle
         self._pruner = Pruner(operations.kernel, self._notifier, limits.kernel_inodes_bytes)
         nursery.start_soon(self._pruner.run)
         if leasing:

@@ -20,6 +20,8 @@ class Sizes(Struct, eq=False, gc=False):
     shown: int = 0  # and here at most
     sent: int = 0  # the largest in replies that may be on their way still
     sent_s: float = 0.0  # when the last of them went
+    lags: bool = False  # others may have made it longer than the kernel has heard
+    mover: int = 0  # a thread that moves the end when it looks at its answer, and may not have yet
     cuts: int = 0  # how often it was found to be shorter than before
 
     def told(self, size: int) -> None:
@@ -35,13 +37,24 @@ class Sizes(Struct, eq=False, gc=False):
         self.sent_s = now_s
 
     def grown(self, end: int) -> None:
-        """A change was answered that lets the kernel believe that it reaches up to here."""
-        self.least, self.shown = max(self.least, end), max(self.shown, end)
+        """A change was answered that lets the kernel believe that it reaches up to here. It does when that thread
+        runs again; until then a reader may miss this change, but not what others have done before."""
+        self.shown = max(self.shown, end)
+        if not self.lags and self.least >= self.size:
+            self.least = max(self.least, end)
 
-    def cut(self, size: int) -> None:
+    def misplaced(self, end: int, thread: int, now_s: float) -> None:
+        """The kernel believes that what a thread has appended ends here, and that is not so."""
+        self.sends(end, now_s)
+        if thread and self.lags:
+            self.mover = thread
+
+    def cut(self, size: int, thread: int = 0) -> None:
         """The kernel makes it so long, for a program here: that answer it takes whatever has crossed it."""
         self._ends(size)
-        self.least = self.shown = self.sent = size
+        self.grown(size)
+        self.shown = self.sent = size
+        self.mover = thread
 
     def shorter(self, end: int) -> bool:
         """It is found to end here at the latest, and is not made longer from now on. Return whether the kernel may let

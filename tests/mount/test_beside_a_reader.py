@@ -92,8 +92,14 @@ def test_each_way_to_ask_is_told_at_once_while_pages_are_in_doubt(mounts: tuple[
             os.pwrite(writer.fileno(), b"x" * size, 0)
             if round_ % 3 == 0:
                 os.listdir(here.parent)
+            if round_ % 3 == 1:
+                seen, true = os.fstat(reader.fileno()), os.fstat(writer.fileno())
+                assert (seen.st_size, seen.st_mtime_ns) == (size, true.st_mtime_ns)
             assert reader.seek(0, os.SEEK_END) == size
             assert os.pread(reader.fileno(), MIB, 0) == b"x" * size
+        for size in (500, 20, 300, 200) * 2:
+            writer.truncate(size)
+            assert reader.seek(0, os.SEEK_END) == size
         for mode in (0o755, 0o644) * 3:
             os.pread(reader.fileno(), MIB, 0)
             there.chmod(mode)

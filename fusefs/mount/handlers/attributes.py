@@ -34,19 +34,28 @@ class AttributeHandlers(Handlers):
                 self._doubt(inode)
             elif of_reader and (kept := cache.kept(attr)) is not None:
                 return entry_of(kept)
-            taken = self.kernel.takes(attr, ctx.pid, asked_s, reads=of_reader)
+            taken = not self.mappable.cutting(inode) and self.kernel.takes(
+                attr, ctx.pid, asked_s, reads=of_reader, voids=self._resizes(attr)
+            )
             drops, sizes = self.kernel.told(attr), self.kernel.sizes(inode)
             cuts = sizes.cuts
             if taken and drops:
                 return entry_of(attr)  # for no time: others must not read before the pages are gone
             if drops:
                 await self._drop(attr)  # the read that asks must not find them
-            if not of_reader or taken or self.extend is None or sizes.least >= attr.size:
+            if taken or not (of_reader or self._resizes(attr)):
+                break
+            if self.extend is None or sizes.least >= attr.size:
+                if not of_reader:
+                    self._void(inode)
                 break
             await self._dropper.in_thread(partial(self.extend, inode, partial(sizes.extends, attr.size, cuts)))
+            self._crossings.look()
             if sizes.extended(attr.size, cuts):
                 break
-        return entry_of(attr, 0.0 if cache is None else cache.attr_s(attr))
+        attr_s = 0.0 if cache is None else cache.attr_s(attr)
+        sizes.lags = not attr_s
+        return entry_of(attr, attr_s)
 
     @handler
     async def setattr(
@@ -78,7 +87,7 @@ class AttributeHandlers(Handlers):
             )
         unseen = self.kernel.told(changed, compared=False)
         if fields.update_size:
-            await self._cut(inode, changed.size)
+            await self._cut(inode, changed.size, ctx.pid)
         if unseen:
             self._drop_soon(changed)  # while it truncates, the kernel holds back writes of pages
         if handle is not None:

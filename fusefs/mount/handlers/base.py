@@ -23,6 +23,7 @@ from fusefs.mount.names import Busy
 from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
 from metadata.api import Attr
+from node.wire.limits import REQUEST_TIMEOUT_S
 from node.wire.types import Buffer
 
 if TYPE_CHECKING:
@@ -66,10 +67,12 @@ class Handlers(pyfuse3.Operations):
         self.quiet_answers: Callable[[], tuple[int, ...]] = lambda: ()
         self.store: Callable[[int, Buffer], bool] | None = None  # puts a file into pages of the kernel, which has none
         self.extend: Callable[[int, Callable[[], int]], None] | None = None  # ``Notifier.extend``
+        self.forget_pages: Callable[[int, int, int], None] | None = None  # ``Notifier.forget_pages``
         self.void: Callable[[Iterable[int]], object] = list  # makes void what is on its way about inodes
         self.incapable: Incapable | None = None  # set where something is made of it
         self.keep_listing: Callable[[bool], None] | None = None  # has the kernel keep the listing that is opened next
         self.unmasked: Callable[[], bool] = bool  # says whether the kernel leaves the umask to us
+        self.timeout_s = REQUEST_TIMEOUT_S
         self.misled = Misled()
         self.reopening = Reopening(volume, self._crossings.now_s)
 
@@ -98,7 +101,7 @@ class Handlers(pyfuse3.Operations):
         during which it holds none."""
         await self._drop_pages(attr.ino)
         if self.kernel.sizes(attr.ino).size < attr.size:  # it has been cut meanwhile
-            self.void((attr.ino,))
+            self._void(attr.ino)
         else:
             self.kernel.sends(attr)
 
@@ -114,21 +117,37 @@ class Handlers(pyfuse3.Operations):
         try:
             await self._dropper.drop_now(ino)
             self.kernel.dropped(ino, stale)
+            self._crossings.look()
         finally:
             self._going.pop(stale, None)
             going.set()
+
+    def _void(self, ino: int) -> None:
+        """The kernel takes no notice of what is on its way about this inode."""
+        self.void((ino,))
+        self._crossings.look()
+
+    def _resizes(self, attr: Attr) -> bool:
+        """Whether these attributes would give the kernel another size of a file that programs here write. It must not
+        take that from a reply: it then clears the rest of the last page, some time later and whatever has been written
+        there since, and that is what we would be sent."""
+        if not self.mappable.written(attr.ino):
+            return False
+        sizes = self.kernel.sizes(attr.ino)
+        # Pages that can be read have gone with the recall, and one that is read anew makes the file shorter by itself
+        return attr.size > sizes.least or (attr.size < sizes.shown and not self.mappable.readable(attr.ino))
 
     def _drop_soon(self, attr: Attr) -> None:
         """The same where the reply cannot wait."""
         self.kernel.sends(attr)
         self._dropper.drop(attr.ino)
 
-    async def _cut(self, ino: int, size: int) -> None:
-        """A file was made so long for a program here. Return when nothing can make it longer that was meant before."""
+    async def _cut(self, ino: int, size: int, thread: int) -> None:
+        """A file was made so long for a thread here. Return when nothing can make it longer that was meant before."""
         sizes = self.kernel.sizes(ino)
         if sizes.shorter(size):
             await self._crossings.effected(ino)
-        sizes.cut(size)
+        sizes.cut(size, thread)
 
     def _show(self, *directories: int) -> None:
         """These were changed by name, and the kernel is about to ask for their attributes."""

@@ -91,6 +91,8 @@ class DirectoryHandlers(Handlers):
                 return
             if self.kernel.looked_up(attr):
                 self._drop_soon(attr)
+            if self._resizes(attr):
+                self._void(attr.ino)
 
     async def _drop_stale(self, attrs: list[Attr]) -> None:
         """These files are being read, and are about to be listed."""

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pyfuse3
+import trio
 
+from fusefs.mount.arrival import LOOK_S, LOOKS_MAX, pauses
 from fusefs.mount.errors import handler, locked
 from fusefs.mount.handlers.base import Handlers
+from fusefs.mount.mapped import Held
 from node.wire.errors import Code, FsError
 from node.wire.limits import STORED_BYTES_MAX
 from node.wire.types import Buffer
 
 if TYPE_CHECKING:
     from fusefs.client.handles import Handle
-
-FILLS_MAX = 8  # times that a recall may go on without a page before it is filled
 
 
 class FileHandlers(Handlers):
@@ -54,7 +56,7 @@ class FileHandlers(Handlers):
             await self.reopening.opened(ctx.pid)
         handle.uid = ctx.uid
         if truncates:
-            await self._cut(inode, 0)
+            await self._cut(inode, 0, ctx.pid)
         return self._opened(handle, ctx.pid)
 
     def _opened(self, handle: Handle, thread: int) -> pyfuse3.FileInfo:
@@ -107,7 +109,7 @@ class FileHandlers(Handlers):
         fills = None if self.paged is None else self.paged()  # before anything is awaited
         handle, came_s, thread = self.files[fh], self._crossings.now_s(), self.reader()
         if fills or (fills is None and not handle.direct):
-            data = await self._fill(handle, off, size)
+            data = await self._fill(handle, off, size, thread)
         else:
             data = await self.volume.read(handle, off, size)
         if len(data) < size and not handle.direct:
@@ -116,23 +118,42 @@ class FileHandlers(Handlers):
         self.profile.operations["read"].bytes += len(data)
         return data
 
-    async def _fill(self, handle: Handle, off: int, size: int) -> Buffer:
+    async def _fill(self, handle: Handle, off: int, size: int, thread: int) -> Buffer:
         """Read what the kernel fills pages with, which it has locked meanwhile."""
-        held = self.mappable.holds(handle.ino, off, off + size, fills=True)
+        ino, sizes = handle.ino, self.kernel.sizes(handle.ino)
+        least, deadline = sizes.least, trio.current_time() + self.timeout_s
+        held = self.mappable.holds(ino, off, off + size, fills=True)
+        held.moves = lambda: handle.file.fetching
         try:
-            for _ in range(FILLS_MAX):
+            while trio.current_time() < deadline:
                 data = await self.volume.read(handle, off, size, held=True)
-                if len(data) < size and (sizes := self.kernel.sizes(handle.ino)).shorter(off + len(data)):
-                    if sizes.overtaken(off + len(data), self._crossings.now_s()):
-                        self.void((handle.ino,))
-                    await self._crossings.effected(handle.ino)
+                if len(data) < size:
+                    await self._ends(ino, off + len(data), deadline)
                 if not held.overtaken:
+                    self.mappable.refills(ino, held, thread)
+                    if off + len(data) > least and self.mappable.written(ino):
+                        self.kernel.doubt((ino,))  # what makes a file longer here clears pages behind the end it knows
                     return data
                 held.overtaken = False
                 held.again += 1
         finally:
-            self.mappable.gives(handle.ino, held)
+            self.mappable.gives(ino, held)
         raise FsError(Code.TIMEOUT, "others changed the file again and again while it was read")
+
+    async def _ends(self, ino: int, end: int, deadline: float) -> None:
+        """A file ends within pages that are being filled. Return when the kernel would take that from the answer, or
+        nothing does that is still to come (``crossing``). It takes no size while a program here cuts the file."""
+        sizes = self.kernel.sizes(ino)
+        while self.mappable.cutting(ino) and trio.current_time() < deadline:
+            await trio.sleep(LOOK_S)
+        if mover := sizes.mover:
+            for pause_s in pauses((mover,)):
+                await trio.sleep(pause_s)
+            sizes.mover = 0 if sizes.mover == mover else sizes.mover
+        if sizes.shorter(end):
+            if sizes.overtaken(end, self._crossings.now_s()):
+                self._void(ino)
+            await self._crossings.effected(ino)
 
     @handler
     async def write(self, fh: int, off: int, buf: bytes) -> int:
@@ -147,9 +168,13 @@ class FileHandlers(Handlers):
             written = await self.volume.write(handle, off, buf, flags=flags, paged=told)
             self._past_pages(handle)
             self.kernel.grown(handle.ino, off + written, paged=not handle.direct)
-            if flags & os.O_APPEND and not handle.direct and not self.volume.ends(handle, off + written):
-                self._doubt(handle.ino)
-                self._dropper.drop(handle.ino)  # the kernel has it in its pages where the file ended before
+            if held is not None and self.mappable.wrote(handle.ino, held, thread):
+                await self._forget_written(handle.ino, held)
+            if flags & os.O_APPEND and not self.volume.ends(handle, off + written):
+                self.kernel.sizes(handle.ino).misplaced(off + written, thread, self._crossings.now_s())
+                if not handle.direct:
+                    self._doubt(handle.ino)
+                    self._dropper.drop(handle.ino)  # the kernel has it in its pages where the file ended before
             if not paged and (handle.direct or self.paged is not None):  # a recall would wait for what waits for this
                 await self.strip(handle, uid, thread)
         finally:
@@ -159,6 +184,27 @@ class FileHandlers(Handlers):
         if self.follow is not None and not paged and self.volume.follows(handle, flags):
             self.follow(fh, uid, flags)
         return written
+
+    async def _forget_written(self, ino: int, held: Held) -> None:
+        """Have these pages dropped before their write is answered. The last one may be locked for that very write, and
+        then shows nothing."""
+        if self.forget_pages is None:
+            return
+        forget = partial(self.forget_pages, ino, held.start, held.end)
+        async with trio.open_nursery() as nursery:
+
+            async def drop() -> None:
+                await self._dropper.in_thread(forget)
+                nursery.cancel_scope.cancel()
+
+            nursery.start_soon(drop)
+            for _ in range(LOOKS_MAX):
+                await trio.sleep(LOOK_S)
+                if self._crossings.waits(ino):
+                    break
+            if self.mappable.read(ino) or not self._crossings.waits(ino):  # it may not have come to all of them
+                self._doubt(ino)
+            nursery.cancel_scope.cancel()
 
     def _past_pages(self, handle: Handle) -> None:
         """Something is written to this. With direct I/O the kernel drops pages only when the writer runs again."""
@@ -170,7 +216,10 @@ class FileHandlers(Handlers):
         handle = self.files[fh]
         self.volume.take(handle, pieces)
         self._past_pages(handle)
-        self.kernel.grown(handle.ino, max([offset + len(data) for offset, data in pieces]))
+        end = max([offset + len(data) for offset, data in pieces])
+        self.kernel.grown(handle.ino, end)
+        if handle.append and not self.volume.ends(handle, end):
+            self.kernel.sizes(handle.ino).misplaced(end, 0, self._crossings.now_s())
         self.profile.operations["write"].add_quick(count, sum([len(data) for _, data in pieces]))
 
     @handler

@@ -43,6 +43,8 @@ class NameHandlers(Handlers):
             self._doubt(attr.ino)
         if self.kernel.looked_up(attr):
             await self._drop(attr)
+        if known and self._resizes(attr):
+            self._void(attr.ino)
         if cache is None:
             return entry_of(attr)
         attr_s = cache.attr_s(attr)

@@ -39,6 +39,15 @@ class Followed:
         self.number = (await self.operations.open(INO, os.O_RDONLY, CTX)).fh
         await self.read()
 
+    async def open_for_writing(self) -> None:
+        self.volume.answers.update(open=Opened(ino=INO, flags=os.O_WRONLY, append=False), write=1)
+        self.operations.forget_pages = lambda ino, start, end: self.heard.append(("forgot", start, end))
+        self.writing = (await self.operations.open(INO, os.O_WRONLY, CTX)).fh
+
+    async def write(self, offset: int, thread: int) -> None:
+        self.operations.writer = lambda: (0, thread, os.O_WRONLY)
+        await self.operations.write(self.writing, offset, b"y")
+
     def becomes(self, size: int, **changes: int) -> None:
         self._version += 1
         now = attr(INO, size=size, version=self._version, mtime_ns=self._version, **changes)
@@ -64,7 +73,8 @@ class Followed:
         self.heard.append((who, entry.st_size))
         return entry
 
-    async def read(self) -> Any:
+    async def read(self, thread: int = 0) -> Any:
+        self.operations.reader = lambda: thread
         return await self.operations.read(self.number, 0, 4096)
 
 
@@ -181,3 +191,59 @@ async def test_a_short_answer_that_ends_later_is_let_arrive_first(file: Followed
     assert await file.operations.read(file.number, 8192, 4096) == b"" and not file.heard
     await file.read()
     assert file.heard == ["void"]
+
+
+@pytest.mark.parametrize("who", ["stat", "lookup"])
+async def test_no_reply_makes_a_file_longer_that_is_written_here(who: str, file: Followed) -> None:
+    """The kernel would clear the rest of the page, maybe after a write has put its bytes there."""
+    await file.open_for_writing()
+    await file.operations.release(file.number)
+    await file.ask(who)
+    file.becomes(200)
+    await file.ask(who)
+    assert file.heard == [(who, 100), ("extended", 200) if who == "stat" else "void", (who, 200)]
+
+
+@pytest.mark.parametrize(("offset", "thread", "forgets"), [(10, 8, True), (10, 7, False), (5000, 8, False)])
+async def test_a_page_that_may_have_been_filled_behind_a_write_goes(
+    offset: int, thread: int, forgets: bool, file: Followed
+) -> None:
+    await file.open_for_writing()
+    await file.read(thread=7)
+    await file.write(offset, thread)
+    await file.write(offset, thread)
+    assert file.heard == [("forgot", 0, 4096)] * forgets
+
+
+async def test_a_page_that_is_being_filled_is_read_anew_after_a_write(file: Followed) -> None:
+    await file.open_for_writing()
+    held = [file.operations.mappable.holds(INO, start, start + 4096, fills=True) for start in (0, 4096)]
+    await file.write(10, 8)
+    assert [one.overtaken for one in held] == [True, False]
+
+
+async def test_a_change_from_here_does_not_vouch_for_what_others_have_appended(file: Followed) -> None:
+    """The kernel takes its end only when the thread that made it runs again."""
+    await file.open_for_writing()
+    await file.write(100, 8)
+    assert file.operations.kernel.sizes(INO).least == 101
+    file.operations.kernel.lag([INO])
+    await file.write(300, 8)
+    file.becomes(301)
+    await file.ask("reader")
+    assert file.heard[-2:] == [("extended", 301), ("reader", 301)]
+
+
+async def test_a_short_read_waits_for_a_truncation_from_here(file: Followed) -> None:
+    """Until that is answered the kernel takes no size from a read."""
+    file.becomes(50)
+
+    async def read() -> None:
+        file.heard.append(len(await file.read()))
+
+    async with trio.open_nursery() as nursery:
+        with file.operations.mappable.truncating(INO, True):
+            nursery.start_soon(read)
+            await trio.sleep(0.02)
+            assert not file.heard
+    assert file.heard[-1] == 50

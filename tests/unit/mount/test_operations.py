@@ -396,7 +396,7 @@ async def test_pages_that_others_have_changed_meanwhile_are_read_anew() -> None:
     number = operations.files.add(handle(5))
     assert await operations.read(number, 0, 4) == b"0001"
     assert len(operations.mappable.overtake(5)) == 1, "nothing is held any more"
-    overtaken = 1000
+    overtaken, operations.timeout_s = 10**9, 0.05
     with pytest.raises(pyfuse3.FUSEError) as caught:
         await operations.read(number, 0, 4)
     assert caught.value.errno == errno.ETIMEDOUT and len(operations.mappable.overtake(5)) == 1

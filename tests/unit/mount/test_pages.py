@@ -153,7 +153,7 @@ async def test_what_was_read_anew_is_waited_for_longer(again: int, autojump_cloc
     """Else who reads slowly would never end beside who writes all the time."""
     pages, _, mapped = made(5)
     held = mapped.holds(5, 0, PAGE, fills=True)
-    held.again = again
+    held.again, held.moves = again, lambda: True
 
     async def read() -> None:
         await trio.sleep(5 * READ.read_s)

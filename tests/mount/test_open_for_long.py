@@ -1,0 +1,134 @@
+"""Programs on two mounts that had a file open before it began to change, and so read it through the kernel's pages.
+
+One change follows the other, on either mount. Whatever is read meanwhile must be of the contents from the last change
+that had ended before to the last that had begun after; at the end nothing may be lost.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from fusefs.mount.caching import CONTENDED_S
+from node.wire.limits import MIB
+from tests.harness import LONG, seed
+
+FILES = 200 if LONG else 8
+CHANGES = 300
+FILE_S = 4.0 if LONG else 1.5
+BYTES_MAX = 60_000
+KINDS = ("append", "write", "direct", "anew", "beyond", "allocate", "copy", "chmod", "utime")
+
+pytestmark = pytest.mark.timeout(3600 if LONG else 300)
+
+
+class History:
+    """``contents``: after each change that has begun. ``ended``: how many of these have."""
+
+    def __init__(self, first: bytes) -> None:
+        self.contents = [first]
+        self.ended = 0
+        self.over = threading.Event()
+
+    def check(self, look: Callable[[], bytes | int]) -> None:
+        """What is seen, bytes or a size, must have been so meanwhile; a read may mix what it overlaps."""
+        since = self.ended
+        seen = look()
+        possible = self.contents[since:]
+        size = seen if isinstance(seen, int) else len(seen)
+        assert len(possible[0]) <= size <= len(possible[-1]), f"{size} bytes after change {since}"
+        if isinstance(seen, bytes) and not any(one[:size] == seen for one in possible):
+            wrong = [at for at in range(size) if not any(one[at : at + 1] == seen[at : at + 1] for one in possible)]
+            assert not wrong, f"{seen[wrong[0]]} at {wrong[0]} of {size} after change {since}"
+
+
+class Writer:
+    """What one mount changes the file with."""
+
+    def __init__(self, path: Path, flags: int, opened: Callable[[Path, int], int]) -> None:
+        self._path = path
+        self._plain = opened(path, flags)
+        self._appending = opened(path, os.O_WRONLY | os.O_APPEND)
+        self._direct = opened(path, os.O_WRONLY | os.O_DIRECT)
+        self._source = opened(path.with_name(f"source-{id(self)}"), os.O_RDWR | os.O_CREAT)
+
+    def change(self, kind: str, history: History, rng: random.Random) -> None:
+        old = history.contents[-1]
+        length = rng.choice((1, 60, 700, 5000)) if len(old) < BYTES_MAX else 1
+        data = bytes([len(history.contents) % 251 + 1]) * length
+        at = len(old) if kind in ("append", "beyond", "allocate") else rng.randrange(len(old))
+        put = {"allocate": bytes(length), "chmod": b"", "utime": b""}.get(kind, data)
+        os.pwrite(self._source, data, 0)
+        history.contents.append(old[:at] + put + old[at + len(put) :])
+        if kind == "append":
+            os.write(self._appending, data)
+        elif kind == "anew":
+            with open(self._path, "r+b", buffering=0) as file:
+                os.pwrite(file.fileno(), data, at)
+        elif kind == "allocate":
+            os.posix_fallocate(self._plain, 0, at + length)
+        elif kind == "copy":
+            assert os.copy_file_range(self._source, self._plain, length, 0, at) == length
+        elif kind == "chmod":
+            os.fchmod(self._plain, 0o600 + rng.randrange(8))
+        elif kind == "utime":
+            os.utime(self._plain, (1, 1))
+        else:
+            os.pwrite(self._direct if kind == "direct" else self._plain, data, at)
+        history.ended += 1
+
+
+def watch(path: Path, descriptor: int, how: str, history: History) -> None:
+    looks: dict[str, Callable[[], bytes | int]] = {
+        "read": lambda: os.pread(descriptor, MIB, 0),
+        "seek": lambda: os.lseek(descriptor, 0, os.SEEK_END),
+        "fstat": lambda: os.fstat(descriptor).st_size,
+        "list": lambda: os.listdir(path.parent) and path.stat().st_size or 0,
+    }
+    while not history.over.wait(random.choice((0, 0, 0.001, 0.01))):
+        history.check(looks[how])
+
+
+def live(paths: tuple[Path, Path], rng: random.Random) -> None:
+    history = History(paths[0].read_bytes())
+    with ExitStack() as stack:
+
+        def opened(path: Path, flags: int) -> int:
+            descriptor = os.open(path, flags)
+            stack.callback(os.close, descriptor)
+            return descriptor
+
+        watchers = [(rng.choice(paths), how) for how in ("read", *rng.choices(("read", "seek", "fstat", "list"), k=3))]
+        descriptors = [opened(path, rng.choice((os.O_RDONLY, os.O_RDWR))) for path, _ in watchers]
+        where = rng.choice((paths[:1], paths, paths))
+        writers = [Writer(path, rng.choice((os.O_WRONLY, os.O_RDWR)), opened) for path in where]
+        kinds = [*rng.sample(KINDS, rng.randint(1, 3)), rng.choice(("append", "beyond"))]
+        pool = stack.enter_context(ThreadPoolExecutor(len(watchers)))
+        stack.callback(history.over.set)
+        watching = [pool.submit(watch, path, fd, how, history) for (path, how), fd in zip(watchers, descriptors)]
+        end = time.monotonic() + FILE_S
+        while history.ended < CHANGES and time.monotonic() < end:
+            rng.choice(writers).change(rng.choice(kinds), history, rng)
+            time.sleep(rng.choice((0, 0, 0.003)))
+        history.over.set()
+        for one in watching:
+            one.result()
+    assert paths[0].read_bytes() == paths[1].read_bytes() == history.contents[-1]
+
+
+def test_what_is_read_was_there_meanwhile(work: Path, other: Path) -> None:
+    rng = random.Random(seed("open for long"))
+    for number in range(FILES):
+        (work / str(number)).write_bytes(b"\xff" * 100)
+        assert (other / str(number)).exists()
+    time.sleep(CONTENDED_S)  # what is opened sooner bypasses the pages
+    for number in range(FILES):
+        live((work / str(number), other / str(number)), rng)
