@@ -20,7 +20,7 @@ class Sizes(Struct, eq=False, gc=False):
     shown: int = 0  # and here at most
     sent: int = 0  # the largest in replies that may be on their way still
     sent_s: float = 0.0  # when the last of them went
-    lags: bool = False  # others may have made it longer than the kernel has heard
+    lags: bool = False  # others may have moved the end since the kernel has heard of it
     mover: int = 0  # a thread that moves the end when it looks at its answer, and may not have yet
     cuts: int = 0  # how often it was found to be shorter than before
 
@@ -43,11 +43,11 @@ class Sizes(Struct, eq=False, gc=False):
         if not self.lags and self.least >= self.size:
             self.least = max(self.least, end)
 
-    def misplaced(self, end: int, thread: int, now_s: float) -> None:
-        """The kernel believes that what a thread has appended ends here, and that is not so."""
-        self.sends(end, now_s)
-        if thread and self.lags:
-            self.mover = thread
+    def crosses(self, thread: int, now_s: float) -> None:
+        """A thread's write is answered. That makes short reads void, and leaves the end where the kernel believes it
+        to be, although others may have cut the file."""
+        self.sends(self.shown, now_s)
+        self.mover = thread or self.mover
 
     def cut(self, size: int, thread: int = 0) -> None:
         """The kernel makes it so long, for a program here: that answer it takes whatever has crossed it."""

@@ -170,11 +170,11 @@ class FileHandlers(Handlers):
             self.kernel.grown(handle.ino, off + written, paged=not handle.direct)
             if held is not None and self.mappable.wrote(handle.ino, held, thread):
                 await self._forget_written(handle.ino, held)
-            if flags & os.O_APPEND and not self.volume.ends(handle, off + written):
-                self.kernel.sizes(handle.ino).misplaced(off + written, thread, self._crossings.now_s())
-                if not handle.direct:
-                    self._doubt(handle.ino)
-                    self._dropper.drop(handle.ino)  # the kernel has it in its pages where the file ended before
+            if not paged and (sizes := self.kernel.sizes(handle.ino)).lags:
+                sizes.crosses(thread, self._crossings.now_s())
+            if flags & os.O_APPEND and not handle.direct and not self.volume.ends(handle, off + written):
+                self._doubt(handle.ino)
+                self._dropper.drop(handle.ino)  # the kernel has it in its pages where the file ended before
             if not paged and (handle.direct or self.paged is not None):  # a recall would wait for what waits for this
                 await self.strip(handle, uid, thread)
         finally:
@@ -216,10 +216,9 @@ class FileHandlers(Handlers):
         handle = self.files[fh]
         self.volume.take(handle, pieces)
         self._past_pages(handle)
-        end = max([offset + len(data) for offset, data in pieces])
-        self.kernel.grown(handle.ino, end)
-        if handle.append and not self.volume.ends(handle, end):
-            self.kernel.sizes(handle.ino).misplaced(end, 0, self._crossings.now_s())
+        self.kernel.grown(handle.ino, max([offset + len(data) for offset, data in pieces]))
+        if (sizes := self.kernel.sizes(handle.ino)).lags:
+            sizes.crosses(0, self._crossings.now_s())
         self.profile.operations["write"].add_quick(count, sum([len(data) for _, data in pieces]))
 
     @handler
