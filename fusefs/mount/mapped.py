@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import mmap
 import os
-from collections.abc import Callable, Collection
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
 
 import trio
@@ -82,6 +82,7 @@ class Mappable:
         self._held: dict[int, list[Held]] = {}
         self._filled: set[int] = set()  # open inodes of which the kernel may have pages
         self._truncating = Busy()  # inodes by requests while which the kernel writes no pages back
+        self._truncated: dict[int, trio.Event] = {}  # of those, which are waited for
 
     def opened(self, handle: Handle, thread: int, *, kept: bool = True) -> None:
         """``kept``: the kernel keeps the pages that it has."""
@@ -175,7 +176,20 @@ class Mappable:
 
     def truncating(self, ino: int, really: bool) -> AbstractContextManager[None]:
         """While a request is answered that may truncate a file: the kernel writes no pages of it back."""
-        return self._truncating.during(ino) if really else _NOTHING
+        return self._truncates(ino) if really else _NOTHING
+
+    @contextmanager
+    def _truncates(self, ino: int) -> Iterator[None]:
+        try:
+            with self._truncating.during(ino):
+                yield
+        finally:
+            if ino in self._truncated:
+                self._truncated.pop(ino).set()
+
+    async def truncated(self, ino: int) -> None:
+        """Return when the one that is under way is answered; the kernel makes one at a time."""
+        await self._truncated.setdefault(ino, trio.Event()).wait()
 
     def cutting(self, ino: int) -> bool:
         """Whether such a one is under way."""

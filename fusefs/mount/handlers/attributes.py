@@ -43,7 +43,7 @@ class AttributeHandlers(Handlers):
                 return entry_of(attr)  # for no time: others must not read before the pages are gone
             if drops:
                 await self._drop(attr)  # the read that asks must not find them
-            if taken or not (of_reader or self._resizes(attr)):
+            if taken or not stat.S_ISREG(attr.mode) or not (of_reader or self._resizes(attr)):
                 break
             if self.extend is None or sizes.least >= attr.size:
                 if not of_reader:

@@ -144,8 +144,9 @@ class FileHandlers(Handlers):
         """A file ends within pages that are being filled. Return when the kernel would take that from the answer, or
         nothing does that is still to come (``crossing``). It takes no size while a program here cuts the file."""
         sizes = self.kernel.sizes(ino)
-        while self.mappable.cutting(ino) and trio.current_time() < deadline:
-            await trio.sleep(LOOK_S)
+        if self.mappable.cutting(ino):
+            with trio.move_on_at(deadline):
+                await self.mappable.truncated(ino)
         if mover := sizes.mover:
             for pause_s in pauses((mover,)):
                 await trio.sleep(pause_s)

@@ -247,3 +247,10 @@ async def test_a_short_read_waits_for_a_truncation_from_here(file: Followed) -> 
             await trio.sleep(0.02)
             assert not file.heard
     assert file.heard[-1] == 50
+
+
+async def test_only_files_are_given_a_size(file: Followed) -> None:
+    """Without the extension whoever asks counts as a reader."""
+    file.becomes(200, mode=0o40755)
+    await file.ask("reader")
+    assert ("extended", 200) not in file.heard
