@@ -96,8 +96,11 @@ class Sharing(Program):
         if len(data) < least * RECORD:
             raise Missed(f"{name} has {len(data) / RECORD} records, and had {least} before")
         for at in range(0, len(data), RECORD):
-            if data[at : at + RECORD] != record_of(self.other, at // RECORD + 1):
-                raise Wrong(f"{name}: record {at // RECORD} of {len(data) / RECORD} is {data[at : at + RECORD]!r}")
+            record, serial = data[at : at + RECORD], at // RECORD + 1
+            if record != record_of(self.other, serial):
+                # A mount that is fenced loses what was closed and not synced, and its program may append behind that
+                later = any(record == record_of(self.other, one) for one in range(serial + 1, least + 100))
+                raise (Missed if later else Wrong)(f"{name}: record {serial - 1} of {len(data) / RECORD} is {record!r}")
 
     def _follow_no_more(self) -> None:
         if self.reading is not None:
