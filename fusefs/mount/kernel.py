@@ -114,13 +114,14 @@ class KernelView:
     def behind(self, attr: Attr) -> bool:
         """Whether pages that are in doubt have to go before these attributes are told, and until ``dropped``."""
         known = self._inodes.get(attr.ino)
-        return known is not None and (known.doubted or known.stale != 0) and self._behind(known, attr)
+        return known is not None and self._behind(known, attr)
 
     def _behind(self, known: _Known, attr: Attr) -> bool:
-        same = (known.version, known.size, known.mtime_ns) == (attr.data_version, attr.size, attr.mtime_ns)
-        if known.doubted and known.opened and not same:  # what is not written back yet has no version of its own
-            known.stale = next(self._findings)
-            known.doubted = False
+        if known.doubted and known.opened:
+            # What is not written back yet has no version of its own
+            if (known.version, known.size, known.mtime_ns) != (attr.data_version, attr.size, attr.mtime_ns):
+                known.stale = next(self._findings)
+                known.doubted = False
         return known.stale != 0
 
     def doubt(self, inos: Iterable[int]) -> None:
@@ -164,7 +165,7 @@ class KernelView:
             known.stale = 0
 
     def _told(self, known: _Known, attr: Attr, *, compared: bool) -> bool:
-        unseen = (known.doubted or known.stale != 0) and self._behind(known, attr)
+        unseen = self._behind(known, attr)
         if known.opened and known.version != attr.data_version:
             known.pages = 0
             unseen = unseen or not (_notices(known, attr) if compared else known.size != attr.size)

@@ -239,7 +239,7 @@ class Mappable:
     def locked(self, ino: int) -> bool:
         """Whether another request is under way for which the kernel may hold pages of it back, and which may wait for a
         recall."""
-        return self._truncating.any_of((ino,)) or not all(held.fills for held in self._held.get(ino, ()))
+        return self.cutting(ino) or not all(held.fills for held in self._held.get(ino, ()))
 
     def overtake(self, ino: int) -> list[Piece]:
         """A recall goes on without what is locked now. Return the file in pieces, each of them locked or not."""

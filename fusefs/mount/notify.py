@@ -102,7 +102,7 @@ class Notifier:
                     _forget_range(self._fd, ino, start, 0 if end is None else end - start)
             self.counts["pages"] += 1
         except OSError as error:
-            if error.errno not in _GONE and error.errno not in _ENDED:
+            if _matters(error):
                 log.warning("dropping pages failed", ino=ino, error=str(error))
         finally:
             self._calls.end()
@@ -125,7 +125,7 @@ class Notifier:
         try:
             os.write(self._fd, _HEADER.pack(_HEADER.size + len(body), _INVAL_ENTRY, 0) + body)
         except OSError as error:
-            if error.errno not in _GONE and error.errno not in _ENDED:
+            if _matters(error):
                 log.warning("invalidating a name failed", parent=parent, error=str(error))
 
     def forget_all_names(self) -> bool:
@@ -141,7 +141,7 @@ class Notifier:
         try:
             pyfuse3.notify_store(ino, 0, bytes(data))
         except OSError as error:
-            if error.errno not in _GONE and error.errno not in _ENDED:
+            if _matters(error):
                 log.info("the kernel does not take pages", ino=ino, error=str(error))
             return False
         finally:
@@ -173,7 +173,7 @@ class Notifier:
                 _forget_range(self._fd, ino, size - 1, 1)
             self.counts["sizes"] += 1
         except OSError as error:
-            if error.errno not in _GONE and error.errno not in _ENDED:
+            if _matters(error):
                 log.warning("telling a size failed", ino=ino, error=str(error))
         finally:
             self._calls.end()
@@ -198,6 +198,10 @@ class Notifier:
             self._calls.end()
         self.counts[counted] += count
         return True
+
+
+def _matters(error: OSError) -> bool:
+    return error.errno not in _GONE and error.errno not in _ENDED
 
 
 def _forget_range(fd: int, ino: int, start: int, length: int) -> None:
