@@ -31,6 +31,7 @@ LOCKED_S = 0.02  # and where requests are under way that may wait for us
 READERS_S = 0.1  # for the kernel to drop pages that no program can have changed
 UNLOCKED_S = 0.01  # until what still is not dropped of a locked piece is locked for certain
 LOOK_S = 0.001  # how often to see what has come in between
+DOUBLINGS_MAX = 16  # of the wait for a read: beyond PAGES_S in any case, and far from what a float cannot hold
 TRIES_MAX = 5  # each time other pages may be locked
 THREADS_MAX = 128  # each waits for a page; in them go at once all pieces of a file
 
@@ -110,7 +111,8 @@ class Pages:
         """Return when what is being read now has arrived, as far as it can be waited for, and what is left for that."""
         left, fills = replace(patience), self._mapped.fills(ino)
         if fills:
-            more_s = min(patience.read_s * 2 ** max([held.again for held in fills]), PAGES_S) - patience.read_s
+            doublings = min(max([held.again for held in fills]), DOUBLINGS_MAX)
+            more_s = min(patience.read_s * 2**doublings, PAGES_S) - patience.read_s
             left.all_s += more_s
             left.read_s += more_s
             while fills & self._mapped.fills(ino):

@@ -148,7 +148,7 @@ def test_pieces() -> None:
     ]
 
 
-@pytest.mark.parametrize("again", [0, 6])
+@pytest.mark.parametrize("again", [0, 6, 2000])
 async def test_what_was_read_anew_is_waited_for_longer(again: int, autojump_clock: object) -> None:
     """Else who reads slowly would never end beside who writes all the time."""
     pages, _, mapped = made(5)
