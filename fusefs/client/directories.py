@@ -24,13 +24,14 @@ class DirHandle:
     others. To go back, the names of the last pages are kept.
     """
 
-    __slots__ = ("ino", "whole", "unchanged", "kept", "times_lost", "_start", "_page", "_end", "_marks")
+    __slots__ = ("ino", "whole", "unchanged", "kept", "thread", "times_lost", "_start", "_page", "_end", "_marks")
 
     def __init__(self, ino: int) -> None:
         self.ino = ino
         self.whole = False
         self.unchanged = False  # since a listing was read last
         self.kept = False  # the mount's own: the kernel keeps what it is told
+        self.thread = 0  # the mount's own: who opened it
         self.times_lost = 0  # ``Volume.times_lost`` when it was opened
         self.restart()
 

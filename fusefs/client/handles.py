@@ -51,17 +51,17 @@ class Stream(Struct, eq=False, gc=False):
 
 class Handle:
     """One open file description: ``ino`` and the flags it was opened with. Opaque to the mount otherwise, but for
-    what is the mount's own: ``direct``, the kernel caches nothing that is read or written with it; ``uid``, who opened
-    it."""
+    what is the mount's own: ``direct``, the kernel caches nothing that is read or written with it; ``uid`` and
+    ``thread``, who opened it."""
 
-    __slots__ = ("ino", "flags", "append", "direct", "uid", "file", "seen", "stream", "closed")
+    __slots__ = ("ino", "flags", "append", "direct", "uid", "thread", "file", "seen", "stream", "closed")
 
     def __init__(self, file: File, flags: int) -> None:
         self.ino = file.ino
         self.flags = flags
         self.append = bool(flags & os.O_APPEND)
         self.direct = False
-        self.uid = 0
+        self.uid = self.thread = 0
         self.file = file
         self.seen = file.ledger.mark()  # errors of write-back that this handle has been told of
         self.stream = Stream()

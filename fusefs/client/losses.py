@@ -8,7 +8,7 @@ succeeded would go on to remove the originals.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from node.wire.errors import Code, FsError
@@ -28,6 +28,7 @@ class Losses:
     def __init__(self) -> None:
         self._losses: dict[int, _Loss] = {}
         self._silent: set[int] = set()  # those of them since which no program has been told of any
+        self.on_unheard: Callable[[int], None] = lambda ino: None  # lost with the session, or refused by the service
 
     def __bool__(self) -> bool:
         return bool(self._losses)
@@ -47,6 +48,8 @@ class Losses:
         self._losses[ino] = loss
         if not loss.heard:
             self._silent.add(ino)
+            if loss.error.code is Code.IO:
+                self.on_unheard(ino)
         if len(self._losses) > LOSSES_MAX:
             self.forget(next(iter(self._losses)))
 

@@ -154,13 +154,14 @@ class Volume:
         self._session.on_lost = self._lost
         self._session.on_orphans = self._holds.orphans
         unwritten.on_lost = self._given_up
+        self.losses = unwritten.losses
         self._tell_loss: Callable[[int], None] = lambda ino: None
         self.times_lost = 0  # how often something was lost that had returned: with a session, or refused by the service
         self._session.journal.data = Reserving(
             self._files, committer, parcels, unwritten, flushing, closing, Crowding(committer, nursery, flushing)
         )
         self._session.journal.on_failed = self._failed
-        self._session.journal.on_cleared = unwritten.losses.of_changes
+        self._session.journal.on_cleared = self.losses.of_changes
 
     async def start(self) -> None:
         """Register the session; from then on the volume serves. Raises what the service refuses it with."""
@@ -185,7 +186,7 @@ class Volume:
         """A change that was made here failed at the service. What is known of these inodes is wrong, and whoever has
         them open is told."""
         self.times_lost += 1
-        self._unwritten.losses.of_changes(inos, str(error))
+        self.losses.of_changes(inos, str(error))
         for ino in inos:
             self._disproved(ino)
             self._holds.forgotten(ino)
@@ -451,12 +452,12 @@ class Volume:
         """All operations on names in this directory that have returned are durable. IO: something that was
         changed through this volume since it was opened is lost, or in it before, and nobody has heard of that."""
         await self._session.journal.drain(self._session.deadline(), patient=False, while_moving=True)
-        self._unwritten.losses.tell(handle.ino)
+        self.losses.tell(handle.ino)
         self._check_lost(handle.times_lost)
 
     def _check_lost(self, before: int) -> None:
         if before != self.times_lost:
-            self._unwritten.losses.told()
+            self.losses.told()
             raise FsError(Code.IO, "something that was not synced yet is lost; the log says what")
 
     # --- extended attributes, the volume ------------------------------------------------------------------------
@@ -494,7 +495,7 @@ class Volume:
 
     def untold(self) -> str:
         """What was lost without any call having failed for it since, in a line; empty where nothing was."""
-        return self._unwritten.losses.untold()
+        return self.losses.untold()
 
     # --- what the mount asks and tells --------------------------------------------------------------------------
 
@@ -511,7 +512,7 @@ class Volume:
         """From now on ``tell`` is called with inodes whose attributes were just changed by right of a lease."""
         self._session.leases.on_changed = tell
 
-    def losses(self, tell: Callable[[int], None]) -> None:
+    def gives_up(self, tell: Callable[[int], None]) -> None:
         """From now on ``tell`` is called with each inode whose unwritten bytes were given up, for example because the
         disks are full: whatever shows them must forget them, because nobody else ever saw them."""
         self._tell_loss = tell

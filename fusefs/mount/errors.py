@@ -12,6 +12,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 import pyfuse3
 
 from fusefs.mount.endured import Endured, Queues
+from fusefs.mount.gaps import Gaps
 from fusefs.mount.names import Busy
 from fusefs.mount.profile import Profile
 from node.host.logging import get_logger
@@ -34,6 +35,7 @@ class Complaints:
         self._made: dict[tuple[str, str], tuple[float, int]] = {}  # when last logged, how many were swallowed since
         self.endured = Endured(clock)
         self.queues = Queues(clock)
+        self.gaps = Gaps(clock)
 
     def make(self, operation: str, error: FsError) -> None:
         """Log one failed operation, unless the same was logged a moment ago."""
@@ -84,6 +86,8 @@ def handler(
             row.errors += 1
             if sign:
                 self.complaints.endured.note(sign * cast(int, args[0]), (perf_counter_ns() - began_ns) / 1e9, error)
+            if args and (thread := getattr(args[-1], "pid", None)) is not None:
+                self.complaints.gaps.failed(thread, error)
             raise _answer(self.complaints, name, error) from None
         finally:
             row.add(perf_counter_ns() - began_ns)
@@ -110,6 +114,7 @@ def locked(
         except Exception as error:
             row.errors += 1
             queues.note(parent, thread, came_s, error)
+            self.complaints.gaps.failed(thread, error)
             raise _answer(self.complaints, name, error) from None
         finally:
             self.busy.leave(parent)

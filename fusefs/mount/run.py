@@ -199,7 +199,9 @@ class _Kernel:
         self._operations = Operations(volume, self._dropper, self._crossings)
         self._operations.timeout_s = client_options(plan.config, plan.options).request_timeout_s
         volume.locking.on_lost = self._operations.misled.lost
-        volume.losses(self._dropper.drop)
+        gaps = self._operations.complaints.gaps
+        volume.losses.on_unheard, gaps.on_told = gaps.lost, volume.losses.told
+        volume.gives_up(self._dropper.drop)
         self._notifier: Notifier | None = None
         self._pruner: Pruner | None = None
         self._device = ""

@@ -114,6 +114,35 @@ def test_who_unmounts_is_told_of_a_loss_that_no_call_has_failed_for(tmp_path: Pa
         made.umount(made.mount(a))
 
 
+def test_a_copy_that_outlives_the_session_does_not_succeed_with_a_gap(tmp_path: Path) -> None:
+    """It has nothing open at that moment, and goes on when all is well again."""
+    need_fuse()
+    with cluster(tmp_path / "data") as made:
+        a, b = made.mount(tmp_path / "a"), made.mount(tmp_path / "b")
+        (a / "own").mkdir()
+        (a / "own" / "two").touch()
+        for name, data in (("one", os.urandom(MIB)), ("two", b""), ("three", b"three")):
+            (tmp_path / name).write_bytes(data)
+        pid, server = made.mount_pid(a), made.server_pids()["storage-1"]
+        command = ["cp", "-i", *(tmp_path / name for name in ("one", "two", "three")), a / "own"]
+        os.kill(server, signal.SIGSTOP)
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as cp:
+            try:
+                assert cp.stderr is not None and cp.stderr.read(1), "it asks whether to overwrite the second"
+                os.kill(pid, signal.SIGSTOP)
+                os.kill(server, signal.SIGCONT)
+                assert not any(path.stat().st_size for path in (b / "own").iterdir())
+            finally:
+                os.kill(server, signal.SIGCONT)
+                os.kill(pid, signal.SIGCONT)
+            wait_for(lambda: "are lost" in made.log(label_of(str(a))), 30, "the mount to notice")
+            run("touch", a / "of another")
+            _, said = cp.communicate(b"y\n", 60)
+        assert cp.returncode == 1 and said.count(b"Input/output error") == 1
+        assert (b / "own" / "three").read_bytes() == b"three"
+        made.umount(a)
+
+
 def test_flipped_byte_is_eio_and_named(tmp_path: Path) -> None:
     need_fuse()
     made = Cluster(tmp_path / "data")

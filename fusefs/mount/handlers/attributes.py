@@ -66,7 +66,7 @@ class AttributeHandlers(Handlers):
         fh: int | None,
         ctx: pyfuse3.RequestContext,
     ) -> pyfuse3.EntryAttributes:
-        self._changes(ctx)
+        self._changes(ctx, inode)
         drop_setid = await self._drops_setid(inode, fields, ctx.uid)
         hands_over = not fields.update_mode and (drop_setid or fields.update_uid or fields.update_gid)
         handle = self.files[fh] if fields.update_size and fh is not None else None
@@ -121,7 +121,7 @@ class AttributeHandlers(Handlers):
 
     @handler
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: pyfuse3.RequestContext) -> None:
-        self._changes(ctx)
+        self._changes(ctx, inode)
         flags = self.only()  # before anything is awaited
         check_xattr(name)
         if self.incapable is not None:
@@ -150,7 +150,7 @@ class AttributeHandlers(Handlers):
 
     @handler
     async def removexattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
-        self._changes(ctx)
+        self._changes(ctx, inode)
         check_xattr(name)
         try:
             await self.volume.removexattr(inode, name)

@@ -160,10 +160,11 @@ class Handlers(pyfuse3.Operations):
         if self.cache is not None:
             self.cache.names.proven(ctx.pid)
 
-    def _changes(self, ctx: pyfuse3.RequestContext) -> None:
-        """The same of what it asks to be changed by name."""
+    def _changes(self, ctx: pyfuse3.RequestContext, ino: int) -> None:
+        """The same where it asks for a change of an inode, or of a name in it. IO: it relies on what is lost."""
         self._heard(ctx)
         self.misled.changes(ctx.pid)
+        self.complaints.gaps.changes(ctx.pid, ino)
 
     def _umask(self, ctx: pyfuse3.RequestContext) -> int:
         return int(ctx.umask) if self.unmasked() else 0

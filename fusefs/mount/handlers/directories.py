@@ -31,6 +31,7 @@ class DirectoryHandlers(Handlers):
         self._heard(ctx)
         self._directories.check_room()
         handle = self.volume.opendir(inode)
+        handle.thread = ctx.pid
         number = self._directories.add(handle)
         if handle.whole and self.keep_listing is not None and self.cache is not None and self.cache.lists(inode):
             handle.kept = True
@@ -45,6 +46,7 @@ class DirectoryHandlers(Handlers):
             return None
         cache.names.proven(thread)
         handle = self.volume.opendir(ino)
+        handle.thread = thread
         return handle if handle.unchanged else None
 
     def take_directories(self, still_open: Sequence[tuple[int, int, int, int, int, DirHandle]], closed: int) -> None:
@@ -114,4 +116,9 @@ class DirectoryHandlers(Handlers):
 
     @handler
     async def fsyncdir(self, fh: int, datasync: bool) -> None:
-        await self.volume.fsyncdir(self._directories[fh])
+        handle = self._directories[fh]
+        try:
+            await self.volume.fsyncdir(handle)
+        except FsError as error:
+            self.complaints.gaps.failed(handle.thread, error)
+            raise

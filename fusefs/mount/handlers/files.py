@@ -29,11 +29,12 @@ class FileHandlers(Handlers):
     async def create(
         self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: pyfuse3.RequestContext
     ) -> tuple[pyfuse3.FileInfo, pyfuse3.EntryAttributes]:
-        self._changes(ctx)
+        self._changes(ctx, parent_inode)
         self.files.check_room()
         self._creating(parent_inode, name)
         handle, attr = await self.volume.create(parent_inode, name, mode, flags, ctx.uid, ctx.gid, self._umask(ctx))
         handle.uid = ctx.uid
+        self.complaints.gaps.made(ctx.pid, attr.ino)
         entry = await self._entry(parent_inode, name, attr)
         if self.incapable is not None:
             self.incapable.look(attr.ino)
@@ -42,7 +43,10 @@ class FileHandlers(Handlers):
     @handler
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:
         self.files.check_room()
-        (self._changes if flags & (os.O_ACCMODE | os.O_TRUNC) else self._heard)(ctx)
+        if flags & (os.O_ACCMODE | os.O_TRUNC):
+            self._changes(ctx, inode)
+        else:
+            self._heard(ctx)
         truncates = bool(flags & os.O_TRUNC)
         with self.mappable.truncating(inode, truncates):
             try:
@@ -63,7 +67,7 @@ class FileHandlers(Handlers):
         """Reply to an open. Where appended bytes land is told by the service or the lease, not by the size that the
         kernel believes in: they must not get into its pages at that place (rule 9). Nor are pages filled that others
         are changing at this moment, where programs can map the file all the same."""
-        cache = self.cache
+        cache, handle.thread = self.cache, thread
         direct_io = handle.append or (cache is not None and cache.contended(handle.ino) and self.maps_direct())
         handle.direct = direct_io or bool(handle.flags & os.O_DIRECT)
         number = self.files.add(handle, self.quiet if handle.flags & os.O_ACCMODE == os.O_RDONLY else 0)
@@ -84,7 +88,7 @@ class FileHandlers(Handlers):
         """These were opened so and get their handles; so many others were, too, and are closed."""
         for fh, ino, flags, uid, thread, kept in still_open:
             handle = self.volume.opened(ino, flags)
-            handle.uid = uid
+            handle.uid, handle.thread = uid, thread
             self.files.put(fh, handle)
             self.mappable.opened(handle, thread, kept=kept)
         self.profile.operations["open"].add_quick(len(still_open) + closed)
@@ -178,6 +182,9 @@ class FileHandlers(Handlers):
                 self._dropper.drop(handle.ino)  # the kernel has it in its pages where the file ended before
             if not paged and (handle.direct or self.paged is not None):  # a recall would wait for what waits for this
                 await self.strip(handle, uid, thread)
+        except FsError as error:
+            self.complaints.gaps.failed(handle.thread, error)
+            raise
         finally:
             if held is not None:
                 self.mappable.gives(handle.ino, held)
@@ -225,7 +232,12 @@ class FileHandlers(Handlers):
     @handler
     async def flush(self, fh: int) -> None:
         owner = self.flusher()  # before anything is awaited
-        await self.volume.flush(self.files[fh], owner)
+        handle = self.files[fh]
+        try:
+            await self.volume.flush(handle, owner)
+        except FsError as error:
+            self.complaints.gaps.failed(handle.thread, error)
+            raise
 
     async def bring(self, ino: int) -> None:
         """Return when nothing that programs have stored in mapped pages of this inode is known to the kernel only."""
@@ -234,7 +246,12 @@ class FileHandlers(Handlers):
 
     @handler
     async def fsync(self, fh: int, datasync: bool) -> None:
-        await self.volume.fsync(self.files[fh], datasync)
+        handle = self.files[fh]
+        try:
+            await self.volume.fsync(handle, datasync)
+        except FsError as error:
+            self.complaints.gaps.failed(handle.thread, error)
+            raise
 
     @handler
     async def release(self, fh: int) -> None:

@@ -68,7 +68,7 @@ class NameHandlers(Handlers):
     async def mknod(
         self, parent_inode: int, name: bytes, mode: int, rdev: int, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
-        self._changes(ctx)
+        self._changes(ctx, parent_inode)
         self._creating(parent_inode, name)
         attr = await self.volume.mknod(parent_inode, name, mode, rdev, ctx.uid, ctx.gid, self._umask(ctx))
         return await self._entry(parent_inode, name, attr)
@@ -77,20 +77,20 @@ class NameHandlers(Handlers):
     async def mkdir(
         self, parent_inode: int, name: bytes, mode: int, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
-        self._changes(ctx)
+        self._changes(ctx, parent_inode)
         self._creating(parent_inode, name)
         attr = await self.volume.mkdir(parent_inode, name, mode, ctx.uid, ctx.gid, self._umask(ctx))
         return await self._entry(parent_inode, name, attr)
 
     @locked
     async def unlink(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
-        self._changes(ctx)
+        self._changes(ctx, parent_inode)
         await self.volume.unlink(parent_inode, name)
         self._show(parent_inode)
 
     @locked
     async def rmdir(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
-        self._changes(ctx)
+        self._changes(ctx, parent_inode)
         await self.volume.rmdir(parent_inode, name)
         self._show(parent_inode)
 
@@ -98,7 +98,7 @@ class NameHandlers(Handlers):
     async def symlink(
         self, parent_inode: int, name: bytes, target: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
-        self._changes(ctx)
+        self._changes(ctx, parent_inode)
         self._creating(parent_inode, name)
         attr = await self.volume.symlink(parent_inode, name, target, ctx.uid, ctx.gid)
         return await self._entry(parent_inode, name, attr)
@@ -113,7 +113,7 @@ class NameHandlers(Handlers):
         flags: int,
         ctx: pyfuse3.RequestContext,
     ) -> None:
-        self._changes(ctx)
+        self._changes(ctx, parent_inode_new)
         wanted = 0
         if flags & pyfuse3.RENAME_NOREPLACE:
             wanted |= RENAME_NOREPLACE
@@ -140,7 +140,7 @@ class NameHandlers(Handlers):
     async def link(
         self, inode: int, new_parent_inode: int, new_name: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
-        self._changes(ctx)
+        self._changes(ctx, new_parent_inode)
         self._creating(new_parent_inode, new_name)
         with self.busy.during(new_parent_inode):
             attr = await self.volume.link(inode, new_parent_inode, new_name)

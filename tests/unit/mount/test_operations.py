@@ -62,7 +62,7 @@ class FakeVolume:
 
 
 def handle(ino: int) -> Any:
-    made = Opened(ino=ino, flags=os.O_RDONLY, append=False, direct=False, uid=0, whole=False, kept=False)
+    made = Opened(ino=ino, flags=os.O_RDONLY, append=False, direct=False, uid=0, thread=0, whole=False, kept=False)
     made.ends = lambda offset: False
     return made
 

@@ -1,0 +1,80 @@
+"""A thread whose last change is lost is told so once, at its next."""
+
+from __future__ import annotations
+
+import errno
+import os
+from typing import Any
+
+import pyfuse3
+import pytest
+
+from fusefs.mount.gaps import Gaps
+from node.wire.errors import Code, FsError
+from node.wire.limits import GAP_THREADS_MAX, GAP_TOLD_S
+from tests.unit.mount.test_operations import CTX, attr, handle, mounted
+
+
+def refused(gaps: Gaps, thread: int, ino: int = 1) -> bool:
+    try:
+        gaps.changes(thread, ino)
+    except FsError as error:
+        assert error.code is Code.IO
+        return True
+    return False
+
+
+def test_only_who_has_lost_something_is_told_and_once() -> None:
+    gaps, told = Gaps(float), []
+    gaps.on_told = lambda: told.append(True)
+    assert not refused(gaps, 10, 5) and not refused(gaps, 11, 5) and not refused(gaps, 20, 6)
+    gaps.lost(5)
+    assert not refused(gaps, 20) and not refused(gaps, 30, 5) and not told
+    assert refused(gaps, 10, 7) and refused(gaps, 11, 5) and len(told) == 2
+    for thread in (10, 11, 30, 10, 11):
+        assert not refused(gaps, thread, 5), "what it has changed since is not lost"
+    gaps.lost(5)
+    assert refused(gaps, 10)
+
+
+def test_who_comes_much_later_is_at_other_work() -> None:
+    now_s = [0.0]
+    gaps = Gaps(lambda: now_s[0])
+    for thread in (10, 20, 30):
+        gaps.changes(thread, thread)
+    gaps.lost(10)
+    gaps.lost(20)
+    now_s[0] = GAP_TOLD_S
+    gaps.lost(30)
+    assert refused(gaps, 10)
+    now_s[0] += 1
+    assert not refused(gaps, 20) and refused(gaps, 30)
+
+
+def test_the_threads_that_have_changed_something_last_are_kept() -> None:
+    gaps = Gaps(float)
+    for thread in (*range(GAP_THREADS_MAX), 0, GAP_THREADS_MAX):
+        gaps.changes(thread, 5)
+    gaps.lost(5)
+    assert refused(gaps, 0) and refused(gaps, 2) and not refused(gaps, 1)
+
+
+@pytest.mark.parametrize("code", [Code.IO, Code.NOT_FOUND])
+@pytest.mark.parametrize("call", ["write", "flush", "fsync", "fsyncdir", "lookup", "getattr"])
+async def test_one_error_is_enough(call: str, code: Code) -> None:
+    operations, _ = mounted(create=(handle(5), attr(5)), opendir=handle(1), **{call: FsError(code)})
+    ctx: Any = CTX
+    info, _ = await operations.create(1, b"f", 0o644, os.O_WRONLY, ctx)
+    directory = await operations.opendir(1, ctx)
+    operations.complaints.gaps.lost(5)
+    arguments = {
+        "write": (info.fh, 0, b"x"), "flush": (info.fh,), "fsync": (info.fh, False), "fsyncdir": (directory, False),
+        "lookup": (1, b"g", ctx), "getattr": (1, ctx),
+    }  # fmt: skip
+    with pytest.raises(pyfuse3.FUSEError):
+        await getattr(operations, call)(*arguments[call])
+    if code is not Code.IO:
+        with pytest.raises(pyfuse3.FUSEError) as caught:
+            await operations.unlink(1, b"original", ctx)
+        assert caught.value.errno == errno.EIO
+    await operations.unlink(1, b"original", ctx)
