@@ -44,7 +44,7 @@ class Piece(Struct, eq=False, gc=False):
 class Dirty:
     """The dirty bytes of one file."""
 
-    __slots__ = ("_starts", "_pieces", "_generation", "_slab", "_slab_used", "_slab_piece", "_next", "bytes")
+    __slots__ = ("_starts", "_pieces", "_generation", "_slab", "_slab_used", "_slab_piece", "_next", "bytes", "cleans")
 
     def __init__(self) -> None:
         self._starts: list[int] = []
@@ -55,6 +55,7 @@ class Dirty:
         self._slab_piece: Optional[Piece] = None  # the piece that ends where the slab is filled to
         self._next = -1  # where the last write ended
         self.bytes = 0
+        self.cleans = 0  # how often bytes may have been forgotten
 
     def __bool__(self) -> bool:
         return bool(self._pieces)
@@ -150,11 +151,13 @@ class Dirty:
 
     def clean(self, start: int, end: Optional[int], generation: int) -> None:
         """Forget bytes in [start, end) of this generation and older; ``end`` None: to the last."""
+        self.cleans += 1
         self._remove(start, max(self.end, start) if end is None else end, generation)
 
     def take_back(self, generation: int, *, appended: bool) -> None:
         """Forget what was written in one generation, but for what had replaced older bytes: those would be missing.
         What was ``appended`` behind it moves up."""
+        self.cleans += 1
         kept, gone = [], 0
         for piece in self._pieces:
             if piece.generation == piece.since == generation:

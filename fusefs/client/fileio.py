@@ -7,12 +7,14 @@ import stat
 from collections.abc import Callable
 from typing import Optional
 
+import trio
+
 from fusefs.client.closing import Closing
 from fusefs.client.files import File, Files
 from fusefs.client.handles import Handle
 from fusefs.client.holds import Holds
 from fusefs.client.namespace import Namespace
-from fusefs.client.reader import Reader
+from fusefs.client.reader import Overtaken, Reader
 from fusefs.client.session import Session
 from fusefs.client.writeback import WriteBack
 from metadata.api import Attr, AttrResult, GetAttr, SetAttr
@@ -94,14 +96,22 @@ class FileIO:
         file.check()
         if length <= 0:
             return b""
-        if file.through:
-            await self._writeback.written_through(file)
-        if not file.placed:
-            await self._writeback.flush(file)
-        placed = file.placed  # not: it was written since
-        data = await self._reader.read(file, handle, offset, length, placed=placed, held=held)
-        file.check()  # since then: others may have changed what was locked here
-        return data
+        deadline = self._session.deadline()
+        while True:
+            if file.through:
+                await self._writeback.written_through(file)
+            if not file.placed:
+                await self._writeback.flush(file)
+            placed = file.placed  # not: it was written since
+            try:
+                data = await self._reader.read(file, handle, offset, length, placed=placed, held=held)
+            except Overtaken:
+                if trio.current_time() >= deadline:
+                    raise FsError(Code.TIMEOUT, "the file was changed again and again while it was read") from None
+                await self._writeback.changed(file, deadline)
+                continue
+            file.check()  # since then: others may have changed what was locked here
+            return data
 
     async def write(
         self, handle: Handle, offset: int, data: bytes, *, flags: Optional[int] = None, paged: Optional[bool] = False

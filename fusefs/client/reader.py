@@ -2,7 +2,8 @@
 
 Without leases each read asks for the extents anew, and so sees what any mount has committed before. Blocks are
 immutable and may come from the cache. What is dirty is noted *before* the question is asked: bytes that are committed
-meanwhile are then in the note, in the answer, or in both, never in neither.
+meanwhile are then in the note, in the answer, or in both, never in neither. What lies between the end
+that is answered and dirty bytes behind it is a hole only where no truncation has come between the note and the answer.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from fusefs.client.facts import NO_END, extents_in
 from fusefs.client.files import File
 from fusefs.client.handles import Handle
 from fusefs.client.neighbours import FILE_BYTES_MAX, Neighbours
-from fusefs.client.readplan import Segment, plan
+from fusefs.client.readplan import Segment, gaps, plan
 from fusefs.client.session import Session
 from metadata.api import Attr, Extent, Extents, GetExtents
 from metadata.extents import clip
@@ -49,6 +50,10 @@ class Missed(Exception):
         super().__init__(error, extents)
         self.error = error
         self.extents = extents
+
+
+class Overtaken(Exception):
+    """What was dirty when a read began may have been cut off by the time that it was told of the rest."""
 
 
 def _seldom(times: OrderedDict[int, float], ino: int, every_s: float) -> bool:
@@ -82,7 +87,7 @@ class Reader:
         self, file: File, handle: Handle, offset: int, length: int, *, placed: bool = True, held: bool = False
     ) -> Buffer:
         """Return [offset, offset + length), shorter only at the end of the file. Not ``placed``: without what is dirty,
-        because its place is not known. ``held``: as in Session.read."""
+        because its place is not known. ``held``: as in Session.read. Raises Overtaken."""
         noted = self._noted(file, offset, length, placed)
         if noted[0] and sum(len(piece.data) for piece in noted[0]) == length:
             return join([piece.data for piece in noted[0]])
@@ -132,7 +137,7 @@ class Reader:
         """As ``read``. Raises Missed where a block cannot be had, and what it ``missed`` before where that is still
         what the file consists of."""
         end, ahead = offset + length, -(-ahead_bytes // BLOCK_BYTES_MAX)
-        pieces, dirty_end = noted
+        (pieces, dirty_end), cleans = noted, file.dirty.cleans
         if missed is None:
             attr, extents = await self.extents(file.ino, offset, end, deadline, ahead=ahead, wide=True, held=held)
         else:
@@ -144,6 +149,9 @@ class Reader:
         end = min(end, max(attr.size, dirty_end))
         if end <= offset:
             return b""
+        if end > attr.size and (file.changing or file.dirty.cleans != cleans):
+            if any(stop > attr.size for _, stop in gaps(pieces, offset, end)):
+                raise Overtaken
         near = [extent for extent in extents if extent.offset < end]
         if attr.size > BLOCK_BYTES_MAX and near and self._blocks.short.hopes(extents[-1].block):
             self._expect(file.ino, offset, extents)

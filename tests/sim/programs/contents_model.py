@@ -54,12 +54,12 @@ def cut(state: bytes, size: int) -> bytes:
 
 
 def _strange(data: bytes, parts: Sequence[bytes]) -> Optional[int]:
-    """Where the first byte is that none of the parts has there; behind their ends they have zeros."""
+    """Where the first byte is that none of the parts has there."""
     for start in range(0, len(data), STEP):
         some = data[start : start + STEP]
-        known = [part[start : start + len(some)].ljust(len(some), b"\0") for part in parts]
+        known = [part[start : start + len(some)] for part in parts]
         for at in () if some in known else range(len(some)):
-            if all(part[at] != some[at] for part in known):
+            if all(part[at : at + 1] != some[at : at + 1] for part in known):
                 return start + at
     return None
 
