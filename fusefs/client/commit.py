@@ -82,8 +82,9 @@ class Committer:
             self._logdata.refused()
             await self.uncarry(groups, deadline)
             return True
-        if refusal is not Code.STALE_EPOCH or trio.current_time() >= deadline:
+        if refusal is not Code.STALE_EPOCH:
             return False
+        _in_time(refusal, deadline)
         await self._session.learn_epochs(deadline)
         if groups:  # a put of what is there is a touch
             await self._store(groups, deadline)
@@ -229,9 +230,24 @@ class Committer:
 
     async def execute(self, file: File, ops: tuple[Op, ...], deadline: float) -> tuple[Result, ...]:
         """Execute ops on a file that has nothing to commit."""
-        return await self._session.submit(
+        results = await self._session.submit(
             *ops, stop_on_error=True, incarnation=file.incarnation, deadline=deadline, journal=partial(in_journal, file)
         )
+        if not file.journaled:
+            self._unforetold(file)
+        return results
+
+    def _unforetold(self, file: File) -> None:
+        """Sync: the file's own task has changed it in a way that was not foretold. Where the journal has got more of it
+        meanwhile, a name that goes or its locks, the service's answer is older than what is remembered, and is not
+        taken before all has arrived: neither of them is true until then."""
+        if self._session.journal.concerns((file.ino,)):
+            self._session.leases.facts.recall(file.ino)
+
+    def _own_landed(self, file: File, groups: Sequence[Group], committed: Committed) -> None:
+        if not file.journaled or (file.written and groups[-1].generation > file.sealed):
+            self._unforetold(file)
+        self.landed(file, groups, committed)
 
     async def submit(self, file: File, ops: tuple[Op, ...], deadline: float) -> tuple[Result, ...]:
         """Execute ops that concern others too."""
@@ -254,7 +270,7 @@ class Committer:
             raise
         self._doubtful.pop(file, None)
         if isinstance(results[0], Committed):
-            self.landed(file, groups, results[0])
+            self._own_landed(file, groups, results[0])
 
     async def _commit(
         self, file: File, groups: Sequence[Group], ops: tuple[Op, ...], deadline: float, base_version: int = 0
@@ -277,7 +293,7 @@ class Committer:
     ) -> tuple[Result, ...]:
         """A Submit has committed groups; return the results of the ops that went with it."""
         self.commits += 1
-        self.landed(file, groups, expect(results[0], Committed))
+        self._own_landed(file, groups, expect(results[0], Committed))
         if ops and isinstance(results[1], Failed) and results[1].code == Code.OVERLOADED:
             return await self.execute(file, ops, deadline)  # the commit was enough for one Submit
         return results[1:]
@@ -405,8 +421,9 @@ class Committer:
         results = await self.execute(file, (commit, *ops), deadline)
         first = results[0]
         if isinstance(first, Failed):
-            if trio.current_time() >= deadline or first.code not in (Code.STALE_EPOCH, Code.VERSION_MISMATCH):
+            if first.code not in (Code.STALE_EPOCH, Code.VERSION_MISMATCH):
                 raise_failed(first)
+            _in_time(Code(first.code), deadline)
             others = [part for chunk, part in parts.items() if chunk not in crowded]
             await self.put_again(others, Code(first.code), deadline)  # where that helps; the crowded are made anew
             return ()
@@ -447,6 +464,12 @@ class Committer:
 def in_journal(file: File) -> bool:
     """Whether commits of a file belong to the journal: nobody else sees it before they have arrived."""
     return file.exclusive or file.journaled > 0
+
+
+def _in_time(refusal: Code, deadline: float) -> None:
+    """A commit has to be made again. TIMEOUT where it is too late for that."""
+    if trio.current_time() >= deadline:
+        raise FsError(Code.TIMEOUT, f"data could not be committed in time; last: {refusal.name}")
 
 
 def _mtime_ns(file: File, groups: Sequence[Group]) -> int:

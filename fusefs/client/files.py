@@ -72,6 +72,7 @@ class File(Struct, eq=False):
     written: int = 0  # bytes that were, since the last ones went into the journal
     since: int = 0  # the newest entry there when the first of them was
     journaled: int = 0  # entries in the journal that are about the data
+    sealed: int = 0  # the generation of the newest that there has been
     reserved: int = 0  # of these, those whose bytes are taken already: up to generation ``taken``
     taken: int = 0
     watched: bool = False  # made here in a directory that others look at

@@ -160,7 +160,7 @@ class Journal:
         """The dirty bytes of a file shall be committed, as of now. ``carry``: somebody waits for that, so where they
         are few they may travel with the commit. ``growth``: where it is known."""
         entry = Entry(None, time_ns, (file.ino,), growth, file, file.dirty.seal(), carry)
-        file.written = 0
+        file.written, file.sealed = 0, entry.generation
         file.journaled += 1
         if file.reserved == file.journaled - 1:  # else an earlier entry has still to take its bytes
             entry.group = self.data.reserve(file, entry.generation, carry)

@@ -6,7 +6,7 @@ import os
 import random
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Optional
 
@@ -39,6 +39,7 @@ class Book:
     places: tuple[int, ...]  # near these it is changed
     turn: trio.Lock = field(default_factory=trio.Lock)
     holders: list[tuple[Desk, Handle, bool]] = field(default_factory=list)  # of locks; exclusive or not
+    names: list[bytes] = field(default_factory=list)  # more of them
     gone: bool = False  # removed
     erased: bool = False  # was given a size or a hole, which overtakes what a full disk refuses
     lingers: bool = False  # the last change is of a kind that may be made long after it has failed
@@ -214,7 +215,13 @@ class Desk(Machine):
             await change()  # by who believes in a lock, or an open file, that has ended: nobody must ever see it
         elif not book.contents.loose or len(book.contents.states) <= 3 * STREAMED_STATES_MAX:
             book.lingers = book.lingers if book.contents.spoiled else story.startswith(("append", "store"))
+            meddled = self.rng.random() < self.shelf.meddles
+            if meddled:
+                book.contents.loose = True  # what is overwritten while it waits for that arrives with it
+                self.site.nursery.start_soon(self._meddle, book)
             await self.change(book.contents, story, foretell, change)
+            if meddled:
+                await self.rng.choice((self._read, self._stat))(book, handle)
 
     async def _write(self, book: Book, handle: Handle, length: int = 0) -> None:
         await self._put(book, handle, self._place(book), self.rng.randbytes(length or self.rng.choice(LENGTHS)))
@@ -332,7 +339,24 @@ class Desk(Machine):
         finally:
             source.turn.release()
 
-    async def _touch(self, book: Book, handle: Handle) -> None:
+    async def _meddle(self, book: Book) -> None:
+        """Another program of this mount does something to a file whose turn it is not."""
+        await trio.sleep(self.rng.choice((0.0, 0.002, 0.02, 0.2)) * self.rng.random())
+        await self.wire.running()
+        with suppress(FsError):  # the others tell of errors without a reason
+            if self.rng.random() < 0.2:
+                await self.volume.setxattr(book.ino, b"user.a", self.rng.randbytes(4))
+            elif self.rng.random() < 0.5 and book.names:
+                await self.volume.unlink(self.shelf.home, book.names.pop())
+            elif self.rng.random() < 0.4:
+                await self.volume.link(book.ino, self.shelf.home, name := self.shelf.new_name())
+                book.names.append(name)
+            elif self.rng.random() < 0.2:
+                await self.volume.setattr(book.ino, mtime_ns=self.rng.randrange(1 << 40))
+            else:
+                await self._touch(book)
+
+    async def _touch(self, book: Book, handle: Optional[Handle] = None) -> None:
         """Something that changes no byte, but has its place among them."""
         home, name = self.shelf.home, self.shelf.new_name()
         if self.rng.random() < 0.5:
@@ -397,6 +421,7 @@ class Shelf(Site):
         self.homely = rng.choice((0.0, 0.8))  # how often a program takes the file of its own mount
         self.streams = rng.random() < 0.1  # whether some files get long
         self.maps = rng.choice((0, 0, 3))  # how often programs map them
+        self.meddles = rng.choice((0.0, 0.0, 0.5))  # how often something else is done to a file while it is changed
         self._names = 0
 
     def new_name(self) -> bytes:

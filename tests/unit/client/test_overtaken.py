@@ -1,17 +1,22 @@
-"""Reads that truncations overtake show what the file has held, and no zeros in the place of what is cut off."""
+"""Looks at a file that meet its changes on the same mount show what it has held meanwhile, and nothing else."""
 
 from __future__ import annotations
 
 import os
 import random
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import pytest
 import trio
 
+from fusefs.client.locking import END
+from metadata import api
+from node.wire.limits import MIB
 from tests.harness import LONG, seed
 
-from .world import World, own_directory
+from .world import Gate, World, own_directory, submits
 
 SCHEDULES = 1500 if LONG else 30
 
@@ -57,3 +62,49 @@ async def test_a_file_without_holes_never_shows_zeros(autojump_clock: object) ->
     first = seed("overtaken")
     for number in range(first, first + SCHEDULES):
         await live(number)
+
+
+@pytest.mark.parametrize("meanwhile", ["unlink", "link", "setxattr", "chmod", "lock", "replace"])
+@pytest.mark.parametrize("change", ["stream", "cut"])
+async def test_what_a_file_has_committed_by_itself_shows_while_the_journal_has_more_of_it(
+    change: str, meanwhile: str, autojump_clock: object
+) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        home = await own_directory(volume)
+        handle, attr = await volume.create(home, b"f", 0o600, os.O_RDWR, 0, 0)
+        await volume.link(attr.ino, home, b"second")
+        await volume.write(handle, 0, b"x")
+        await volume.fsync(handle)
+        volume._session.journal.delay_s = 5.0
+        world.member.after.append(gate := Gate(submits(api.Commit if change == "stream" else api.SetAttr)))
+        if change == "stream":
+            size = 8 * MIB
+            for offset in range(0, size, MIB):
+                await volume.write(handle, offset, b"x" * MIB)
+        else:
+            size = 1
+            await volume.write(handle, 0, b"x" * 9)
+            await volume.fsync(handle)
+            await volume.write(handle, 0, b"x", flags=os.O_APPEND)
+            nursery.start_soon(partial(volume.setattr, attr.ino, size=size))
+        await gate.reached.wait()
+
+        async def lock() -> None:
+            await volume.locking.lock(handle, 1, exclusive=True, pid=1, wait=None, flock=True, low=0, high=END)
+            volume.locking.hand_over((attr.ino,))
+
+        others: dict[str, Callable[[], Awaitable[object]]] = {
+            "unlink": partial(volume.unlink, home, b"second"),
+            "link": partial(volume.link, attr.ino, home, b"third"),
+            "setxattr": partial(volume.setxattr, attr.ino, b"user.a", b"1"),
+            "chmod": partial(volume.setattr, attr.ino, mode=0o400),
+            "lock": lock,
+            "replace": partial(volume.rename, home, b"first", home, b"second"),
+        }
+        nursery.start_soon(others[meanwhile])
+        await trio.sleep(0.01)
+        gate.opened.set()
+        await trio.sleep(0.01)
+        assert (await volume.getattr(attr.ino)).size == size
+        assert bytes(await volume.read(handle, size - 1, 100)) == b"x"
