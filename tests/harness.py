@@ -10,6 +10,7 @@ import contextlib
 import json
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -25,6 +26,8 @@ from node.host.ports import free_ports
 
 FUSEFS = str(Path(sys.executable).parent / "fusefs")
 CI = os.environ.get("CI") == "true"
+KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
+MAPS_APPENDED = KERNEL >= (6, 6)  # what is open for appending can be mapped shared
 LONG = bool(os.environ.get("LONG"))
 SETTLED_S, SETTLE_TIMEOUT_S = 3.0, 90.0  # what is stored stays the same for so long, and what that may take
 AUDIT_AT_END = False  # clusters made from now on are audited when they are cleaned up

@@ -13,7 +13,7 @@ import pytest
 
 from fusefs.mount import replacing, table
 from node.host.libc import LIBC, checked
-from tests.harness import Cluster, cluster, need_fuse, run, write_synced
+from tests.harness import KERNEL, Cluster, cluster, need_fuse, run, write_synced
 
 # Ends with 0 when it has found the file, and with a traceback when it is told that there is none.
 INSISTING = """
@@ -47,7 +47,7 @@ def layers(path: Path) -> list[str]:
 
 
 def test_who_insists_never_meets_the_directory_below(made: Cluster, tmp_path: Path) -> None:
-    if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 5):
+    if KERNEL < (6, 5):
         pytest.skip("needs Linux 6.5")
     mount = made.mount(tmp_path / "mnt")
     write_synced(mount / "file", "kept")

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import platform
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from fusefs.mount.pruning import INODE_BYTES
-from tests.harness import Cluster, cluster, need_fuse, profile, wait_for
+from tests.harness import KERNEL, Cluster, cluster, need_fuse, profile, wait_for
 
 FILES = 2000
 INODES_MAX = 300
-KERNEL = tuple(map(int, platform.release().split("-")[0].split(".")[:2]))
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import LONG, Cluster, profile
+from tests.harness import KERNEL, LONG, Cluster, profile
 
 FILES = 200
 TRIALS = 2000 if LONG else 100
@@ -32,6 +32,7 @@ def test_what_is_made_is_not_looked_up_before(volume: Cluster, work: Path) -> No
     assert len(os.listdir(work)) == 1 + 2 * FILES
 
 
+@pytest.mark.skipif(KERNEL < (6, 16), reason="an older Linux is told names for moments only")
 def test_who_asks_again_and_again_is_answered_by_the_kernel(volume: Cluster, work: Path) -> None:
     (work / "first").touch()
     (work / "second").touch()

@@ -13,7 +13,7 @@ from typing import Optional
 
 import pytest
 
-from tests.harness import LONG, seed
+from tests.harness import LONG, MAPS_APPENDED, seed
 
 ROUNDS, STEPS = 100 if LONG else 4, 200
 OPEN_MAX = 6
@@ -92,7 +92,7 @@ class Files:
     # --- with what is open ----------------------------------------------------------------------------------------
 
     def map(self, one: Opened) -> None:
-        if one.mapping is None:
+        if one.mapping is None and (MAPS_APPENDED or not one.flags & os.O_APPEND):
             one.mapping = mmap.mmap(one.fd, 0, access=mmap.ACCESS_WRITE if one.flags else mmap.ACCESS_READ)
         self.look(one)
 

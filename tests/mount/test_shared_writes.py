@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import LONG
+from tests.harness import LONG, MAPS_APPENDED
 
 TRIALS = 10_000 if LONG else 500
 
@@ -260,6 +260,7 @@ def test_cutting_a_file_that_is_read_all_the_time(work: Path, other: Path) -> No
     assert not wrong, wrong[0]
 
 
+@pytest.mark.skipif(not MAPS_APPENDED, reason="needs Linux 6.6")
 def test_a_mapping_of_a_file_that_is_open_for_appending(work: Path, other: Path) -> None:
     """What a program stores in mapped pages goes to their place, not to the end."""
     fd = os.open(work / "f", os.O_RDWR | os.O_CREAT | os.O_APPEND)
