@@ -37,6 +37,7 @@ class MountOptions:
     leases: bool | None = None
     local_locks: bool = False
     cache_names: bool = True
+    cache_pages: bool = True
     write_through: bool = True
     read_only: bool = False
     allow_other: bool | None = None
@@ -76,6 +77,7 @@ class _Found:
         self.key: Path | None = None
         self.timeout_s: float | None = None
         self.leases = ""
+        self.pages = ""
         self.locks = ""
         self.writes = ""
         self.loop = ""
@@ -93,6 +95,8 @@ class _Found:
             self.timeout_s = _timeout_s(_given(name, value))
         elif equals and name == "leases":
             self.leases = _one_of(name, value, "on", "off", "attributes")
+        elif equals and name == "pages":
+            self.pages = _one_of(name, value, "on", "off")
         elif equals and name == "locks":
             self.locks = _one_of(name, value, "cluster", "local")
         elif equals and name == "writes":
@@ -128,6 +132,7 @@ class _Found:
             leases=self.leases != "off" if self.leases else None,
             local_locks=self.locks == "local",
             cache_names=self.leases != "attributes",
+            cache_pages=self.pages != "off",
             write_through=self.writes != "close",
             read_only=self.flags.get("ro", False),
             allow_other=self.flags.get("allow_other"),

@@ -198,6 +198,7 @@ class _Kernel:
         self._dropper = PageDropper(self._crossings, self._calls)
         self._operations = Operations(volume, self._dropper, self._crossings)
         self._operations.timeout_s = client_options(plan.config, plan.options).request_timeout_s
+        self._operations.cache_pages = plan.options.cache_pages
         volume.locking.on_lost = self._operations.misled.lost
         gaps = self._operations.complaints.gaps
         volume.losses.on_unheard, gaps.on_told = gaps.lost, volume.losses.told

@@ -19,7 +19,7 @@ import pytest
 
 from fusefs.mount.caching import CONTENDED_S
 from node.wire.limits import MIB
-from tests.harness import LONG, seed
+from tests.harness import LONG, Cluster, seed
 
 FILES = 200 if LONG else 8
 CHANGES = 300
@@ -44,7 +44,7 @@ class History:
         seen = look()
         possible = self.contents[since:]
         size = seen if isinstance(seen, int) else len(seen)
-        assert len(possible[0]) <= size <= len(possible[-1]), f"{size} bytes after change {since}"
+        assert min(map(len, possible)) <= size <= max(map(len, possible)), f"{size} bytes after change {since}"
         if isinstance(seen, bytes) and not any(one[:size] == seen for one in possible):
             wrong = [at for at in range(size) if not any(one[at : at + 1] == seen[at : at + 1] for one in possible)]
             assert not wrong, f"{seen[wrong[0]]} at {wrong[0]} of {size} after change {since}"
@@ -67,8 +67,10 @@ class Writer:
         at = len(old) if kind in ("append", "beyond", "allocate") else rng.randrange(len(old))
         put = {"allocate": bytes(length), "chmod": b"", "utime": b""}.get(kind, data)
         os.pwrite(self._source, data, 0)
-        history.contents.append(old[:at] + put + old[at + len(put) :])
-        if kind == "append":
+        history.contents.append(old[: at + 1] if kind == "cut" else old[:at] + put + old[at + len(put) :])
+        if kind == "cut":
+            os.ftruncate(self._plain, at + 1)
+        elif kind == "append":
             os.write(self._appending, data)
         elif kind == "anew":
             with open(self._path, "r+b", buffering=0) as file:
@@ -97,7 +99,8 @@ def watch(path: Path, descriptor: int, how: str, history: History) -> None:
         history.check(looks[how])
 
 
-def live(paths: tuple[Path, Path], rng: random.Random) -> None:
+def live(paths: tuple[Path, Path], rng: random.Random, *, cuts: bool = False) -> None:
+    """With ``cuts`` only reads are judged: Linux may keep the size of before."""
     history = History(paths[0].read_bytes())
     with ExitStack() as stack:
 
@@ -106,11 +109,13 @@ def live(paths: tuple[Path, Path], rng: random.Random) -> None:
             stack.callback(os.close, descriptor)
             return descriptor
 
-        watchers = [(rng.choice(paths), how) for how in ("read", *rng.choices(("read", "seek", "fstat", "list"), k=3))]
+        looks = ("read",) if cuts else ("read", "seek", "fstat", "list")
+        watchers = [(rng.choice(paths), how) for how in ("read", *rng.choices(looks, k=3))]
         descriptors = [opened(path, rng.choice((os.O_RDONLY, os.O_RDWR))) for path, _ in watchers]
         where = rng.choice((paths[:1], paths, paths))
         writers = [Writer(path, rng.choice((os.O_WRONLY, os.O_RDWR)), opened) for path in where]
         kinds = [*rng.sample(KINDS, rng.randint(1, 3)), rng.choice(("append", "beyond"))]
+        kinds = ["cut", "append", *kinds[-2:]] if cuts else kinds
         pool = stack.enter_context(ThreadPoolExecutor(len(watchers)))
         stack.callback(history.over.set)
         watching = [pool.submit(watch, path, fd, how, history) for (path, how), fd in zip(watchers, descriptors)]
@@ -132,3 +137,14 @@ def test_what_is_read_was_there_meanwhile(work: Path, other: Path) -> None:
     time.sleep(CONTENDED_S)  # what is opened sooner bypasses the pages
     for number in range(FILES):
         live((work / str(number), other / str(number)), rng)
+
+
+def test_without_pages_also_where_it_is_truncated(volume: Cluster, work: Path, tmp_path: Path) -> None:
+    rng = random.Random(seed("without pages"))
+    with ExitStack() as stack:
+        for name in "cd":
+            stack.callback(volume.umount, volume.mount(tmp_path / name, "-o", "pages=off"))
+        for number in range(FILES // 2):
+            one, other = [tmp_path / name / work.name / str(number) for name in "cd"]
+            one.write_bytes(b"\xff" * 100)
+            live((one, other), rng, cuts=True)

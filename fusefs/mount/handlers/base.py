@@ -72,6 +72,7 @@ class Handlers(pyfuse3.Operations):
         self.incapable: Incapable | None = None  # set where something is made of it
         self.keep_listing: Callable[[bool], None] | None = None  # has the kernel keep the listing that is opened next
         self.unmasked: Callable[[], bool] = bool  # says whether the kernel leaves the umask to us
+        self.cache_pages = True  # else every file is opened for direct I/O
         self.timeout_s = REQUEST_TIMEOUT_S
         self.misled = Misled()
         self.reopening = Reopening(volume, self._crossings.now_s)

@@ -68,7 +68,8 @@ class FileHandlers(Handlers):
         kernel believes in: they must not get into its pages at that place (rule 9). Nor are pages filled that others
         are changing at this moment, where programs can map the file all the same."""
         cache, handle.thread = self.cache, thread
-        direct_io = handle.append or (cache is not None and cache.contended(handle.ino) and self.maps_direct())
+        contended = cache is not None and cache.contended(handle.ino) and self.maps_direct()
+        direct_io = handle.append or contended or not self.cache_pages
         handle.direct = direct_io or bool(handle.flags & os.O_DIRECT)
         number = self.files.add(handle, self.quiet if handle.flags & os.O_ACCMODE == os.O_RDONLY else 0)
         keep = self._keeps(handle.ino, reads=not handle.direct and not handle.flags & os.O_ACCMODE)
@@ -79,7 +80,9 @@ class FileHandlers(Handlers):
         """A file is opened for reading only. Where that neither waits nor fails, and pages are used, it needs no handle
         for now (``_lazy.h``): return whether the kernel keeps them. None: ``open`` has to answer."""
         cache = self.cache
-        if cache is None or cache.contended(ino) or self.reopening or self.files.full or not self.volume.may_open(ino):
+        if cache is None or cache.contended(ino) or not self.cache_pages:
+            return None
+        if self.reopening or self.files.full or not self.volume.may_open(ino):
             return None
         cache.names.proven(thread)
         return self._keeps(ino, reads=True)

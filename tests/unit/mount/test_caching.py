@@ -522,6 +522,7 @@ def test_the_mount_option() -> None:
     assert parse_options(["leases=on"]).leases is True and parse_options(["leases=on"]).cache_names
     assert parse_options(["leases=attributes"]).leases is True
     assert not parse_options(["leases=attributes"]).cache_names
+    assert parse_options([]).cache_pages and not parse_options(["pages=off"]).cache_pages
     with pytest.raises(UsageError):
         parse_options(["leases=maybe"])
 

@@ -726,3 +726,11 @@ async def test_what_is_not_brought_along(why: str) -> None:
     info = await operations.open(5, flags, CTX)
     assert len(pages.stored) == (why == "not taken")
     assert info.keep_cache == (why == "opened before")
+
+
+async def test_without_pages_all_is_opened_for_direct_io() -> None:
+    operations, _ = mounted(open=lambda ino, *_: handle(ino), create=(handle(6), attr(6)))
+    assert not (await operations.open(5, os.O_RDONLY, CTX)).direct_io
+    operations.cache_pages = False
+    assert (await operations.open(5, os.O_RDONLY, CTX)).direct_io
+    assert (await operations.create(1, b"f", 0o644, os.O_RDWR, CTX))[0].direct_io
