@@ -9,8 +9,10 @@ from msgspec.structs import replace
 from fusefs.client.leases import Leases
 from metadata import api
 from node.wire.errors import Code
+from node.wire.limits import RESULT_WINDOW
 
 _OF_DATA = frozenset({api.Commit, api.PunchHole, api.SetAttr})
+BESIDE_MAX = RESULT_WINDOW  # files; no more requests are ever without an answer
 
 
 class Brought:
@@ -23,16 +25,30 @@ class Brought:
         self._newest: dict[int, api.Attr] = {}
         self._stored: dict[int, int] = {}  # how much of them is stored, which later operations without data leave
         self._inexact: set[int] = set()  # what was not foretold to the bit
+        self._answers = 0
+        self._beside: dict[int, int] = {}  # files whose own tasks have sent last -> the last answer about them
 
     def clear(self) -> None:
         self._newest.clear()
         self._stored.clear()
         self._inexact.clear()
 
-    def take(self, ops: Sequence[api.Op], results: Sequence[api.Result], *, foretold: bool) -> None:
+    def sending(self, ops: Sequence[api.Op], *, foretold: bool) -> int:
+        """A part of the journal is sent for the first time; return what ``take`` has to be told as ``sent``.
+
+        A file's own task sends whatever batch is under way, and the two may be answered in another order than they were
+        executed in, as where one answer is lost. So of two that overlap neither is the newest word on that file."""
+        for ino in () if foretold else api.named(ops[0]):
+            self._beside[ino] = self._beside.pop(ino, 0)
+            if len(self._beside) > BESIDE_MAX:
+                del self._beside[next(iter(self._beside))]
+        return self._answers
+
+    def take(self, ops: Sequence[api.Op], results: Sequence[api.Result], sent: int, *, foretold: bool) -> None:
         """A part of the journal was executed. ``foretold`` false: by a file's own task, and how many commits that makes
         was not known before."""
         facts, newest = self._leases.facts, self._newest
+        self._answers += 1
         inos: list[int] = []
         for op, result in zip(ops, results):
             if type(result) is api.Failed and result.code == Code.OVERLOADED:
@@ -49,6 +65,11 @@ class Brought:
                 facts.brought(op, result, foretold=foretold)
             if type(result) is api.Failed:
                 break  # the others were not executed
+        for ino in self._beside.keys() & inos if self._beside else ():
+            if self._beside[ino] > sent:
+                newest.pop(ino, None)
+                self._inexact.add(ino)
+            self._beside[ino] = self._answers
         if foretold:  # so programs are shown the same as before, until ``differs``
             self._leases.arrived(dict.fromkeys(inos))
         else:

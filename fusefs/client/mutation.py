@@ -20,6 +20,7 @@ class Mutation:
     doubtful: bool = False
     change: Optional[Change] = None  # under way, as far as what is remembered is concerned
     journal: bool = False  # of what is leased exclusively
+    sent: int = 0  # as ``Brought.sending`` has said
     times_ns: tuple[int, ...] = ()
     bases: tuple[tuple[int, int], ...] = ()
     settled: tuple[int, ...] = ()  # inodes of which nothing old is shown here until it is answered

@@ -111,6 +111,8 @@ class Session(Questions):
         change, mutation.change = mutation.change, None
         if change is not None:
             ticket = change.ticket = tickets[-1]  # what was in the journal before is known here
+            if self.journal.concerns(change.inos):  # bytes that came behind it, of which the answer knows nothing
+                self.leases.arrived([ino for ino in change.inos if self.journal.concerns((ino,))])
             granted = self.leases.granted(ticket, reply.lease_term, self.now_s())
             lesson = Lesson(self.leases, change, mutation.ops, reply, granted=granted)
             if granted and reply.shared is not None and self.journal.enabled:
@@ -175,6 +177,7 @@ class Session(Questions):
         """Have a part of the journal executed. Waits for no recall and names no new leader's term."""
         if not mutation.sequence:
             await self._number(mutation, deadline)
+            mutation.sent = self._brought.sending(mutation.ops, foretold=bool(mutation.times_ns))
         term = self.leases.term if self.exclusive.term == self.leases.term else 0
         misses: list[FsError] = []
         while True:
@@ -212,7 +215,7 @@ class Session(Questions):
         granted = term != 0 and self.leases.granted(ticket, reply.lease_term, self.now_s())
         shown = dict.fromkeys(api.shown(results))
         self.leases.confirmed(ticket, shown, reply.shared if granted else None)
-        self._brought.take(mutation.ops, results, foretold=bool(mutation.times_ns))
+        self._brought.take(mutation.ops, results, mutation.sent, foretold=bool(mutation.times_ns))
         for ino in shown:
             if not self.journal.concerns((ino,)):
                 self._brought.settled(ino)

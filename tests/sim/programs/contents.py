@@ -344,7 +344,10 @@ class Desk(Machine):
         await trio.sleep(self.rng.choice((0.0, 0.002, 0.02, 0.2)) * self.rng.random())
         await self.wire.running()
         with suppress(FsError):  # the others tell of errors without a reason
-            if self.rng.random() < 0.2:
+            if self.rng.random() < 0.3:
+                async with self.opened(book.ino, self.rng.choice((os.O_RDONLY, os.O_RDWR))) as handle:
+                    await self.rng.choice((self._read, self._stat, self._seek, self._sync))(book, handle)
+            elif self.rng.random() < 0.2:
                 await self.volume.setxattr(book.ino, b"user.a", self.rng.randbytes(4))
             elif self.rng.random() < 0.5 and book.names:
                 await self.volume.unlink(self.shelf.home, book.names.pop())
