@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import threading
 import time
@@ -105,3 +106,17 @@ def test_each_way_to_ask_is_told_at_once_while_pages_are_in_doubt(mounts: tuple[
             there.chmod(mode)
             os.pwrite(writer.fileno(), b"x", there.stat().st_size)
             assert os.access(f"/proc/self/fd/{reader.fileno()}", os.X_OK) == (mode == 0o755)
+
+
+def test_all_can_be_mapped_that_a_file_is_said_to_have(mounts: tuple[Path, Path], tmp_path: Path) -> None:
+    """A mapping ends where the kernel lets the file end, whatever it has passed on to fstat(2): beyond is SIGBUS."""
+    written, read = (mount / "mapped" for mount in mounts)
+    written.write_bytes(RECORD)
+    with open(written, "ab", buffering=0) as log, open(read, "rb", buffering=0) as file:
+        for _ in range(ROUNDS):
+            log.write(RECORD)
+            os.pread(file.fileno(), MIB, 0)
+            log.write(RECORD * 1000)
+            with mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE) as mapped, open(tmp_path / "copy", "wb", 0) as copy:
+                copy.write(mapped)  # which ends early, where a look of ours would be the end of all tests
+            assert (tmp_path / "copy").read_bytes() == written.read_bytes()

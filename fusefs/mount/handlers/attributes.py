@@ -43,10 +43,12 @@ class AttributeHandlers(Handlers):
                 return entry_of(attr)  # for no time: others must not read before the pages are gone
             if drops:
                 await self._drop(attr)  # the read that asks must not find them
-            if taken or not stat.S_ISREG(attr.mode) or not (of_reader or self._resizes(attr)):
+            resizes = not of_reader and self._resizes(attr)
+            # Who has it open may map what he is told, and is killed where the kernel lets it end sooner
+            if taken or not stat.S_ISREG(attr.mode) or not (of_reader or resizes or self.mappable.readable(inode)):
                 break
             if self.extend is None or sizes.least >= attr.size:
-                if not of_reader:
+                if resizes:
                     self._void(inode)
                 break
             await self._dropper.in_thread(partial(self.extend, inode, partial(sizes.extends, attr.size, cuts)))

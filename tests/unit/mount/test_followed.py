@@ -98,7 +98,8 @@ async def test_what_another_was_told_may_have_been_void(who: str, file: Followed
     file.becomes(200)
     await file.ask(who)
     await file.ask("reader")
-    assert file.heard == ["dropped", (who, 200), ("extended", 200), ("reader", 200)]
+    told = [("extended", 200), ("stat", 200)] if who == "stat" else [("lookup", 200), ("extended", 200)]
+    assert file.heard == ["dropped", *told, ("reader", 200)], "who has asked for the size may map the file next"
 
 
 async def test_all_who_ask_wait_for_the_same_pages(file: Followed) -> None:
@@ -111,7 +112,7 @@ async def test_all_who_ask_wait_for_the_same_pages(file: Followed) -> None:
         assert not file.heard
         assert await file.operations.read(file.number, 0, 4096), "who holds a page is not refused for that"
         file.unlocked.set()
-    assert file.heard[0] == "dropped" and len(file.heard) == 4
+    assert file.heard[0] == "dropped" and file.heard.count("dropped") == 1 and file.heard.count(("stat", 200)) == 2
 
 
 async def test_a_size_is_not_taken_that_a_read_has_overtaken(file: Followed) -> None:
@@ -156,7 +157,7 @@ async def test_nothing_makes_void_what_only_an_answer_can_tell(who: str, size: i
     file.becomes(size, mode=mode)
     await file.ask(who)
     await file.ask("stat")
-    assert file.heard == [(who, size), "dropped", ("stat", size)]
+    assert file.heard == [(who, size), "dropped", *[("extended", size)] * (size > 100), ("stat", size)]
 
 
 async def test_what_is_void_anyway_does_not_leave_the_pages(file: Followed) -> None:
