@@ -14,9 +14,10 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
-from tests.harness import LONG
+from tests.harness import KERNEL, LONG
 
 NAMES = st.sampled_from(["a", "b", "c", "d"])
+SPACE = "user." if KERNEL >= (6, 6) else "trusted."  # of extended attributes: an older tmpfs has none of users
 PATHS = st.lists(NAMES, min_size=1, max_size=3).map("/".join)
 MODES = st.sampled_from([0o644, 0o600, 0o755, 0o4711, 0o2770, 0o1777])
 DATA = st.binary(max_size=40) | st.integers(1, 70_000).map(lambda n: b"%05d" % n * (n // 5))
@@ -136,11 +137,11 @@ class Comparison(RuleBasedStateMachine):
     def lstat(self, path: str) -> None:
         self.both(lambda top: describe(top, path))
 
-    @rule(path=PATHS, name=st.sampled_from(["user.a", "user.b"]), value=st.binary(max_size=30))
+    @rule(path=PATHS, name=st.sampled_from([SPACE + "a", SPACE + "b"]), value=st.binary(max_size=30))
     def set_and_list_xattrs(self, path: str, name: str, value: bytes) -> None:
         def call(top: Path) -> object:
             os.setxattr(top / path, name, value, follow_symlinks=True)
-            names = sorted(n for n in os.listxattr(top / path) if n.startswith("user."))
+            names = sorted(n for n in os.listxattr(top / path) if n.startswith(SPACE))
             return names, os.getxattr(top / path, name)
 
         self.both(call)
@@ -167,9 +168,9 @@ def test_mount_behaves_like_tmpfs(volume: object, work: Path) -> None:
         probe = plain / "probe"
         probe.touch()
         try:
-            os.setxattr(probe, "user.a", b"")
+            os.setxattr(probe, SPACE + "a", b"")
         except OSError:
-            pytest.fail("tmpfs here has no user attributes: compare with another directory")
+            pytest.fail("tmpfs here has no extended attributes: compare with another directory")
         probe.unlink()
         machine = type("Bound", (Comparison,), {"mount": work, "plain": plain})
         run_state_machine_as_test(
