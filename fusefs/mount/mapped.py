@@ -136,6 +136,10 @@ class Mappable:
         """Those of these inodes whose pages programs may have changed."""
         return [ino for ino in inos if ino in self._open] if self._open else []
 
+    def stored_to(self, ino: int) -> bool:
+        """Whether programs may have mapped it for writing, where that takes a handle which is not for appending."""
+        return ino in self._open and any([one.flags & os.O_RDWR and not one.append for one in self._readable[ino]])
+
     def readable(self, ino: int) -> bool:
         """Whether programs have it open for reading."""
         return ino in self._readable

@@ -317,3 +317,14 @@ def test_two_mounts_store_in_one_mapped_file(work: Path, other: Path) -> None:
     for path in (work, other):
         content = (path / "f").read_bytes()
         assert (content[0], content[8192]) == (rounds, rounds)
+
+
+def test_an_append_to_a_page_that_was_changed_through_a_mapping(work: Path, other: Path) -> None:
+    (work / "f").write_bytes(b"abc")
+    with open(work / "f", "r+b") as file, mmap.mmap(file.fileno(), 3) as mapped, open(work / "f", "a+b", 0) as end:
+        for at in range(3):
+            mapped[at] = ord("X")
+            end.write(b"%d" % at)
+        mapped[0] = ord("Y")
+        assert os.pread(end.fileno(), 10, 0) == b"YXX012"
+    assert (other / "f").read_bytes() == b"YXX012"

@@ -118,6 +118,8 @@ class FileHandlers(Handlers):
         if fills or (fills is None and not handle.direct):
             data = await self._fill(handle, off, size, thread)
         else:
+            if self._passes_stores(handle):
+                await self.bring(handle.ino)
             data = await self.volume.read(handle, off, size)
         if len(data) < size and not handle.direct:
             if self.kernel.refuses(handle.ino, off, off + size, len(data), came_s, thread):
@@ -172,6 +174,8 @@ class FileHandlers(Handlers):
         held = None if handle.direct or paged else self.mappable.holds(handle.ino, off, off + len(buf), fills=False)
         try:
             told = None if self.paged is None else paged
+            if not paged and self._passes_stores(handle):
+                await self.bring(handle.ino)
             self._past_pages(handle)
             written = await self.volume.write(handle, off, buf, flags=flags, paged=told)
             self._past_pages(handle)
@@ -193,7 +197,8 @@ class FileHandlers(Handlers):
                 self.mappable.gives(handle.ino, held)
         self.profile.operations["write"].bytes += written
         if self.follow is not None and not paged and self.volume.follows(handle, flags):
-            self.follow(fh, uid, flags)
+            if not self._passes_stores(handle):
+                self.follow(fh, uid, flags)
         return written
 
     async def _forget_written(self, ino: int, held: Held) -> None:
@@ -216,6 +221,11 @@ class FileHandlers(Handlers):
             if self.mappable.read(ino) or not self._crossings.waits(ino):  # it may not have come to all of them
                 self._doubt(ino)
             nursery.cancel_scope.cancel()
+
+    def _passes_stores(self, handle: Handle) -> bool:
+        """Whether the kernel reads and writes through this without looking for mapped pages that programs have changed,
+        as before Linux 6.6. Written back later, the last one would bring zeros over what was appended to it."""
+        return handle.append and not self.maps_direct() and self.mappable.stored_to(handle.ino)
 
     def _past_pages(self, handle: Handle) -> None:
         """Something is written to this. With direct I/O the kernel drops pages only when the writer runs again."""
