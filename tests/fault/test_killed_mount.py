@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from subprocess import DEVNULL, PIPE
 
 import pytest
 
@@ -41,7 +42,7 @@ class Operations(pyfuse3.Operations):
     async def opendir(self, inode, ctx):
         return 1
     async def fsyncdir(self, fh, datasync):
-        notifier = Notifier(fuse_descriptor())
+        notifier = Notifier(fuse_descriptor(), names_too=False)
         thread = threading.Thread(target=notifier.forget_names, args=({pyfuse3.ROOT_INODE: [b"f"]},))
         thread.start()
         threading.Timer(0.5, lambda: print("stuck" if thread.is_alive() else "done", flush=True)).start()
@@ -68,7 +69,7 @@ def test_who_waits_for_a_killed_mount_gets_an_error(tmp_path: Path, guarded: str
     (tmp_path / "run").mkdir()
     mount.mkdir()
     arguments = [str(tmp_path / "cluster.toml"), str(mount), guarded]
-    process = subprocess.Popen([sys.executable, "-c", MOUNT, *arguments], stdout=subprocess.PIPE, text=True)
+    process = subprocess.Popen([sys.executable, "-c", MOUNT, *arguments], stdout=PIPE, text=True)
     user = None
     try:
         assert process.stdout is not None
@@ -76,7 +77,7 @@ def test_who_waits_for_a_killed_mount_gets_an_error(tmp_path: Path, guarded: str
         assert word == "ready"
         if guarded == "guarded":
             os.kill(int(guard), signal.SIGTERM)  # it is deaf to what the group is told
-        user = subprocess.Popen([sys.executable, "-c", USER, str(mount)], stderr=subprocess.PIPE, text=True)
+        user = subprocess.Popen([sys.executable, "-c", USER, str(mount)], stderr=PIPE, text=True)
         assert process.stdout.readline() == "stuck\n"
         assert user.poll() is None, "nothing waits for the mount: no power"
         process.kill()
@@ -104,6 +105,7 @@ import mmap, os, sys
 fd = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
 os.ftruncate(fd, 65536)
 pages = mmap.mmap(fd, 65536)
+print(flush=True)
 for number in range(1 << 30):
     pages[number * 100 % 65536] = number % 256
     pages.flush()
@@ -119,10 +121,11 @@ def test_who_has_mapped_a_file_that_mounts_contend_for_does_not_hang_when_they_e
     with cluster(tmp_path / "data") as made:
         mounts = [made.mount(tmp_path / name) for name in "ab"]
         mappers = [
-            subprocess.Popen([sys.executable, "-c", MAPPER, str(mount / "mapped")], stderr=subprocess.DEVNULL)
+            subprocess.Popen([sys.executable, "-c", MAPPER, mount / "mapped"], stdout=PIPE, stderr=DEVNULL)
             for mount in mounts * 2
         ]
         try:
+            assert all(mapper.stdout is not None and mapper.stdout.readline() for mapper in mappers)
             time.sleep(3)
             assert all(mapper.poll() is None for mapper in mappers)
             pidfds = [os.pidfd_open(made.mount_pid(mount)) for mount in mounts]
@@ -138,4 +141,4 @@ def test_who_has_mapped_a_file_that_mounts_contend_for_does_not_hang_when_they_e
         finally:
             for mapper in mappers:
                 mapper.kill()
-                mapper.wait(ENDED_S)
+                mapper.communicate(timeout=ENDED_S)
