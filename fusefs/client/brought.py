@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -43,6 +43,12 @@ class Brought:
             if len(self._beside) > BESIDE_MAX:
                 del self._beside[next(iter(self._beside))]
         return self._answers
+
+    def crossed(self, inos: Iterable[int]) -> None:
+        """The service has answered a change of these that was no part of the journal: the same holds of that."""
+        self._answers += 1
+        for ino in self._beside.keys() & inos:
+            self._beside[ino] = self._answers
 
     def take(self, ops: Sequence[api.Op], results: Sequence[api.Result], sent: int, *, foretold: bool) -> None:
         """A part of the journal was executed. ``foretold`` false: by a file's own task, and how many commits that makes

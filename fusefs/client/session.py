@@ -110,6 +110,7 @@ class Session(Questions):
         results = whole(reply.results, len(mutation.ops))
         change, mutation.change = mutation.change, None
         if change is not None:
+            self._brought.crossed(change.inos.union(reply.touched))
             ticket = change.ticket = tickets[-1]  # what was in the journal before is known here
             if self.journal.concerns(change.inos):  # bytes that came behind it, of which the answer knows nothing
                 self.leases.arrived([ino for ino in change.inos if self.journal.concerns((ino,))])
