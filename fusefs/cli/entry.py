@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 
 from node.host.loading import load
+from node.host.streams import drop_unwritable
 
 
 def main() -> int:
@@ -15,4 +16,7 @@ def main() -> int:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     commands = load("fusefs.cli.main")
     signal.signal(signal.SIGINT, handler)
-    return int(commands.main())
+    try:
+        return int(commands.main())
+    finally:
+        drop_unwritable()

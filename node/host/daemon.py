@@ -8,6 +8,7 @@ starts a command again that was interrupted while it had us stop still wants eve
 
 from __future__ import annotations
 
+import atexit
 import gc
 import logging
 import os
@@ -20,6 +21,7 @@ import trio
 
 from node.host import notify
 from node.host.exitcodes import Exit, describe, exit_code
+from node.host.streams import drop_unwritable
 from node.wire.limits import STOP_FLUSH_S
 
 log = logging.getLogger(__name__)
@@ -77,6 +79,7 @@ def run_daemon(name: str, main: Main, *, flush_timeout_s: float = STOP_FLUSH_S) 
         return Exit.USAGE
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # shells give 1024, which connections use up
+    atexit.register(drop_unwritable)
     life = Lifecycle()
     try:
         finished = trio.run(_supervise, main, life, flush_timeout_s)
