@@ -5,7 +5,6 @@ from __future__ import annotations
 import signal
 
 from node.host.loading import load
-from node.host.streams import drop_unwritable
 
 
 def main() -> int:
@@ -16,7 +15,4 @@ def main() -> int:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     commands = load("fusefs.cli.main")
     signal.signal(signal.SIGINT, handler)
-    try:
-        return int(commands.main())
-    finally:
-        drop_unwritable()
+    return int(commands.main())

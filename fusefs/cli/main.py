@@ -14,6 +14,7 @@ import click
 from fusefs.cli.options import with_json
 from fusefs.cli.output import Failure, open_standard_streams
 from node.host.exitcodes import Exit, describe, exit_code
+from node.host.streams import drop_unwritable
 from node.host.loading import load
 
 DEBUG_VARIABLE = "FUSEFS_DEBUG"
@@ -65,12 +66,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if group.split(KeyboardInterrupt)[0] is None:
             return _fail_with(words, _leaf(group))
         return INTERRUPTED
-    except BrokenPipeError:
-        # Whoever read us has gone; nothing more can be said there, not at exit either.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    except BrokenPipeError:  # whoever read us has gone
         return Exit.FAILED
     except Exception as error:
         return _fail_with(words, _leaf(error))
+    finally:
+        drop_unwritable()
 
 
 def _leaf(error: BaseException) -> BaseException:
