@@ -14,8 +14,8 @@ import click
 from fusefs.cli.options import with_json
 from fusefs.cli.output import Failure, open_standard_streams
 from node.host.exitcodes import Exit, describe, exit_code
-from node.host.streams import drop_unwritable
 from node.host.loading import load
+from node.host.streams import drop_unwritable
 
 DEBUG_VARIABLE = "FUSEFS_DEBUG"
 INTERRUPTED = 130  # as a shell says it: 128 + SIGINT

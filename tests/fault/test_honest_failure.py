@@ -90,6 +90,23 @@ def test_disk_full(tmpfs: Path, tmp_path: Path) -> None:
         made.clean()
 
 
+@contextlib.contextmanager
+def losing(made: Cluster, mount: Path, elsewhere: Path) -> Iterator[None]:
+    """What is written on a mount meanwhile is lost with its session, and it has noticed that at the end. ``elsewhere``:
+    the directory that is written in, on another mount."""
+    pid, server = made.mount_pid(mount), made.server_pids()["storage-1"]
+    try:
+        os.kill(server, signal.SIGSTOP)
+        yield
+        os.kill(pid, signal.SIGSTOP)
+        os.kill(server, signal.SIGCONT)
+        assert not any(path.stat().st_size for path in elsewhere.iterdir())
+    finally:
+        os.kill(server, signal.SIGCONT)
+        os.kill(pid, signal.SIGCONT)
+    wait_for(lambda: "are lost" in made.log(label_of(str(mount))), 30, "the mount to notice")
+
+
 def test_who_unmounts_is_told_of_a_loss_that_no_call_has_failed_for(tmp_path: Path) -> None:
     """As in ``cp -r photographs mnt && fusefs umount mnt && rm -r photographs``."""
     need_fuse()
@@ -97,17 +114,8 @@ def test_who_unmounts_is_told_of_a_loss_that_no_call_has_failed_for(tmp_path: Pa
         a, b = made.mount(tmp_path / "a"), made.mount(tmp_path / "b")
         (a / "own").mkdir()
         (a / "own" / "first").touch()
-        pid, server = made.mount_pid(a), made.server_pids()["storage-1"]
-        try:
-            os.kill(server, signal.SIGSTOP)
+        with losing(made, a, b / "own"):
             (a / "own" / "photograph").write_bytes(os.urandom(MIB))
-            os.kill(pid, signal.SIGSTOP)
-            os.kill(server, signal.SIGCONT)
-            assert not any(path.stat().st_size for path in (b / "own").iterdir())
-        finally:
-            os.kill(server, signal.SIGCONT)
-            os.kill(pid, signal.SIGCONT)
-        wait_for(lambda: "are lost" in made.log(label_of(str(a))), 30, "the mount to notice")
         done = run(FUSEFS, "umount", a, check=False)
         made.mounts.remove(a)
         assert done.returncode == 1 and "no program was told" in done.stderr and done.stderr.count("\n") == 1
@@ -123,19 +131,11 @@ def test_a_copy_that_outlives_the_session_does_not_succeed_with_a_gap(tmp_path: 
         (a / "own" / "two").touch()
         for name, data in (("one", os.urandom(MIB)), ("two", b""), ("three", b"three")):
             (tmp_path / name).write_bytes(data)
-        pid, server = made.mount_pid(a), made.server_pids()["storage-1"]
         command = ["cp", "-i", *(tmp_path / name for name in ("one", "two", "three")), a / "own"]
-        os.kill(server, signal.SIGSTOP)
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as cp:
-            try:
+        with contextlib.ExitStack() as stack:
+            with losing(made, a, b / "own"):
+                cp = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE))
                 assert cp.stderr is not None and cp.stderr.read(1), "it asks whether to overwrite the second"
-                os.kill(pid, signal.SIGSTOP)
-                os.kill(server, signal.SIGCONT)
-                assert not any(path.stat().st_size for path in (b / "own").iterdir())
-            finally:
-                os.kill(server, signal.SIGCONT)
-                os.kill(pid, signal.SIGCONT)
-            wait_for(lambda: "are lost" in made.log(label_of(str(a))), 30, "the mount to notice")
             run("touch", a / "of another")
             _, said = cp.communicate(b"y\n", 60)
         assert cp.returncode == 1 and said.count(b"Input/output error") == 1

@@ -23,6 +23,16 @@ async def hand_lock_over(volume: Volume, handle: Handle) -> None:
     volume.locking.hand_over((handle.ino,))
 
 
+async def streamed(world: World, volume: Volume, handle: Handle, size: int) -> Gate:
+    """Write so much; return what holds back the answer to the last commit, which has been executed."""
+    answer = Gate(lambda request: submits(api.Commit)(request) and request.ops[0].size == size)
+    world.member.after.append(answer)
+    for offset in range(0, size, MIB):
+        await volume.write(handle, offset, b"x" * MIB)
+    await answer.reached.wait()
+    return answer
+
+
 @pytest.mark.parametrize("meanwhile", ["unlink", "link", "setxattr", "chmod", "lock", "replace"])
 @pytest.mark.parametrize("change", ["stream", "cut"])
 async def test_what_a_file_has_committed_by_itself_shows_while_the_journal_has_more_of_it(
@@ -72,12 +82,7 @@ async def test_an_answer_that_is_late_does_not_bring_back_what_was(autojump_cloc
         handle, attr = await volume.create(home, b"f", 0o600, os.O_RDWR, 0, 0)
         await volume.link(attr.ino, home, b"second")
         await volume.fsync(handle)
-
-        answer = Gate(lambda request: submits(api.Commit)(request) and request.ops[0].size == size)
-        world.member.after.append(answer)
-        for offset in range(0, size, MIB):
-            await volume.write(handle, offset, b"x" * MIB)
-        await answer.reached.wait()
+        answer = await streamed(world, volume, handle, size)
         await volume.unlink(home, b"second")
         await trio.sleep(0.1)
         answer.opened.set()
@@ -121,11 +126,7 @@ async def test_a_late_answer_does_not_undo_what_the_service_was_asked_for(autoju
         home = await own_directory(volume)
         handle, attr = await volume.create(home, b"f", 0o600, os.O_RDWR, 0, 0)
         await volume.fsync(handle)
-        answer = Gate(lambda request: submits(api.Commit)(request) and request.ops[0].size == size)
-        world.member.after.append(answer)
-        for offset in range(0, size, MIB):
-            await volume.write(handle, offset, b"x" * MIB)
-        await answer.reached.wait()
+        answer = await streamed(world, volume, handle, size)
         await volume._session.change(api.Link(attr.ino, home, b"second"), api.AttrResult)
         answer.opened.set()
         await trio.sleep(0.1)

@@ -113,6 +113,7 @@ async def test_all_who_ask_wait_for_the_same_pages(file: Followed) -> None:
         assert await file.operations.read(file.number, 0, 4096), "who holds a page is not refused for that"
         file.unlocked.set()
     assert file.heard[0] == "dropped" and file.heard.count("dropped") == 1 and file.heard.count(("stat", 200)) == 2
+    assert len(file.heard) - file.heard.count(("extended", 200)) == 4
 
 
 async def test_a_size_is_not_taken_that_a_read_has_overtaken(file: Followed) -> None:
