@@ -7,55 +7,23 @@ from __future__ import annotations
 
 import os
 import random
-from contextlib import nullcontext
+from collections.abc import Sequence
 from itertools import count
 from typing import NamedTuple
-from unittest import mock
 
 import pytest
 import trio
 
-from fusefs.client import codec
 from fusefs.client.handles import Handle
 from fusefs.client.locking import END
-from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
-from metadata import api
-from metadata.state.command import CommandKind, Reclaim
-from metadata.state.machine import Outcome
-from node.wire.errors import Code
-from node.wire.limits import DIRTY_BYTES_MAX, LEASE_CACHE_BYTES, MIB, RECLAIM_ROWS
-from tests.harness import LONG, seed
+from node.wire.limits import MIB
 from tests.sim.checkers import require
-from tests.sim.programs.narrow import narrowed
-from tests.sim.troubles import judged
-from tests.unit.client.test_leases import Truth
+from tests.sim.crowds import Crowd, Leader, bytes_at, play_many
 from tests.unit.client.test_overtaken import hand_lock_over
 from tests.unit.client.world import contents, own_directory
 
-SCHEDULES = 5000 if LONG else 30
 WINDOW = 1000  # bytes of a read
-PERIOD = 251
-PATTERN = bytes(range(1, PERIOD + 1)) * (MIB // PERIOD + 2)
-
-
-def bytes_at(offset: int, length: int) -> bytes:
-    """What the file has there whenever it is so long: never a zero, and wrong in any other place."""
-    return PATTERN[offset % PERIOD :][:length]
-
-
-class Leader(Truth):
-    """One that also removes the extents of what was cut off, at its own pace."""
-
-    def check_journal(self, outcome: Outcome) -> None:
-        failed = [one for one in getattr(outcome.reply, "results", ()) if isinstance(one, api.Failed)]
-        require(not failed or failed[0].code in (Code.BUSY, Code.OVERLOADED), "what is foretold happens", failed)
-
-    async def reclaim(self) -> None:
-        while True:
-            await trio.sleep(0.1 * self.rng.random())
-            if self.world.machine.reclaim_pending():
-                self.world.apply(CommandKind.RECLAIM, Reclaim(RECLAIM_ROWS))
 
 
 class Open(NamedTuple):
@@ -65,23 +33,14 @@ class Open(NamedTuple):
     handle: Handle
 
 
-class Life:
+class Life(Crowd[Open]):
     """``sizes``: after each change that has begun. ``ended``: how many of these have."""
 
-    def __init__(self, rng: random.Random, home: int, opens: list[Open]) -> None:
-        self.rng, self.home, self.opens = rng, home, opens
-        self.ino = opens[0].handle.ino
+    def __init__(self, rng: random.Random, home: int, first: Open) -> None:
+        super().__init__(rng, [first])
+        self.home, self.ino = home, first.handle.ino
         self.sizes, self.ended = [0], 0
         self.names, self.mode = [b"f"], 0o600
-        self.over = False
-        self.elsewhere = rng.choice((0.0, 0.0, 0.02, 0.2))  # how much is done on the second mount
-        self._pace_s = rng.choice((0.02, 0.02, 0.2))
-
-    def somewhere(self) -> Open:
-        return self.opens[self.rng.random() < self.elsewhere]
-
-    async def pause(self, share: float = 1.0) -> None:
-        await trio.sleep(self._pace_s * share * self.rng.random())
 
     async def change(self) -> None:
         rng = self.rng
@@ -160,55 +119,24 @@ class Life:
         require(seen == wanted, "attributes are what they were made", seen, wanted)
 
 
-async def _play(number: int) -> None:
-    rng = random.Random(number)
-    async with trio.open_nursery() as background:
-        truth = Leader(rng, background, rng.choice((0.0, 0.0, 0.05)))
-        background.start_soon(truth.reclaim)
-        options = ClientOptions(
-            flush_after_s=rng.choice((0.05, 1.0)),
-            lease_bytes_max=rng.choice((LEASE_CACHE_BYTES, LEASE_CACHE_BYTES, 2000)),
-            dirty_bytes_max=rng.choice((DIRTY_BYTES_MAX, DIRTY_BYTES_MAX, 2 * MIB)),
-        )
-        first, second = [await link.mount(options) for link in truth.links]
-        home = await own_directory(first)
-        await trio.sleep(1.0)
-        handle, attr = await first.create(home, b"f", 0o600, os.O_RDWR, 0, 0)
-        life = Life(rng, home, [Open(first, handle)])
-        if life.elsewhere:
-            await second.lookup(home, b"f")
-            life.opens.append(Open(second, await second.open(attr.ino, os.O_RDWR)))
-            await trio.sleep(rng.choice((0.0, 2.0)))
-        truth.world.store.before.append(lambda _: life.pause(rng.choice((0, 0.05, 1))))
-        async with trio.open_nursery() as programs:
-            for program in (life.change, life.look, life.look, life.meddle):
-                programs.start_soon(program)
-            while rng.random() < 0.3:
-                await life.pause(20)
-                truth.elect()
-        size = life.sizes[-1]
-        for volume in (first, second)[: 1 + bool(life.names)]:
-            for name in life.names[:1]:
-                await volume.lookup(home, name)
-            await life.check(volume)
-            wanted = b"".join([bytes_at(at, min(MIB, size - at)) for at in range(0, size, MIB)])
-            require(not life.names or await contents(volume, attr.ino) == wanted, "nothing is lost")
-        background.cancel_scope.cancel()
-
-
-def play(number: int) -> None:
-    """One schedule; every other one within narrow limits. Raises Violation."""
-    with mock.patch.object(codec, "THREAD_BYTES_MIN", 1 << 30):  # the clock would jump ahead of a thread
-        with narrowed(number) if number % 2 else nullcontext():
-            judged(number, _play, number)
+async def scene(truth: Leader, volumes: Sequence[Volume]) -> None:
+    first, second = volumes
+    home = await own_directory(first)
+    await trio.sleep(1.0)
+    handle, attr = await first.create(home, b"f", 0o600, os.O_RDWR, 0, 0)
+    life = Life(truth.rng, home, Open(first, handle))
+    if life.elsewhere:
+        await second.lookup(home, b"f")
+        life.mounts.append(Open(second, await second.open(attr.ino, os.O_RDWR)))
+        await trio.sleep(truth.rng.choice((0.0, 2.0)))
+    await life.run(truth, life.change, life.look, life.look, life.meddle)
+    for volume in volumes[: 1 + bool(life.names)]:
+        for name in life.names[:1]:
+            await volume.lookup(home, name)
+        await life.check(volume)
+        require(not life.names or await contents(volume, attr.ino) == bytes_at(0, life.sizes[-1]), "nothing is lost")
 
 
 @pytest.mark.timeout(3600)
 def test_each_look_shows_what_the_file_was_meanwhile() -> None:
-    base = seed("one file") if LONG or os.environ.get("SEED") else 0  # a short run is to notice changes, not to search
-    for number in range(base, base + SCHEDULES):
-        try:
-            play(number)
-        except BaseException:
-            print(f"this schedule alone: SEED={number}")
-            raise
+    play_many("one file", scene)

@@ -1,0 +1,111 @@
+"""Many programs on two mounts that crowd round a few inodes, so that what they do meets within milliseconds."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
+from typing import Generic, TypeVar
+from unittest import mock
+
+import trio
+
+from fusefs.client import codec
+from fusefs.client.options import ClientOptions
+from fusefs.client.volume import Volume
+from metadata import api
+from metadata.state.command import CommandKind, Reclaim
+from metadata.state.machine import Outcome
+from node.wire.errors import Code
+from node.wire.limits import DIRTY_BYTES_MAX, LEASE_CACHE_BYTES, MIB, RECLAIM_ROWS
+from tests.harness import LONG, seed
+from tests.sim.checkers import require
+from tests.sim.programs.narrow import narrowed
+from tests.sim.troubles import judged
+from tests.unit.client.test_leases import Truth
+
+SCHEDULES = 5000 if LONG else 30
+PERIOD = bytes(range(1, 252))
+
+M = TypeVar("M")
+
+
+def bytes_at(offset: int, length: int) -> bytes:
+    """What a file has there whenever it is so long: never a zero, and wrong in any other place."""
+    start = offset % len(PERIOD)
+    return (PERIOD * (length // len(PERIOD) + 2))[start : start + length]
+
+
+class Leader(Truth):
+    """One that also removes the extents of what was cut off, at its own pace."""
+
+    def check_journal(self, outcome: Outcome) -> None:
+        failed = [one for one in getattr(outcome.reply, "results", ()) if isinstance(one, api.Failed)]
+        require(not failed or failed[0].code in (Code.BUSY, Code.OVERLOADED), "what is foretold happens", failed)
+
+    async def reclaim(self) -> None:
+        while True:
+            await trio.sleep(0.1 * self.rng.random())
+            if self.world.machine.reclaim_pending():
+                self.world.apply(CommandKind.RECLAIM, Reclaim(RECLAIM_ROWS))
+
+
+class Crowd(Generic[M]):
+    """Where programs run, and how fast. They end when it is ``over``."""
+
+    def __init__(self, rng: random.Random, mounts: list[M]) -> None:
+        self.rng, self.mounts = rng, mounts
+        self.over = False
+        self.elsewhere = rng.choice((0.0, 0.0, 0.02, 0.2))  # how much is done on the second mount
+        self._pace_s = rng.choice((0.02, 0.02, 0.2))
+
+    def somewhere(self) -> M:
+        return self.mounts[self.rng.random() < self.elsewhere]
+
+    async def pause(self, share: float = 1.0) -> None:
+        await trio.sleep(self._pace_s * share * self.rng.random())
+
+    async def run(self, truth: Leader, *programs: Callable[[], Awaitable[None]]) -> None:
+        """Chunk servers take their time meanwhile, and leaders may come and go."""
+        truth.world.store.before.append(lambda _: self.pause(self.rng.choice((0, 0.05, 1))))
+        async with trio.open_nursery() as nursery:
+            for program in programs:
+                nursery.start_soon(program)
+            while self.rng.random() < 0.3:
+                await self.pause(20)
+                truth.elect()
+
+
+Scene = Callable[[Leader, Sequence[Volume]], Awaitable[None]]
+
+
+async def _play(number: int, scene: Scene) -> None:
+    rng = random.Random(number)
+    async with trio.open_nursery() as background:
+        truth = Leader(rng, background, rng.choice((0.0, 0.0, 0.05)))
+        background.start_soon(truth.reclaim)
+        options = ClientOptions(
+            flush_after_s=rng.choice((0.05, 1.0)),
+            lease_bytes_max=rng.choice((LEASE_CACHE_BYTES, LEASE_CACHE_BYTES, 2000)),
+            dirty_bytes_max=rng.choice((DIRTY_BYTES_MAX, DIRTY_BYTES_MAX, 2 * MIB)),
+        )
+        await scene(truth, [await link.mount(options) for link in truth.links])
+        background.cancel_scope.cancel()
+
+
+def play(number: int, scene: Scene) -> None:
+    """One schedule; every other one within narrow limits. Raises Violation."""
+    with mock.patch.object(codec, "THREAD_BYTES_MIN", 1 << 30):  # the clock would jump ahead of a thread
+        with narrowed(number) if number % 2 else nullcontext():
+            judged(number, _play, number, scene)
+
+
+def play_many(name: str, scene: Scene) -> None:
+    base = seed(name) if LONG or os.environ.get("SEED") else 0  # a short run is to notice changes, not to search
+    for number in range(base, base + SCHEDULES):
+        try:
+            play(number, scene)
+        except BaseException:
+            print(f"this schedule alone: SEED={number}")
+            raise
