@@ -18,12 +18,14 @@ A member leaves in three steps, each an entry that names the group's epoch:
 
 Where a member fails during step 3 there may be too few others to read, and nobody to join. Then the leaving one is the
 substitute, filling: it has missed writes, and what it alone has stays in the row, which is all that step 3 asks.
+
+A substitute that cannot finish, because it is out or has run full, leaves by step 3 as well: it has taken writes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from metadata.api import ServerRecord
 from metadata.state.records import Group
@@ -37,12 +39,15 @@ DRAINING = "draining"
 
 @dataclass(frozen=True)
 class View:
-    """The servers as the leader knows them now. ``silent``: not heard for a while. ``full``: without room."""
+    """The servers as the leader knows them now. ``silent``: not heard for a while. ``full``: without room.
+    ``cramped``: these, and who has little. ``spare_bytes``: how much more each may be given to fill."""
 
     replicas: int
     servers: Mapping[int, ServerRecord]
     silent: Collection[int] = ()
     full: Collection[int] = ()
+    cramped: Collection[int] = ()
+    spare_bytes: Mapping[int, int] = field(default_factory=dict)
 
     @property
     def write_quorum(self) -> int:
@@ -93,6 +98,11 @@ def joined(group: Group, server: int, epoch: int) -> Group:
     filling = (*group.filling, server) if group.servers else ()
     servers = group.servers if server in group.leaving else (*group.servers, server)
     return Group(servers, epoch, filling, tuple([s for s in group.leaving if s != server]))
+
+
+def withdrawn(group: Group, server: int, epoch: int) -> Group:
+    """The row in which a filling member leaves instead."""
+    return Group(group.servers, epoch, tuple([s for s in group.filling if s != server]), (*group.leaving, server))
 
 
 def settled(group: Group, view: View, read: Read, prefer: Callable[[int], float], epoch: int) -> Group | None:

@@ -27,7 +27,7 @@ SETTLED_LOOKS = 4  # so often in a row nothing may be left to do: a server that 
 @click.pass_context
 def rebalance(context: click.Context, cluster: str, key: Path | None, strategy: str | None) -> None:
     """Wait until the data of CLUSTER are spread as they should be: by the sizes and weights of its chunk servers,
-    unless another strategy was chosen.
+    unless another strategy was chosen, and as far as they have room.
 
     Groups move by themselves, some at a time, while reads and writes go on; this shows how far that is. With --strategy
     what is written goes where the new strategy wants it from then on, and the rest follows: weighted spreads bytes by

@@ -64,14 +64,18 @@ class Census:
         held = self._held.get(server, {}).get(group)
         return held.stored_bytes if held is not None else 0
 
+    def lacking_bytes(self, server: int, number: int, group: Group) -> int:
+        """How much less of a group a server stores than whoever has the most of it."""
+        return max(self._most_bytes(number, group) - self.stored_bytes(server, number), 0)
+
+    def _most_bytes(self, number: int, group: Group) -> int:
+        return max([self.stored_bytes(server, number) for server in group.servers], default=0)
+
     def sizes(self, groups: Sequence[Group]) -> list[int] | None:
         """What each group stores on whoever has the most of it; None while nobody was asked."""
         if not self._held:
             return None
-        return [
-            max([self.stored_bytes(server, number) for server in group.servers], default=0)
-            for number, group in enumerate(groups)
-        ]
+        return [self._most_bytes(number, group) for number, group in enumerate(groups)]
 
     def total_bytes(self, server: int) -> int:
         """What a server stores of all groups."""

@@ -17,7 +17,7 @@ from metadata.api import ServerRecord, VolumeStat
 from metadata.balance import ideal
 from metadata.placement import WEIGHTED, Candidate, Table, group_count
 from metadata.state.command import SetTable, TableItem
-from node.wire.limits import SERVER_SILENT_S, TABLE_ITEMS_MAX, TABLE_SETTLE_S
+from node.wire.limits import HEAL_CRAMPED_SHARE, HEAL_FILL_SHARE, SERVER_SILENT_S, TABLE_ITEMS_MAX, TABLE_SETTLE_S
 from storage.api import ServerStatus
 
 TAKES_NEW = frozenset({"joining", "serving", "suspect"})  # suspect: its groups are not taken away for that
@@ -96,6 +96,17 @@ class Fleet:
         """What a server could still take."""
         beat = self.beats.get(server)
         return max(beat.status.capacity_bytes - beat.status.used_bytes, 0) if beat is not None else 0
+
+    def spare_bytes(self, server: int) -> int:
+        """How much of that groups may take that come to it; negative where it stores more than it should."""
+        beat = self.beats.get(server)
+        return int(HEAL_FILL_SHARE * beat.status.capacity_bytes) - beat.status.used_bytes if beat is not None else 0
+
+    def cramped(self, server: int) -> bool:
+        """Whether a server is alive, and full or nearly so."""
+        if not self.takes(server):
+            return self.alive(server)
+        return self.used_bytes(server) > HEAL_CRAMPED_SHARE * self.beats[server].status.capacity_bytes
 
     # --- what others are told --------------------------------------------------------------------------------
 

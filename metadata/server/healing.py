@@ -19,6 +19,8 @@ from metadata.rows import DRAINING, OUT, View, joined, live_copies, readings, se
 from metadata.server.census import Census
 from metadata.server.fleet import Fleet, candidate_of
 from metadata.server.orders import OrderBook
+from metadata.server.relief import Relief
+from metadata.server.room import Room
 from metadata.server.shares import Draws, Shares
 from metadata.state.command import SetServerState, SetTable, TableItem
 from metadata.state.records import Group
@@ -91,7 +93,8 @@ class Healing:
         }
         silent = {server for server in servers if fleet.silent_s(server, now_s) > fleet.silent_after_s}
         full = {server for server in servers if fleet.alive(server) and not fleet.takes(server)}
-        return View(volume.replicas, servers, silent, full)
+        spare_bytes = {server: fleet.spare_bytes(server) for server in servers}
+        return View(volume.replicas, servers, silent, full, set(filter(fleet.cramped, servers)), spare_bytes)
 
     @staticmethod
     def candidates(volume: Volume, fleet: Fleet) -> list[Candidate]:
@@ -105,7 +108,7 @@ class Healing:
     # --- rows ------------------------------------------------------------------------------------------------
 
     def table_change(self, volume: Volume, view: View, candidates: Sequence[Candidate]) -> SetTable | None:
-        """The next change of rows that is due: what reports allow, substitutes, and moves for balance."""
+        """The next change of rows that is due: what reports allow, substitutes, relief and moves for balance."""
         shares = self._shares(volume, view, candidates)
         changed: dict[int, Group] = {}
         for number, group in enumerate(volume.groups):
@@ -115,13 +118,14 @@ class Healing:
                 changed[number] = after
         self._welcome(volume, view, changed)
         self._substitute(volume, view, shares, changed)
+        changed |= Relief(volume.groups, view, shares, self.census, volume.pg_epoch + 1).rows(but=changed)
         self._balance(volume, view, shares, changed)
         items = tuple([TableItem(n, g.servers, g.filling, g.leaving) for n, g in sorted(changed.items())])
         return SetTable(volume.pg_epoch, items[:TABLE_ITEMS_MAX], keep=True) if items else None
 
     def _shares(self, volume: Volume, view: View, candidates: Sequence[Candidate]) -> Shares:
-        sizes = self.census.sizes(volume.groups)
-        return Shares(volume.groups, volume.servers, volume.strategy, view, candidates, sizes, self._draws)
+        sizes, room = self.census.sizes(volume.groups), Room(volume.groups, view, self.census)
+        return Shares(volume.groups, volume.servers, volume.strategy, view, candidates, sizes, self._draws, room)
 
     def _welcome(self, volume: Volume, view: View, changed: dict[int, Group]) -> None:
         """Let a store that was not lost after all join the rows of all that it holds: it may have the only copies, and
@@ -140,7 +144,7 @@ class Healing:
 
     def _substitute(self, volume: Volume, view: View, shares: Shares, changed: dict[int, Group]) -> None:
         """Let substitutes join where copies or living members lack; those with the fewest living copies first."""
-        drains = sum(bool(group.filling or group.leaving) for group in volume.groups)
+        drains = sum(group.changing for group in volume.groups)
         order = sorted(range(len(volume.groups)), key=lambda n: (live_copies(volume.groups[n], view), n))
         for number in order:
             group = changed.get(number, volume.groups[number])
@@ -164,7 +168,7 @@ class Healing:
         """Move groups towards the weights: only while nothing else is under way but moves, and only so many."""
         if changed or any(vacancies(group, view) for group in volume.groups):
             return
-        busy = sum(bool(group.filling or group.leaving) for group in volume.groups)
+        busy = sum(group.changing for group in volume.groups)
         for move in self.wanted_moves(volume, view, shares, HEAL_MOVES_MAX - busy):
             changed[move.group] = joined(volume.groups[move.group], move.target, volume.pg_epoch + 1)
             self.counts["moves"] += 1
@@ -172,7 +176,7 @@ class Healing:
     @staticmethod
     def wanted_moves(volume: Volume, view: View, shares: Shares, limit: int) -> list[Move]:
         """Which groups would move now."""
-        calm = {n for n, g in enumerate(volume.groups) if not g.filling and not g.leaving and _whole(g, view)}
+        calm = {n for n, g in enumerate(volume.groups) if not g.changing and _whole(g, view)}
         return shares.moves(volume.groups, limit, calm) if limit > 0 else []
 
     # --- orders ----------------------------------------------------------------------------------------------
@@ -192,19 +196,21 @@ class Healing:
 
     def plan_orders(self, volume: Volume, view: View) -> None:
         """Set what every server is to read and to drop."""
-        wanted = []
+        wanted, room = [], Room(volume.groups, view, self.census)
         for number, group in enumerate(volume.groups):
             read = self.orders.read_by(number, group.changed, group.servers)
             copies = live_copies(group, view)
             for server, sources in readings(group, view, read, number in self._reconcile).items():
-                wanted.append((copies, number, server, group.changed, frozenset(sources)))
+                if stalls := room.stalls(server, number):
+                    self.orders.put_off(server, number)
+                wanted.append(((stalls, copies), number, server, group.changed, frozenset(sources)))
         wanted.sort(key=lambda item: item[:3])
         self.orders.want([(server, number, epoch, sources) for _, number, server, epoch, sources in wanted])
         drops = {}
         for server, number in self.census.strangers(volume.groups):
             group = volume.groups[number]
             known = view.servers.get(server)
-            if not group.filling and not group.leaving and known is not None and known.note != "lost":
+            if not group.changing and known is not None and known.note != "lost":
                 drops[server, number] = volume.pg_epoch
         self.orders.drop(drops, len(volume.groups))
 
@@ -220,16 +226,13 @@ class Healing:
         """How far everything is; ``records`` are the servers with what heartbeats tell."""
         shares = self._shares(volume, view, candidates)
         rows = slots([group.servers for group in volume.groups])
-        lacking = 0
-        for number, group in enumerate(volume.groups):
-            whole = max([self.census.stored_bytes(server, number) for server in group.servers], default=0)
-            lacking += sum(max(0, whole - self.census.stored_bytes(server, number)) for server in group.filling)
+        filling = [(server, number) for number, group in enumerate(volume.groups) for server in group.filling]
         return HealingReply(
             tuple([self._server(record, rows, shares) for record in records if record.note != "lost"]),
             self.under_replicated(volume, view),
-            sum(bool(group.filling or group.leaving) for group in volume.groups),
+            sum(group.changing for group in volume.groups),
             len(self.wanted_moves(volume, view, shares, len(volume.groups))),
-            lacking,
+            sum([shares.room.lacking_bytes(server, number) for server, number in filling]),
             self.orders.under_way(),
             self.orders.pulled,
             self.orders.scrub_order,

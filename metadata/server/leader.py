@@ -370,7 +370,7 @@ class Leader:
         rows = tuple([
             TableRow(number, group.servers, group.filling, group.leaving)
             for number, group in enumerate(machine.groups)
-            if (group.changed > base if base else group.filling or group.leaving)
+            if (group.changed > base if base else group.changing)
         ])
         table = () if base else machine.table
         return ClusterMap(machine.pg_epoch, machine.gc_epoch, machine.replicas, servers, table, base, rows)

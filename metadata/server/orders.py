@@ -74,6 +74,12 @@ class OrderBook:
                 busy[server] = busy.get(server, 0) + 1
         self.tasks = tasks
 
+    def put_off(self, server: int, group: int) -> None:
+        """A server does not get on with a group: the order waits for its turn anew, and keeps no other one waiting."""
+        task = self.tasks.get((server, group))
+        if task is not None and not task.done:
+            task.given = False
+
     def again(self, server: int, group: int) -> None:
         """What a server has read of a group is too old: have it read anew."""
         self.tasks.pop((server, group), None)

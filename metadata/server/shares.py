@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from typing import Optional
 
 from metadata.api import ServerRecord
@@ -21,6 +22,7 @@ from metadata.balance import BYTES_SLACK, SLACK, Move, loads, moves, targets
 from metadata.placement import RANDOM, WEIGHTED, Candidate, Domains, choose, score, weight_of
 from metadata.rows import View, prospects
 from metadata.server.fleet import candidate_of
+from metadata.server.room import Room
 from metadata.state.records import Group
 
 
@@ -50,9 +52,10 @@ class Shares:
 
     def __init__(
         self, groups: Sequence[Group], servers: Sequence[ServerRecord], strategy: str, view: View,
-        candidates: Sequence[Candidate], sizes: Optional[Sequence[int]], draws: Draws,
+        candidates: Sequence[Candidate], sizes: Optional[Sequence[int]], draws: Draws, room: Room,
     ) -> None:
         self.candidates = candidates
+        self.room = room
         self._view = view
         self._strategy = strategy
         self._draws = draws
@@ -71,12 +74,17 @@ class Shares:
                 old = [s for s in row if s not in group.filling and s not in gone]
                 if not old:
                     break
-                leaver = max(old, key=lambda s: (self._strays(s, number), self.surplus(s), s))
+                leaver = max(old, key=partial(self._dispensable, number))
                 gone.add(leaver)
                 self._loads[leaver] -= self._size(number)
 
     def _size(self, number: int) -> float:
         return self._sizes[number] if self._sizes is not None else 1.0
+
+    def _dispensable(self, number: int, server: int) -> tuple[bool, bool, bool, float, int]:
+        """Of the members of a row the one with the highest goes."""
+        cramped = server in self._view.cramped
+        return self.room.stalls(server, number), cramped, self._strays(server, number), self.surplus(server), server
 
     def _strays(self, server: int, number: int) -> bool:
         """Whether a server has a group that others have drawn."""
@@ -106,10 +114,11 @@ class Shares:
     def takes(self, server: int, number: int) -> None:
         """Note that a server gets one more group."""
         self._loads[server] = self._loads.get(server, 0.0) + self._size(number)
+        self.room.take(server, number)
 
     def best(self, number: int, group: Group) -> int | None:
-        """Who is to join a row: in the least crowded domain, of those the one that has the least of its share. One that
-        is leaving it, where there is nobody else."""
+        """Who is to join a row: of those that have room for it, if any, one in the least crowded domain, of those the
+        one that has the least of its share. One that is leaving it, where there is nobody else."""
         domains = Domains()
         for server in prospects(group, self._view):
             domains.place(self.by_id[server])
@@ -118,16 +127,26 @@ class Shares:
         if not free:
             return None
 
-        def rank(candidate: Candidate) -> tuple[int, int, int, float]:
+        def rank(candidate: Candidate) -> tuple[bool, int, int, int, float]:
             drawn = score(number, candidate.server, weight_of(candidate, self._strategy))
-            return (*domains.crowding(candidate), int(self.surplus(candidate.server)), -drawn)
+            cramped = not self.room.fits(candidate.server, number)
+            return (cramped, *domains.crowding(candidate), int(self.surplus(candidate.server)), -drawn)
 
         return min(free, key=rank).server
 
     def moves(self, groups: Sequence[Group], limit: int, movable: Collection[int]) -> list[Move]:
-        """Return at most ``limit`` moves that bring the shares closer to what they should be."""
+        """Return at most ``limit`` moves that bring the shares closer to what they should be, and take their room."""
+        found = []
+        for move in self._moves(groups, limit, movable):
+            if self.room.fits(move.target, move.group):
+                self.room.take(move.target, move.group)
+                found.append(move)
+        return found
+
+    def _moves(self, groups: Sequence[Group], limit: int, movable: Collection[int]) -> list[Move]:
+        """To those that have room for any one of the groups."""
         rows = [self.future(number, group) for number, group in enumerate(groups)]
-        takers = {candidate.server for candidate in self.candidates}
+        takers = {c.server for c in self.candidates if self.room.fits_any(c.server)}
         if self._strategy != RANDOM:
             slack = SLACK if self._sizes is None else BYTES_SLACK
             return moves(rows, self._able, self.targets, limit, movable, takers, self._sizes, slack)

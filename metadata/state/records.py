@@ -108,6 +108,11 @@ class Group(msgspec.Struct, frozen=True, array_like=True, gc=False):
     filling: tuple[int, ...] = ()
     leaving: tuple[int, ...] = ()
 
+    @property
+    def changing(self) -> bool:
+        """Whether somebody comes or goes."""
+        return bool(self.filling or self.leaving)
+
 
 class RootRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What the root machine counts. ``format`` 0: the volume is not formatted yet."""

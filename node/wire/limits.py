@@ -215,6 +215,8 @@ HEAL_AGAIN_ASKS = 5  # groups whose members differ are read again after so many 
 CENSUS_BUSY_ROUNDS = 10  # of questions, about a group that never gives the same answers twice
 HEAL_GROUPS_MAX = 64  # reading orders under way in the whole cluster
 HEAL_GROUPS_PER_SERVER_MAX = 16
+HEAL_FILL_SHARE = 0.9  # of a server's capacity: no group moves there beyond it; the rest is for writers and garbage
+HEAL_CRAMPED_SHARE = 0.95  # beyond it a server gives groups to those that have room
 HEAL_MOVES_MAX = 16  # groups that move for balance or a drain at the same time
 
 # The metadata leader

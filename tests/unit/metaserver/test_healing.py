@@ -32,19 +32,28 @@ Block = tuple[int, int]  # group, number
 
 @dataclass
 class FakeServer:
-    """What a server holds, and whether it runs."""
+    """What a server holds, and whether it runs. ``room``: for so many blocks, whatever it has registered with."""
 
     address: str
     blocks: set[Block] = field(default_factory=set)
     up: bool = True
-    full: bool = False
-    known: dict[int, GroupReport] = field(default_factory=dict)
+    room: int = 1 << 20
+
+    @property
+    def full(self) -> bool:
+        return len(self.blocks) >= self.room
+
+    def take(self, blocks: set[Block]) -> bool:
+        """As many as fit; return whether all do."""
+        self.blocks.update(sorted(blocks - self.blocks)[: max(self.room - len(self.blocks), 0)])
+        return blocks <= self.blocks
 
 
 class World:
     """One leader and its servers. ``step`` lets two seconds pass."""
 
-    def __init__(self, servers: int, replicas: int, random_: random.Random | None = None) -> None:
+    def __init__(self, servers: int, replicas: int, random_: random.Random | None = None, block_bytes: int = 1) -> None:
+        self.block_bytes = block_bytes
         self.random = random_ or random.Random(1)
         self.engine = MemoryEngine()
         self.machine = Machine(self.engine)
@@ -95,7 +104,8 @@ class World:
             if server.up:
                 uuid = bytes([number]) * 16
                 state = "full" if server.full else "serving"
-                status = ServerStatus(number, uuid, server.address, len(server.blocks), GIB, len(server.blocks), state)
+                sizes = len(server.blocks) * self.block_bytes, server.room * self.block_bytes, len(server.blocks)
+                status = ServerStatus(number, uuid, server.address, *sizes, state)
                 self.fleet.heard(number, status, self.now_s)
         self.fleet.lapse(self.now_s)
 
@@ -124,7 +134,7 @@ class World:
             taken += 1
         return taken
 
-    def step(self, *, asking: bool = True) -> None:
+    def step(self, *, asking: bool = True, working: bool = True) -> None:
         """Heartbeats, questions, decisions, and the work of the servers, or of some of them."""
         self.now_s += 2.0
         self.beat()
@@ -143,12 +153,12 @@ class World:
             self.apply(CommandKind.SET_TABLE, rows)
         self.healing.plan_orders(self.volume, self.view)
         for number in self.random.sample(list(self.servers), len(self.servers)):
-            if self.servers[number].up:
+            if self.servers[number].up and working:
                 self.work(number)
 
     def digest(self, number: int, group: int) -> GroupDigest:
         mine = [block for block in self.servers[number].blocks if block[0] == group]
-        return GroupDigest(group, len(mine), len(mine), repr(sorted(mine)).encode(), 0)
+        return GroupDigest(group, len(mine), len(mine) * self.block_bytes, repr(sorted(mine)).encode(), 0)
 
     def work(self, number: int) -> None:
         server = self.servers[number]
@@ -164,7 +174,7 @@ class World:
                     if source is None or not source.up:
                         complete = False
                     else:
-                        server.blocks |= {block for block in source.blocks if block[0] == order.group}
+                        complete &= server.take({block for block in source.blocks if block[0] == order.group})
                 reports.append(GroupReport(
                     order.order, order.group, order.groups, order.pg_epoch, complete, 0, 0, 0, 0, 0, b"", 0
                 ))
@@ -177,7 +187,7 @@ class World:
             before = self.machine.pg_epoch
             self.step()
             short = self.healing.under_replicated(self.volume, self.view)
-            changing = any(group.filling or group.leaving for group in self.machine.groups)
+            changing = any(group.changing for group in self.machine.groups)
             calm = calm + 1 if before == self.machine.pg_epoch and not short and not changing else 0
             if calm > 4:
                 return
@@ -326,15 +336,117 @@ def test_writers_find_a_substitute_where_one_member_is_full_and_another_silent()
     world = World(5, 3)
     world.write(100)
     world.settle()
-    world.servers[1].full = True
+    world.servers[1].room = 0
     world.servers[2].up = False
     for _ in range(8):
         world.step()
     assert world.state(2) == "suspect"
     assert world.write(200) == 200
-    world.servers[1].full = False
+    world.servers[1].room = FakeServer.room
     world.servers[2].up = True
     world.settle()
+    world.check()
+
+
+@pytest.mark.parametrize(("replicas", "action"), [(1, "drain"), (2, "drain"), (3, "drain"), (2, "lost"), (3, "lost")])
+def test_a_substitute_that_runs_full_is_replaced(replicas: int, action: str) -> None:
+    """Something else takes its disk while it fills."""
+    world = World(replicas + 2, replicas)
+    world.write(600)
+    world.settle()
+    if action == "lost":
+        del world.servers[1]
+        world.elect()  # who has not heard of it
+    _ask_for(world, action, 1)
+    while not any(2 in group.filling for group in world.machine.groups):
+        world.step(working=False)
+    world.servers[2].room = len(world.servers[2].blocks) + 3
+    world.settle()
+    world.check()
+    assert world.state(1) == "out"
+
+
+def test_groups_come_to_rest_where_a_server_has_less_room_than_its_share() -> None:
+    world = World(3, 2)
+    world.write(600)
+    small = world.add()
+    world.servers[small].room = 60
+    world.settle()
+    world.check()
+    assert 20 < len(world.servers[small].blocks) < 60
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+def test_a_server_whose_disk_is_taken_gives_up_what_it_must(replicas: int) -> None:
+    world = World(4, replicas)
+    world.write(1000)
+    world.settle()
+    cramped = world.servers[1]
+    cramped.room = len(cramped.blocks)
+    world.settle()
+    assert 0.7 * cramped.room < len(cramped.blocks) <= 0.95 * cramped.room
+    assert world.write(50) == 50
+
+
+def test_a_server_that_fills_slowly_never_refuses_a_write() -> None:
+    world = World(3, 1)
+    world.servers[1].room = 200
+    for _ in range(300):
+        assert world.write(3) == 3
+        world.step()
+    assert len(world.servers[1].blocks) > 150
+
+
+@pytest.mark.parametrize(("servers", "replicas"), [(3, 3), (6, 3), (6, 2), (4, 1)])
+def test_full_servers_get_room_when_others_come(servers: int, replicas: int) -> None:
+    """What they have missed they cannot take, and orders to do so must not keep the new ones waiting."""
+    world = World(servers, replicas)
+    for server in world.servers.values():
+        server.room = world.random.randint(150, 200)
+    while world.write(100):
+        world.step()
+    for _ in range(servers):
+        world.add()
+    world.settle()
+    world.check()
+    assert world.write(50) == 50
+
+
+def test_lives_in_which_disks_run_full() -> None:
+    first = seed("full")
+    for number in range(first, first + (500 if LONG else 4)):
+        print(f"SEED={number}")
+        _live_cramped(random.Random(number))
+
+
+def _live_cramped(rng: random.Random) -> None:
+    """No last copy is dropped; rows come to rest; and once there are servers with room, all has its copies."""
+    replicas = rng.choice((1, 2, 3, 3))
+    world = World(replicas + rng.randrange(4), replicas, rng, rng.choice((1, GIB >> 10)))
+    for server in world.servers.values():
+        server.room = rng.randint(100, 400)
+    for _ in range(12):
+        number, action = rng.choice(list(world.servers)), rng.choice(("cramp", "add", "drain", "elect", "", ""))
+        if action == "cramp":
+            world.servers[number].room = len(world.servers[number].blocks) + rng.randrange(20)
+        elif action == "add":
+            world.servers[world.add()].room = rng.randint(10, 400)
+        elif action == "elect":
+            world.elect()
+        elif action:
+            _ask_for(world, action, number)
+        for _ in range(rng.choice((0, 2, 7))):
+            world.step(asking=rng.random() < 0.7)
+            world.write(rng.choice((0, 5, 60)))
+        world.check_readable()
+    epochs = [world.machine.pg_epoch]
+    while len(epochs) < 10 or epochs[-10] != epochs[-1]:
+        assert len(epochs) < 300, "groups go to and fro"
+        world.step()
+        epochs.append(world.machine.pg_epoch)
+    for _ in range(replicas):
+        world.add()
+    world.settle(400)
     world.check()
 
 

@@ -1,0 +1,66 @@
+"""Chunk servers that run full give groups to those that have room. Pure; one is made for each decision.
+
+Shares go by the capacity that servers have registered with, and a disk may be taken by something else; a strategy may
+not look at sizes at all. Without relief such a server would refuse writes, lack copies and hold up every change of its
+rows for ever, beside others that are half empty. Nothing moves where nobody has room for a whole group, and balance
+brings nothing back beyond HEAL_FILL_SHARE: so it comes to rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from metadata.rows import View, joined, vacancies, withdrawn
+from metadata.server.census import Census
+from metadata.server.shares import Shares
+from metadata.state.records import Group
+from node.wire.limits import HEAL_MOVES_MAX, ROW_SERVERS_MAX
+
+
+class Relief:
+    """``epoch``: of the rows that are changed."""
+
+    def __init__(self, groups: Sequence[Group], view: View, shares: Shares, census: Census, epoch: int) -> None:
+        self._groups = groups
+        self._view = view
+        self._shares = shares
+        self._census = census
+        self._epoch = epoch
+        self._moves = HEAL_MOVES_MAX - sum(group.changing for group in groups)  # that may begin
+        # What each has still to get rid of. Something, whatever it stores: its room may be taken by garbage
+        self._excess_bytes = {server: max(-view.spare_bytes[server], 1) for server in view.cramped}
+
+    def rows(self, but: Collection[int]) -> dict[int, Group]:
+        """Return the rows that change, by group; none of those in ``but``."""
+        cramped = frozenset(self._view.cramped)
+        before = {number: group for number, group in enumerate(self._groups) if not cramped.isdisjoint(group.servers)}
+        for number, group in before.items():
+            for server in cramped.intersection(group.servers).difference(self._shares.future(number, group)):
+                self._goes(server, number)
+        after = {number: self._relieved(number, group) for number, group in before.items() if number not in but}
+        return {number: group for number, group in after.items() if group is not before[number]}
+
+    def _goes(self, server: int, number: int) -> None:
+        self._excess_bytes[server] -= max(self._census.stored_bytes(server, number), 1)
+
+    def _relieved(self, number: int, group: Group) -> Group:
+        staying = [server for server in self._shares.future(number, group) if server in self._view.cramped]
+        stalled = [server for server in staying if self._shares.room.stalls(server, number)]
+        for server in stalled:
+            if server in group.filling:
+                without = withdrawn(group, server, self._epoch)
+                return (self._joined(number, without) or group) if vacancies(without, self._view) else without
+        wanting = stalled or [s for s in staying if s not in group.filling and self._excess_bytes[s] > 0]
+        if not wanting or (self._moves <= 0 and not group.changing) or (after := self._joined(number, group)) is None:
+            return group
+        self._moves -= not group.changing
+        self._goes(wanting[0], number)
+        return after
+
+    def _joined(self, number: int, group: Group) -> Group | None:
+        """The row with a substitute that has room for all of it; None: there is none."""
+        server = self._shares.best(number, group)
+        if server is None or not self._shares.room.fits(server, number) or len(group.servers) >= ROW_SERVERS_MAX:
+            return None
+        self._shares.takes(server, number)
+        return joined(group, server, self._epoch)

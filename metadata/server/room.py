@@ -1,0 +1,43 @@
+"""Whether a group fits on a chunk server beside all that is on its way there. Pure; one is made for each decision."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from metadata.rows import View
+from metadata.server.census import Census
+from metadata.state.records import Group
+
+
+class Room:
+    """Of all servers. What the census does not know of takes none."""
+
+    def __init__(self, groups: Sequence[Group], view: View, census: Census) -> None:
+        self._groups = groups
+        self._full = view.full
+        self._census = census
+        self._spare_bytes = dict(view.spare_bytes)
+        self._largest_bytes = max(census.sizes(groups) or (), default=0)
+        for number, group in enumerate(groups):
+            for server in group.filling:
+                self.take(server, number)
+
+    def lacking_bytes(self, server: int, number: int) -> int:
+        """What a server would have to read to have all of a group."""
+        return self._census.lacking_bytes(server, number, self._groups[number])
+
+    def fits(self, server: int, number: int) -> bool:
+        """Whether it has room for that."""
+        return self.lacking_bytes(server, number) <= self._spare_bytes.get(server, 0)
+
+    def fits_any(self, server: int) -> bool:
+        """Whether it has room for the largest group."""
+        return self._largest_bytes <= self._spare_bytes.get(server, 0)
+
+    def take(self, server: int, number: int) -> None:
+        """It is going to read that."""
+        self._spare_bytes[server] = self._spare_bytes.get(server, 0) - self.lacking_bytes(server, number)
+
+    def stalls(self, server: int, number: int) -> bool:
+        """Whether it has run full without that."""
+        return server in self._full and self.lacking_bytes(server, number) > 0

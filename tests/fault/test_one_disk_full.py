@@ -1,0 +1,97 @@
+"""One chunk server runs out of room while the others have plenty: they take its groups, and writes go on."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.fault.healing_worker import read_anew
+from tests.fault.test_healing import FAST, PATIENCE_S, healed, restart, servers
+from tests.harness import FUSEFS, Cluster, cluster, need_fuse, run, wait_for
+
+FILE_BYTES = 3 << 19
+
+
+@pytest.fixture(name="small_disk")
+def mounted(tmp_path: Path) -> Iterator[Path]:
+    need_fuse()
+    path = tmp_path / "cluster" / "storage-3"
+    yield path
+    run("umount", "-l", path, check=False)
+
+
+class Files:
+    """Synced files, and how often one was refused."""
+
+    def __init__(self, top: Path) -> None:
+        self._top = top
+        self._written: dict[Path, bytes] = {}
+        self.refused = 0
+
+    def write(self, count: int) -> None:
+        for _ in range(count):
+            wait_for(partial(self._fits, os.urandom(FILE_BYTES)), PATIENCE_S, "a file to find room")
+
+    def _fits(self, data: bytes) -> bool:
+        path = self._top / str(len(self._written))
+        try:
+            with open(path, "wb") as file:
+                file.write(data)
+                file.flush()
+                os.fsync(file.fileno())
+        except OSError as error:
+            assert error.errno == errno.ENOSPC
+            self.refused += 1
+            return False
+        self._written[path] = data
+        return True
+
+    def check(self) -> None:
+        for path, data in self._written.items():
+            assert read_anew(path) == data, path
+
+
+def _add(made: Cluster, *flags: str) -> None:
+    run(FUSEFS, "server", "add", made.config, "storage-3", *flags)
+    restart(made, "storage-3")
+    wait_for(lambda: servers(made).get("storage-3", {}).get("state") == "serving", PATIENCE_S, "the third to serve")
+
+
+@pytest.mark.timeout(900)
+def test_a_disk_that_something_else_fills(small_disk: Path, tmp_path: Path) -> None:
+    with cluster(small_disk.parent, FAST, servers=2, replicas=2, capacity="1GiB") as made:
+        small_disk.mkdir()
+        run("mount", "-t", "tmpfs", "-o", "size=1g,mode=700", "tmpfs", small_disk)
+        _add(made)
+        files = Files(made.mount(tmp_path / "mnt"))
+        run(FUSEFS, "rebalance", made.config, timeout_s=PATIENCE_S)
+        files.write(20)
+        room = os.statvfs(small_disk)
+        used_bytes = (room.f_blocks - room.f_bfree) * room.f_frsize
+        run("mount", "-o", f"remount,size={used_bytes + FILE_BYTES}", small_disk)
+        with suppress(OSError):
+            (small_disk / "ballast").write_bytes(bytes(2 * FILE_BYTES))
+        files.write(30)
+        print(f"{files.refused} files were refused meanwhile")
+        healed(made)
+        files.check()
+
+
+@pytest.mark.timeout(900)
+def test_a_strategy_that_gives_a_small_server_too_much(small_disk: Path, tmp_path: Path) -> None:
+    with cluster(small_disk.parent, FAST, servers=2, replicas=2, capacity="1GiB") as made:
+        files = Files(made.mount(tmp_path / "mnt"))
+        files.write(60)
+        _add(made, "--capacity", "32MiB")
+        run(FUSEFS, "rebalance", made.config, "--strategy", "round-robin", timeout_s=PATIENCE_S)
+        assert servers(made)["storage-3"]["groups"] > 5
+        files.write(30)
+        print(f"{files.refused} files were refused meanwhile")
+        healed(made)
+        files.check()
