@@ -149,10 +149,7 @@ class _Search:
         """Whether the target's domains are no more crowded by the rest of the row than the source's."""
         known = self._rests.get((group, source))
         if known is None:
-            rest = Domains()
-            for server in self._rows[group]:
-                if server != source and server in self._by_id:
-                    rest.place(self._by_id[server])
+            rest = Domains([self._by_id[s] for s in self._rows[group] if s != source and s in self._by_id])
             known = self._rests[group, source] = rest, rest.crowding(self._by_id[source])
         return known[0].crowding(self._by_id[target]) <= known[1]
 

@@ -17,7 +17,7 @@ server of the same host. ``plan`` makes the table of a volume that holds nothing
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 
@@ -42,9 +42,11 @@ class Candidate:
 class Domains:
     """How many copies of one group each failure domain has."""
 
-    def __init__(self) -> None:
+    def __init__(self, placed: Iterable[Candidate] = ()) -> None:
         self._racks: dict[str, int] = {}
         self._hosts: dict[tuple[str, str], int] = {}
+        for candidate in placed:
+            self.place(candidate)
 
     def place(self, candidate: Candidate) -> None:
         host = _host(candidate)
@@ -54,6 +56,16 @@ class Domains:
     def crowding(self, candidate: Candidate) -> tuple[int, int]:
         """Copies in its rack and on its host; the smaller, the better."""
         return self._racks.get(candidate.rack, 0), self._hosts.get(_host(candidate), 0)
+
+
+def crowding_of(row: Iterable[Candidate]) -> tuple[int, int]:
+    """Return how many pairs of these share a rack, and a host."""
+    domains, racks, hosts = Domains(), 0, 0
+    for candidate in row:
+        in_rack, on_host = domains.crowding(candidate)
+        racks, hosts = racks + in_rack, hosts + on_host
+        domains.place(candidate)
+    return racks, hosts
 
 
 def group_count(servers: int) -> int:
@@ -91,9 +103,7 @@ def choose(
     chosen = [server for server in keep if server in by_id][:count]
     weights = {c.server: weight_of(c, strategy) for c in candidates}
     draws = {server: score(group, server, weight) for server, weight in weights.items() if weight > 0.0}
-    domains = Domains()
-    for server in chosen:
-        domains.place(by_id[server])
+    domains = Domains([by_id[server] for server in chosen])
     free = [by_id[server] for server in sorted(draws, key=lambda s: (-draws[s], s)) if server not in chosen]
     chosen += _least_crowded(free, domains, count - len(chosen))
     return tuple(chosen)

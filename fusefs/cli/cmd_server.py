@@ -43,7 +43,7 @@ def about_server(command: Callable[..., Any]) -> Callable[..., Any]:
 @server.command("add")
 @click.option("--address", metavar="HOST:PORT", help="Where it serves (tcp).")
 @click.option("--capacity", callback=as_size, metavar="SIZE", help="What it may store. Default: as the last one.")
-@click.option("--host", default="", help="Failure domain: copies go to different hosts.")
+@click.option("--host", default="", help="Failure domain: copies go to different hosts. Default: by address.")
 @click.option("--rack", default="", help="Failure domain: and to different racks.")
 @click.option("--weight", type=click.FloatRange(min=0, min_open=True), default=1.0,
               help="Its share beside others of its size.")

@@ -32,7 +32,7 @@ from metadata.state.command import (
     encode_command,
 )
 from metadata.state.machine import Machine, Outcome
-from node.host.cluster import ClusterConfig
+from node.host.cluster import ClusterConfig, machine_of
 from node.host.logging import get_logger
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
@@ -265,6 +265,7 @@ class Leader:
             host, rack = server.host or status.host, server.rack or status.rack
         else:
             name, weight, host, rack = status.name or status.address, status.weight, status.host, status.rack
+        host = host or machine_of(status.address)
         if record is not None:
             weight = record.weight  # an operator may have changed it since
         state = "joining" if self._machine.table else "serving"  # of a new one

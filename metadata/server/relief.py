@@ -1,9 +1,9 @@
 """Chunk servers that run full give groups to those that have room. Pure; one is made for each decision.
 
-Shares go by the capacity that servers have registered with, and a disk may be taken by something else; a strategy may
-not look at sizes at all. Without relief such a server would refuse writes, lack copies and hold up every change of its
-rows for ever, beside others that are half empty. Nothing moves where nobody has room for a whole group, and balance
-brings nothing back beyond HEAL_FILL_SHARE: so it comes to rest.
+A disk may be taken by something else, and shares need not go by size: weights, failure domains and the strategy have
+their say. Without relief such a server would refuse writes, lack copies and hold up every change of its rows for ever,
+beside others that are half empty. Nothing moves where nobody has room for a whole group, and balance brings nothing
+back beyond HEAL_FILL_SHARE: so it comes to rest.
 """
 
 from __future__ import annotations

@@ -13,13 +13,14 @@ Pure; one is made for each decision and kept up to date while changes are made u
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import islice
 from typing import Optional
 
 from metadata.api import ServerRecord
 from metadata.balance import BYTES_SLACK, SLACK, Move, loads, moves, targets
-from metadata.placement import RANDOM, WEIGHTED, Candidate, Domains, choose, score, weight_of
+from metadata.placement import RANDOM, WEIGHTED, Candidate, Domains, choose, crowding_of, score, weight_of
 from metadata.rows import View, prospects
 from metadata.server.fleet import candidate_of
 from metadata.server.room import Room
@@ -71,20 +72,22 @@ class Shares:
         for number, (group, row) in enumerate(zip(groups, rows)):
             for _ in range(len(row) - view.replicas):
                 gone = self._leavers.setdefault(number, set())
-                old = [s for s in row if s not in group.filling and s not in gone]
+                left = [s for s in row if s not in gone]
+                old = [s for s in left if s not in group.filling]
                 if not old:
                     break
-                leaver = max(old, key=partial(self._dispensable, number))
+                leaver = max(old, key=partial(self._dispensable, number, left))
                 gone.add(leaver)
                 self._loads[leaver] -= self._size(number)
 
     def _size(self, number: int) -> float:
         return self._sizes[number] if self._sizes is not None else 1.0
 
-    def _dispensable(self, number: int, server: int) -> tuple[bool, bool, bool, float, int]:
+    def _dispensable(self, number: int, row: Collection[int], server: int) -> tuple[float, ...]:
         """Of the members of a row the one with the highest goes."""
-        cramped = server in self._view.cramped
-        return self.room.stalls(server, number), cramped, self._strays(server, number), self.surplus(server), server
+        crowding = Domains([self.by_id[other] for other in row if other != server]).crowding(self.by_id[server])
+        unfit = self.room.stalls(server, number), server in self._view.cramped, self._strays(server, number)
+        return *unfit, *crowding, self.surplus(server), server
 
     def _strays(self, server: int, number: int) -> bool:
         """Whether a server has a group that others have drawn."""
@@ -119,9 +122,10 @@ class Shares:
     def best(self, number: int, group: Group) -> int | None:
         """Who is to join a row: of those that have room for it, if any, one in the least crowded domain, of those the
         one that has the least of its share. One that is leaving it, where there is nobody else."""
-        domains = Domains()
-        for server in prospects(group, self._view):
-            domains.place(self.by_id[server])
+        return self._beside(prospects(group, self._view), number, group)
+
+    def _beside(self, others: Collection[int], number: int, group: Group) -> int | None:
+        domains = Domains([self.by_id[server] for server in others])
         able = [c for c in self.candidates if c.weight > 0.0]
         free = [c for c in able if c.server not in group.servers] or [c for c in able if c.server in group.leaving]
         if not free:
@@ -135,15 +139,42 @@ class Shares:
         return min(free, key=rank).server
 
     def moves(self, groups: Sequence[Group], limit: int, movable: Collection[int]) -> list[Move]:
-        """Return at most ``limit`` moves that bring the shares closer to what they should be, and take their room."""
+        """Return at most ``limit`` moves, and take their room: those that bring copies into different failure domains,
+        and only where there is none those that bring the shares closer to what they should be."""
+        if spreading := list(islice(self._spreading(groups, movable), limit)):
+            return spreading
         found = []
-        for move in self._moves(groups, limit, movable):
+        for move in self._evening(groups, limit, movable):
             if self.room.fits(move.target, move.group):
                 self.room.take(move.target, move.group)
                 found.append(move)
         return found
 
-    def _moves(self, groups: Sequence[Group], limit: int, movable: Collection[int]) -> list[Move]:
+    def _spreading(self, groups: Sequence[Group], movable: Collection[int]) -> Iterator[Move]:
+        """Each makes a row less crowded, and no other move makes one more so: they come to an end."""
+        if self._strategy == RANDOM:  # what is drawn is spread
+            return
+        least = self._crowding(choose(0, self.candidates, self._view.replicas))
+        for number in sorted(movable):
+            row = self.future(number, groups[number])
+            if self._crowding(row) > least and (move := self._apart(number, groups[number], row)) is not None:
+                self._loads[move.source] -= self._size(number)
+                self.takes(move.target, number)
+                yield move
+
+    def _apart(self, number: int, group: Group, row: Collection[int]) -> Move | None:
+        for source in sorted(row, key=partial(self._dispensable, number, row), reverse=True):
+            rest = [server for server in row if server != source]
+            target = self._beside(rest, number, group)
+            if target is not None and self.room.fits(target, number):
+                if self._crowding([*rest, target]) < self._crowding(row):
+                    return Move(number, source, target)
+        return None
+
+    def _crowding(self, row: Iterable[int]) -> tuple[int, int]:
+        return crowding_of([self.by_id[server] for server in row])
+
+    def _evening(self, groups: Sequence[Group], limit: int, movable: Collection[int]) -> list[Move]:
         """To those that have room for any one of the groups."""
         rows = [self.future(number, group) for number, group in enumerate(groups)]
         takers = {c.server for c in self.candidates if self.room.fits_any(c.server)}

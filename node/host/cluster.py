@@ -39,7 +39,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ChunkServer(msgspec.Struct, frozen=True, kw_only=True):
-    """A chunk server. ``capacity_bytes`` 0: what the disk has, less a reserve."""
+    """A chunk server. ``capacity_bytes`` 0: what the disk has, less a reserve. No ``host``: that of its address."""
 
     name: str
     address: str
@@ -151,6 +151,14 @@ def split_address(address: str) -> tuple[str, int]:
     if not host or host == "*" or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ValueError(f"{address!r} is not HOST:PORT")
     return host, int(port)
+
+
+def machine_of(address: str) -> str:
+    """Return the host in the address of a process; nothing for ipc and loopback, where all are on the same."""
+    if not address.startswith("tcp://"):
+        return ""
+    host = address.removeprefix("tcp://").rpartition(":")[0]
+    return "" if host in ("localhost", "[::1]") or host.startswith("127.") else host
 
 
 def new_cluster_id() -> str:

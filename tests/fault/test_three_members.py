@@ -165,6 +165,8 @@ def look_again(top: Path, journals: list[Path], tmp_path: Path) -> Path:
 @pytest.mark.timeout(1800 if LONG else 600)
 def test_history_is_linearizable_under_faults(hosts: Hosts, tmp_path: Path, rng: random.Random) -> None:
     mounts = [hosts.mount_on("c1", tmp_path / "a"), hosts.mount_on("c2", tmp_path / "b")]
+    (server,) = json.loads(hosts.command("server", "list", hosts.config, "--json").stdout)["servers"]
+    assert server["address"].startswith(f"tcp://{server['host']}:"), "its failure domain"
     (mounts[0] / "w").mkdir()
     top = [mount / "w" for mount in mounts]
     nemesis = Nemesis(hosts, mounts, rng)

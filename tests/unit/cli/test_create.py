@@ -12,7 +12,7 @@ import pytest
 from fusefs.cli.create import Flags, check_flags, check_same, create_cluster, peer_of
 from fusefs.cli.layout import config_path_of, layout_of, names_of
 from fusefs.cli.starting import can_do_without
-from node.host.cluster import load_cluster, split_address
+from node.host.cluster import load_cluster, machine_of, split_address
 from node.host.exitcodes import Exit, UsageError, exit_code
 from node.host.keys import load_keys
 from node.host.lock import LivenessLock
@@ -162,6 +162,13 @@ def test_addresses() -> None:
     for wrong in ("host", "*:7000", ":1", "h:0", "h:65536", "h:x", ""):
         with pytest.raises(ValueError):
             split_address(wrong)
+
+
+def test_servers_on_one_machine_have_one_host_unless_all_are_there() -> None:
+    assert machine_of("tcp://alpha:7100") == machine_of("tcp://alpha:7101") == "alpha"
+    assert machine_of("tcp://[fd00::1]:7100") == "[fd00::1]"
+    for local in ("tcp://127.0.0.1:7100", "tcp://localhost:7100", "tcp://[::1]:7100", "ipc:///run/a:b.sock"):
+        assert machine_of(local) == ""
 
 
 def test_a_cluster_is_named_by_its_file_or_its_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,6 +6,7 @@ The leader's core and the replicated state are the production code; the servers 
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -13,9 +14,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from metadata.placement import Table
+from metadata.placement import STRATEGIES, WEIGHTED, Table, choose, crowding_of
 from metadata.rows import View
-from metadata.server.fleet import Fleet
+from metadata.server.fleet import Fleet, candidate_of
 from metadata.server.healing import Healing, Volume
 from metadata.state.check import check
 from metadata.state.command import CommandKind, Format, RegisterServer, SetServerState, SetTable, encode_command
@@ -52,8 +53,13 @@ class FakeServer:
 class World:
     """One leader and its servers. ``step`` lets two seconds pass."""
 
-    def __init__(self, servers: int, replicas: int, random_: random.Random | None = None, block_bytes: int = 1) -> None:
-        self.block_bytes = block_bytes
+    def __init__(
+        self, servers: int, replicas: int, random_: random.Random | None = None, block_bytes: int = 1,
+        place: Callable[[int], tuple[str, str]] = lambda number: (f"h{number}", ""),
+    ) -> None:
+        """``place``: the host and the rack of a server."""
+        self.block_bytes, self.place = block_bytes, place
+        self.strategy = WEIGHTED
         self.random = random_ or random.Random(1)
         self.engine = MemoryEngine()
         self.machine = Machine(self.engine)
@@ -86,7 +92,8 @@ class World:
         number = len(self.machine.servers()) + 1
         address = address or f"mem:{number}"
         state = "joining" if self.machine.table else "serving"
-        body = RegisterServer(bytes([number]) * 16, f"s{number}", address, f"h{number}", "", 1.0, capacity_bytes, state)
+        uuid = bytes([number]) * 16
+        body = RegisterServer(uuid, f"s{number}", address, *self.place(number), 1.0, capacity_bytes, state)
         assert self.apply(CommandKind.REGISTER_SERVER, body).server == number
         self.servers[number] = FakeServer(address)
         self.beat()
@@ -112,7 +119,7 @@ class World:
     @property
     def volume(self) -> Volume:
         machine = self.machine
-        return Volume(self.replicas, "weighted", machine.pg_epoch, machine.groups, machine.servers())
+        return Volume(self.replicas, self.strategy, machine.pg_epoch, machine.groups, machine.servers())
 
     @property
     def view(self) -> View:
@@ -200,6 +207,12 @@ class World:
             row = self.machine.groups[block[0]].servers
             holders = [s for s in row if s in self.servers and block in self.servers[s].blocks]
             assert len(holders) == len(row) == self.replicas, (block, row, holders)
+
+    def check_spread(self) -> None:
+        """No row has more copies in one failure domain than it must."""
+        by_id = {record.server: candidate_of(record) for record in self.machine.servers() if record.state == "serving"}
+        least = crowding_of([by_id[server] for server in choose(0, list(by_id.values()), self.replicas)])
+        assert {crowding_of([by_id[server] for server in row]) for row in self.table} == {least}
 
     def check_readable(self) -> None:
         for block in self.committed:
@@ -494,6 +507,53 @@ def test_a_new_server_gets_its_share_while_writes_go_on() -> None:
     counts = {number: sum(number in row for row in world.table) for number in world.servers}
     assert all(44 <= count <= 52 for count in counts.values()), counts
     assert fresh in counts
+
+
+@pytest.mark.parametrize("strategy", sorted(STRATEGIES))
+def test_copies_come_apart_again_when_a_host_is_back(strategy: str) -> None:
+    world = World(6, 3, place=lambda number: (f"h{number % 3}", ""))
+    world.strategy = strategy
+    world.write(300)
+    world.settle()
+    for up in (False, True):
+        world.servers[3].up = world.servers[6].up = up
+        for _ in range(60):
+            world.step()
+        world.settle()
+        world.check()
+    assert all(len({server % 3 for server in row}) == 3 for row in world.table)
+
+
+def test_another_disk_of_a_host_takes_only_from_that_host() -> None:
+    world = World(3, 3, place=lambda number: (f"h{number % 3}", ""))
+    world.write(300)
+    fresh = world.add()
+    world.settle()
+    assert all(len({server % 3 for server in row}) == 3 for row in world.table)
+    assert 28 <= sum(fresh in row for row in world.table) <= 36
+
+
+def test_lives_in_racks_and_hosts_of_any_size() -> None:
+    first = seed("domains")
+    for number in range(first, first + (300 if LONG else 2)):
+        print(f"SEED={number}")
+        _live_in_domains(random.Random(number))
+
+
+def _live_in_domains(rng: random.Random) -> None:
+    replicas, hosts, racks = rng.choice((2, 3, 3, 4)), rng.randint(2, 5), rng.randint(1, 3)
+    places = [(f"h{host}", f"r{host % racks}") for host in rng.choices(range(hosts), k=20)]
+    world = World(replicas + rng.randrange(4), replicas, rng, rng.choice((1, GIB >> 12)), places.__getitem__)
+    world.write(200)
+    for _ in range(4):
+        world.strategy = rng.choice((world.strategy, *sorted(STRATEGIES)))
+        if rng.random() < 0.5:
+            world.add(capacity_bytes=rng.choice((GIB, 5 * GIB)))
+        else:
+            _ask_for(world, rng.choice(("drain", "serve")), rng.choice(list(world.servers)))
+        world.settle(400)
+        world.check()
+        world.check_spread()
 
 
 def test_who_has_more_room_gets_more() -> None:
