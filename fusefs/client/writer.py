@@ -74,7 +74,7 @@ class _Round:
 class _Item:
     """One block of a round on its way to its servers."""
 
-    __slots__ = ("round", "encoded", "needed", "chances", "routes")
+    __slots__ = ("round", "encoded", "needed", "chances", "spare", "passing", "lasting", "routes", "closed")
 
     def __init__(
         self, round_: _Round, encoded: Encoded, needed: int, servers: int, routes: Sequence[Route]
@@ -83,7 +83,11 @@ class _Item:
         self.encoded = encoded
         self.needed = needed  # durable copies still missing
         self.chances = servers  # servers that have not answered
+        self.spare = servers - needed  # so many may refuse it for good
+        self.passing: Optional[FsError] = None  # the last refusal that another attempt may not meet
+        self.lasting: Optional[FsError] = None  # and the last that it would
         self.routes = routes
+        self.closed = False
         round_.open += 1
         round_.items.append(self)
 
@@ -92,15 +96,31 @@ class _Item:
         self.round.epoch = min(self.round.epoch or epoch, epoch)
         self.chances -= 1
         self.needed -= 1
-        if self.needed == 0:
-            self._close()
+        self._decide()
 
     def refused(self, error: FsError) -> None:
         """One server has it not."""
         self.chances -= 1
-        if 0 < self.needed and self.chances == self.needed - 1:
+        if error.code in TRANSIENT:
+            self.passing = error
+        else:
+            self.spare, self.lasting = self.spare - 1, error
+        self._decide()
+
+    def _decide(self) -> None:
+        """It has failed for good only where those who refuse it so leave no quorum, in whatever order they answer: one
+        full server beside one that restarts is no full disk."""
+        error = self.lasting if self.spare < 0 else self.passing
+        undecided = self.lasting is not None and 0 <= self.spare < self.chances
+        if self.closed or (self.needed > 0 and (self.chances >= self.needed or undecided)):
+            return
+        if self.needed > 0:
+            assert error is not None
             self.round.failed.append((self.encoded, error))
-            self._close()
+        self.closed = True
+        self.round.open -= 1
+        if self.round.open == 0:
+            self.round.done.set()
 
     def chained(self, epoch: int, copies: int, servers: int, error: FsError) -> None:
         """So many of the servers of a chain have it durably."""
@@ -108,11 +128,6 @@ class _Item:
             self.stored(epoch)
         for _ in range(servers - copies):
             self.refused(error)
-
-    def _close(self) -> None:
-        self.round.open -= 1
-        if self.round.open == 0:
-            self.round.done.set()
 
 
 class _Outbox:
