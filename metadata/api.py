@@ -436,7 +436,8 @@ class ServerHealing(msgspec.Struct, frozen=True, array_like=True):
 
 class HealingReply(msgspec.Struct, frozen=True, array_like=True):
     """``changing``: groups where somebody is filling or leaving; ``waiting``: moves that will follow;
-    ``lacking_bytes``: what filling members still lack. ``scrub_order``: the number of the last StartScrub."""
+    ``lacking_bytes``: what filling members still lack. ``scrub_order``: the number of the last StartScrub. ``stuck``:
+    of those that change, so many have blocks that no server can read at present, or that find no room."""
 
     servers: tuple[ServerHealing, ...]
     under_replicated_blocks: int
@@ -447,6 +448,7 @@ class HealingReply(msgspec.Struct, frozen=True, array_like=True):
     pulled_blocks: int
     scrub_order: int = 0
     strategy: str = ""  # of placement
+    stuck: int = 0
 
 
 class StartScrub(msgspec.Struct, frozen=True, array_like=True):

@@ -199,7 +199,8 @@ class GroupDigest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a server has of a group: the blocks that live, none in quarantine, none known to be damaged.
 
     Two servers have the same blocks where ``blocks`` and ``digest`` are equal, and have them with the same touch epochs
-    where ``touches`` is equal as well.
+    where ``touches`` is equal as well. ``doubtful`` ones count as damaged and may be whole, as when the disk does not
+    read them at the moment.
     """
 
     group: int
@@ -207,6 +208,7 @@ class GroupDigest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stored_bytes: int  # as they rest, records' headers not counted
     digest: bytes  # 16 bytes: of the names, in whatever order
     touches: int  # 64 bits: of the names with their touch epochs
+    doubtful: int = 0
 
 
 class GroupDigestsReply(msgspec.Struct, frozen=True, array_like=True):
@@ -217,7 +219,8 @@ class GroupDigestsReply(msgspec.Struct, frozen=True, array_like=True):
 
 class ListGroup(msgspec.Struct, frozen=True, array_like=True):
     """List the blocks of a group that live here, behind ``after`` (empty: from the start), ordered by ``order_key``.
-    All that were here when the request came and still are when the reply goes."""
+    All that were here when the request came and still are when the reply goes; also those that are ``doubtful``, so
+    that nobody counts as having everything without them."""
 
     groups: int
     group: int
@@ -358,6 +361,7 @@ class GroupReport(msgspec.Struct, frozen=True, array_like=True, tag=1):
     digest: bytes
     touches: int
     failed: tuple[int, ...] = ()  # sources that did not answer when last asked
+    stuck: bool = False  # all did, and still blocks lack: none of them can read these, or there is no room here
 
 
 class DropReport(msgspec.Struct, frozen=True, array_like=True, tag=2):

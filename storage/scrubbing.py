@@ -7,7 +7,8 @@ is bad or a stretch cannot be read, the blocks that the catalog has there are lo
 written anew, as compaction does, so that the next rebuild of the catalog finds it.
 
 Damaged blocks are read again, after longer and longer pauses and when a pass begins: a disk that was away for a
-moment has made all look damaged that were read then, and there may be no other copies.
+moment has made all look damaged that were read then, and there may be no other copies. Until a round has read each of
+them they are ``BlockStore.doubtful``, and no group is moved away without them.
 
 Cursor and marks are committed together with the catalog: after a crash either both are there, or the stretch is read
 again. What is written during a pass belongs to the next one; what compaction moves meanwhile was verified by it.
@@ -55,6 +56,7 @@ class _Rechecks:
         self._clock = clock
         self._left: Optional[Iterator[tuple[bytes, Entry]]] = None
         self._found = store.corrupt_count
+        self._all_read = True  # in this round
         self._ended_s = self._pause_s = 0.0
 
     def hurry(self) -> None:
@@ -69,7 +71,7 @@ class _Rechecks:
                 self._found, self._pause_s = self._store.corrupt_count, min(self._pause_s, RECHECK_S_MIN)
             if 0 <= self._clock() - self._ended_s < self._pause_s:
                 return 0
-            self._left = self._store.damaged_blocks()
+            self._left, self._all_read = self._store.damaged_blocks(), True
         whole: list[tuple[bytes, Entry]] = []
         bad_bytes = 0
         for block, entry in islice(self._left, _RECHECKS_MAX):
@@ -79,18 +81,21 @@ class _Rechecks:
             whole.append((block, entry))
         if not whole and not bad_bytes:
             self._left, self._ended_s = None, self._clock()
+            self._store.judged_count = self._found if self._all_read else None
             self._pause_s = min(max(2 * self._pause_s, RECHECK_S_MIN), SCRUB_INTERVAL_S)
         try:
             self._store.revive(whole)
         except OSError as error:
             if error.errno not in _FULL:  # else the next round finds them again
                 raise
+            self._all_read = False
         return bad_bytes + len(whole)
 
     def _is_whole(self, block: bytes, entry: Entry) -> bool:
         try:
             return self._store.is_whole(block, entry)
         except OSError:
+            self._all_read = False
             return False
 
 

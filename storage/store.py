@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -96,6 +97,8 @@ class BlockStore:
         self._short = False  # the process lacked something when it wanted to write last
         # Found damaged and not yet reported, in the order found; perhaps nobody was told before this start
         self._bad = dict.fromkeys(block for block, _ in self.damaged_blocks())
+        self.judged_count: Optional[int] = None  # ``corrupt_count`` when all that is damaged was read again, and bad
+        self._marking = threading.Lock()
         self.on_damage: Callable[[bytes], None] = lambda block: None  # called in any thread, when a block turns out bad
         self._totals = dict.fromkeys(("stored", "touched", "deleted", "commits", "fetched", "corrupt", "refused"), 0)
 
@@ -321,11 +324,12 @@ class BlockStore:
     def damaged(self, block: bytes, entry: Entry, detail: str) -> None:
         """Remember that a block's bytes are bad, so that the next put stores it anew, and say so in the log."""
         now: Optional[Entry] = entry
-        while now is not None and now[:2] == entry[:2] and now.state == State.LIVE:  # it may be touched meanwhile
-            if self.journal.replace(block, now, now._replace(state=int(State.DAMAGED))):
-                break
-            now = self._catalog.get(block)
-        self._totals["corrupt"] += 1
+        with self._marking:
+            while now is not None and now[:2] == entry[:2] and now.state == State.LIVE:  # it may be touched meanwhile
+                if self.journal.replace(block, now, now._replace(state=int(State.DAMAGED))):
+                    break
+                now = self._catalog.get(block)
+            self._totals["corrupt"] += 1
         self._bad[block] = None
         self.on_damage(block)
         where = f"{segment_name(entry.segment)} at offset {entry.offset}"
@@ -407,6 +411,11 @@ class BlockStore:
         found = self._catalog.scan(after, buckets_of(group, groups))
         return list(islice((item for item in found if item[1].state in states), limit))
 
+    def group_listed(self, group: int, groups: int, after: bytes, limit: int) -> list[tuple[bytes, Entry]]:
+        """The same of what others must have to have all of a group: also blocks that are ``doubtful``."""
+        living = self.group_blocks(group, groups, after, limit)
+        return self.group_blocks(group, groups, after, limit, (State.LIVE, State.DAMAGED)) if self.doubtful else living
+
     # -- damage
 
     def damaged_blocks(self) -> Iterator[tuple[bytes, Entry]]:
@@ -414,6 +423,13 @@ class BlockStore:
         for bucket in self._at.tally.with_damage():
             found = self._catalog.scan(buckets=range(bucket, bucket + 1))
             yield from [(block, entry) for block, entry in found if entry.state == State.DAMAGED]
+
+    @property
+    def doubtful(self) -> bool:
+        """Whether a block that counts as damaged may be whole: not all have been read again since, and were bad. It
+        holds for all that were seen to be damaged before this is asked."""
+        with self._marking:
+            return self.judged_count != self.corrupt_count
 
     def still_damaged(self, block: bytes, entry: Entry) -> Optional[Entry]:
         """Return a block's entry where it counts as damaged at the same place as in this one, else None."""

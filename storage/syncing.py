@@ -80,6 +80,7 @@ class Progress(NamedTuple):
     missing_bytes: int
     pulled: int
     failed: tuple[int, ...]
+    stuck: bool  # in the last round all sources answered, and blocks could not be had or kept
 
 
 @dataclass(slots=True)
@@ -101,6 +102,7 @@ class GroupSync:
         self._order = tuple(dict.fromkeys(sources))
         self._pulled = 0
         self._complete = not self._order
+        self._stuck = False
         self._pause_s = SYNC_PAUSE_S_MIN
         self._resume_s: Optional[float] = None  # between rounds
         self._begin()
@@ -181,6 +183,7 @@ class GroupSync:
 
     def _end_round(self, now_s: float) -> None:
         failed = any(source.failed for source in self._sources.values())
+        self._stuck = bool(self._given_up) and not failed
         if not failed and not self._given_up:
             self._complete = True
             return
@@ -194,7 +197,7 @@ class GroupSync:
         source = self._answered(server)
         source.digested = True
         same = (digest.blocks, digest.digest, digest.touches) == (own.blocks, own.digest, own.touches)
-        source.listing = not same and digest.blocks > 0
+        source.listing = (not same and digest.blocks > 0) or digest.doubtful > 0
 
     def listed(self, server: int, page: Sequence[GroupBlock], more: bool, local: Local) -> None:
         """A page came. ``more`` without a block, or blocks out of order, are a failure of the source."""
@@ -285,4 +288,5 @@ class GroupSync:
         """Where it stands."""
         lacking = [*self._wanted, *self._pulling.values(), *self._given_up]
         failed = tuple([server for server, source in self._sources.items() if source.failed])
-        return Progress(self._complete, len(lacking), sum(each.stored for each in lacking), self._pulled, failed)
+        lacking_bytes = sum(each.stored for each in lacking)
+        return Progress(self._complete, len(lacking), lacking_bytes, self._pulled, failed, self._stuck)

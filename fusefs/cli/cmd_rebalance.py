@@ -32,6 +32,8 @@ def rebalance(context: click.Context, cluster: str, key: Path | None, strategy: 
     Groups move by themselves, some at a time, while reads and writes go on; this shows how far that is. With --strategy
     what is written goes where the new strategy wants it from then on, and the rest follows: weighted spreads bytes by
     size and weight, round-robin gives everybody as many groups, random draws for each group.
+
+    Exit code 3 where groups cannot move, because blocks are unreadable or find no room.
     """
     path = config_path_of(cluster)
     config = load_cluster(path)
@@ -41,7 +43,7 @@ def rebalance(context: click.Context, cluster: str, key: Path | None, strategy: 
         nonlocal calm
         left = reply.changing + reply.waiting
         calm = 0 if left else calm + 1
-        return Step(left, f"{count(left, 'group')} to move", calm >= SETTLED_LOOKS)
+        return Step(left, f"{count(left, 'group')} to move", calm >= SETTLED_LOOKS, 0 < reply.changing == reply.stuck)
 
     first = SetStrategy(strategy) if strategy else None
     reply = trio.run(watch, config, client_keys(config, path, key), step, "rebalancing", first)

@@ -15,7 +15,7 @@ from fusefs.cli.leading import asking_leader
 from fusefs.cli.options import as_size, client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Failure, Output
 from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, relative, stop
-from fusefs.cli.watching import CALL_TIMEOUT_S, Step, watch
+from fusefs.cli.watching import CALL_TIMEOUT_S, Step, stuck_text, watch
 from metadata.api import ChangeServer, GetHealing, HealingReply, ServerHealing
 from node.host.cluster import ChunkServer, ClusterConfig, load_cluster, save_cluster, split_address
 from node.host.exitcodes import UsageError
@@ -88,13 +88,18 @@ def add(
 @click.option("--no-wait", is_flag=True, help="Only begin it.")
 @about_server
 def drain(context: click.Context, cluster: str, name: str, key: Path | None, no_wait: bool) -> None:
-    """Move everything from chunk server NAME to the others while it serves; no block ever has fewer copies."""
+    """Move everything from chunk server NAME to the others while it serves; no block ever has fewer copies.
+
+    Exit code 3 where groups cannot move, because blocks are unreadable or find no room. All else has been copied then:
+    where its disk will never read these again, stop it and remove it with --lost.
+    """
     path, config, output = _open(context, cluster)
 
     def step(reply: HealingReply) -> Step:
         found = _row(reply, name)
         done = no_wait or found.record.note == "drained"
-        return Step(found.groups, f"{found.groups} groups, {format_size(found.stored_bytes)} left", done)
+        text = f"{found.groups} groups, {format_size(found.stored_bytes)} left"
+        return Step(found.groups, text, done, 0 < reply.changing == reply.stuck)
 
     request = ChangeServer("drain", name)
     reply = trio.run(watch, config, client_keys(config, path, key), step, f"draining {name}", request)
@@ -139,7 +144,7 @@ def list_servers(context: click.Context, cluster: str, key: Path | None) -> None
     rows = [_document(found) for found in reply.servers]
     output.document({
         "servers": rows, "under_replicated_blocks": reply.under_replicated_blocks, "changing_groups": reply.changing,
-        "waiting_moves": reply.waiting, "lacking_bytes": reply.lacking_bytes,
+        "waiting_moves": reply.waiting, "lacking_bytes": reply.lacking_bytes, "stuck_groups": reply.stuck,
     })
     if not output.as_json:
         _print(output, reply, rows)
@@ -168,6 +173,8 @@ def _print(output: Output, reply: HealingReply, rows: list[dict[str, Any]]) -> N
     output.table(heads, map(_cells, rows))
     if reply.changing or reply.waiting:
         output.line(f"{reply.changing} groups are changing, {reply.waiting} more will move")
+    if reply.stuck:
+        output.line(stuck_text(reply.stuck))
     if reply.under_replicated_blocks:
         output.line(f"{reply.under_replicated_blocks} copies of blocks are missing")
 

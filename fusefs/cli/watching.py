@@ -13,32 +13,43 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 
 from fusefs.cli.leading import asking_leader
+from fusefs.cli.output import Failure, count
 from metadata.api import GetHealing, HealingReply
 from node.host.cluster import ClusterConfig
+from node.host.exitcodes import Exit
 from node.rpc.security import CurveKeys
 from node.wire.errors import Code, FsError
 
 CALL_TIMEOUT_S = 10.0
 LOOK_S = 0.5
+STUCK_LOOKS = 60  # in a row; room is made, and damaged blocks are read again, sooner than that
 
 
 class Step(NamedTuple):
-    """How far it is: ``left`` of what there was, in whatever unit; ``text`` for a person."""
+    """How far it is: ``left`` of what there was, in whatever unit; ``text`` for a person. ``stuck``: nothing is left
+    but groups that do not get on."""
 
     left: float
     text: str
     done: bool
+    stuck: bool = False
+
+
+def stuck_text(groups: int) -> str:
+    """Why these do not get on."""
+    return f"{count(groups, 'group')} cannot move: blocks are unreadable or find no room (see the chunk servers' logs)"
 
 
 async def watch(
     config: ClusterConfig, keys: CurveKeys | None, step: Callable[[HealingReply], Step], what: str,
     first: msgspec.Struct | None = None, timeout_s: float | None = None,
 ) -> HealingReply:
-    """Ask the leader every LOOK_S until ``step`` says that it is done. FsError TIMEOUT after ``timeout_s``.
+    """Ask the leader every LOOK_S until ``step`` says that it is done. FsError TIMEOUT after ``timeout_s``;
+    Failure where it stays stuck.
 
     ``first`` is asked once before; requests that start something must be repeatable."""
     began_s = time.monotonic()
-    most = 0.0
+    most, stuck = 0.0, 0
     with _bar() as bar:
         task = bar.add_task(what, total=None)
         async with asking_leader(config, keys) as ask:
@@ -51,6 +62,9 @@ async def watch(
                 bar.update(task, total=most or 1, completed=most - now.left, description=f"{what}: {now.text}")
                 if now.done:
                     return reply
+                stuck = stuck + 1 if now.stuck else 0
+                if stuck >= STUCK_LOOKS:
+                    raise Failure(f"{what}: {stuck_text(reply.stuck)}; it goes on when that is over", Exit.FINDINGS)
                 if timeout_s is not None and time.monotonic() - began_s > timeout_s:
                     raise FsError(Code.TIMEOUT, f"{what}: still {now.text} after {timeout_s:g} s; it goes on")
                 await trio.sleep(LOOK_S)

@@ -144,7 +144,7 @@ class Healing:
 
     def _substitute(self, volume: Volume, view: View, shares: Shares, changed: dict[int, Group]) -> None:
         """Let substitutes join where copies or living members lack; those with the fewest living copies first."""
-        drains = sum(group.changing for group in volume.groups)
+        drains = sum(group.changing for group in volume.groups) - self._stuck(volume)  # save what can be saved
         order = sorted(range(len(volume.groups)), key=lambda n: (live_copies(volume.groups[n], view), n))
         for number in order:
             group = changed.get(number, volume.groups[number])
@@ -163,6 +163,10 @@ class Healing:
                 group = changed[number] = joined(group, server, volume.pg_epoch + 1)
                 shares.takes(server, number)
                 self.counts["substitutes"] += 1
+
+    def _stuck(self, volume: Volume) -> int:
+        """How many of the rows that change do not get on."""
+        return sum(volume.groups[number].changing for number in self.orders.stuck())
 
     def _balance(self, volume: Volume, view: View, shares: Shares, changed: dict[int, Group]) -> None:
         """Move groups towards the weights: only while nothing else is under way but moves, and only so many."""
@@ -196,14 +200,12 @@ class Healing:
 
     def plan_orders(self, volume: Volume, view: View) -> None:
         """Set what every server is to read and to drop."""
-        wanted, room = [], Room(volume.groups, view, self.census)
+        wanted = []
         for number, group in enumerate(volume.groups):
             read = self.orders.read_by(number, group.changed, group.servers)
             copies = live_copies(group, view)
             for server, sources in readings(group, view, read, number in self._reconcile).items():
-                if stalls := room.stalls(server, number):
-                    self.orders.put_off(server, number)
-                wanted.append(((stalls, copies), number, server, group.changed, frozenset(sources)))
+                wanted.append((copies, number, server, group.changed, frozenset(sources)))
         wanted.sort(key=lambda item: item[:3])
         self.orders.want([(server, number, epoch, sources) for _, number, server, epoch, sources in wanted])
         drops = {}
@@ -237,6 +239,7 @@ class Healing:
             self.orders.pulled,
             self.orders.scrub_order,
             volume.strategy,
+            self._stuck(volume),
         )
 
     def _server(self, record: ServerRecord, rows: Mapping[int, int], shares: Shares) -> ServerHealing:

@@ -27,6 +27,7 @@ class Task:
     done: bool = False
     missing: int = 0  # blocks, as last reported
     pulled: int = 0  # likewise
+    stuck: bool = False  # likewise
 
 
 Key = tuple[int, int]  # server, group
@@ -52,7 +53,8 @@ class OrderBook:
     def want(self, wanted: Iterable[tuple[int, int, int, frozenset[int]]]) -> None:
         """Set what is to be read now: (server, group, the group's epoch, sources), the most urgent first.
 
-        So many are given at once as the bounds allow; who was given stays so until it is done."""
+        So many are given at once as the bounds allow; who was given stays so until it is done. But those that are stuck
+        keep no other one waiting: they come last, each time anew."""
         tasks: dict[Key, Task] = {}
         busy: dict[int, int] = {}
         waiting: list[tuple[int, Task]] = []
@@ -62,23 +64,18 @@ class OrderBook:
             if task is None or (task.epoch, task.sources) != (epoch, sources):
                 task = Task(self._number(), epoch, sources, given=task is not None and task.given and not task.done)
             tasks[server, group] = task
+            task.given = task.given and not task.stuck
             if task.given and not task.done:
                 under_way += 1
                 busy[server] = busy.get(server, 0) + 1
             elif not task.given:
                 waiting.append((server, task))
-        for server, task in waiting:
+        for server, task in sorted(waiting, key=lambda item: item[1].stuck):
             if under_way < HEAL_GROUPS_MAX and busy.get(server, 0) < HEAL_GROUPS_PER_SERVER_MAX:
                 task.given = True
                 under_way += 1
                 busy[server] = busy.get(server, 0) + 1
         self.tasks = tasks
-
-    def put_off(self, server: int, group: int) -> None:
-        """A server does not get on with a group: the order waits for its turn anew, and keeps no other one waiting."""
-        task = self.tasks.get((server, group))
-        if task is not None and not task.done:
-            task.given = False
 
     def again(self, server: int, group: int) -> None:
         """What a server has read of a group is too old: have it read anew."""
@@ -124,6 +121,7 @@ class OrderBook:
                 task = self.tasks.get((server, report.group))
                 if task is not None and task.order == report.order:
                     task.done = task.done or report.complete
+                    task.stuck = report.stuck and not task.done
                     task.missing = 0 if task.done else report.missing
                     self.pulled += max(0, report.pulled - task.pulled)
                     task.pulled = report.pulled
@@ -136,6 +134,10 @@ class OrderBook:
             if task is not None and task.done and task.epoch == epoch:
                 found[server] = task.sources
         return found
+
+    def stuck(self) -> set[int]:
+        """The groups of which somebody cannot get, or cannot keep, all that he is to read."""
+        return {group for (_, group), task in self.tasks.items() if task.stuck}
 
     @property
     def scrub_order(self) -> int:

@@ -160,7 +160,7 @@ class Healing:
         return api.GroupReport(
             order.order, order.group, order.groups, order.pg_epoch, self._complete(job), state.missing,
             state.missing_bytes, state.pulled, digest.blocks, digest.stored_bytes, digest.digest, digest.touches,
-            state.failed,
+            state.failed, state.stuck,
         )
 
     def acknowledged(self, report: Union[api.GroupReport, api.DropReport]) -> None:

@@ -294,7 +294,7 @@ class Service:
         request: api.ListGroup = call.request
 
         def look() -> list[api.GroupBlock]:
-            found = self._store.group_blocks(request.group, request.groups, request.after, request.limit + 1)
+            found = self._store.group_listed(request.group, request.groups, request.after, request.limit + 1)
             return [api.GroupBlock(block, entry.epoch, entry.plain, entry.stored) for block, entry in found]
 
         found = await trio.to_thread.run_sync(look, limiter=self._fetching)
@@ -453,7 +453,8 @@ def _check_groups(groups: int, wanted: Sequence[int]) -> None:
 def digest_of(store: BlockStore, group: int, groups: int) -> api.GroupDigest:
     """Return what a store has of a group."""
     found = store.group_sum(group, groups)
-    return api.GroupDigest(group, found.blocks, found.stored_bytes, found.digest, found.touches)
+    doubtful = found.damaged if store.doubtful else 0
+    return api.GroupDigest(group, found.blocks, found.stored_bytes, found.digest, found.touches, doubtful)
 
 
 def _refused(call: Call, operations: Sequence[Operation]) -> bool:

@@ -5,10 +5,13 @@ CLOCK_BOOTTIME, and may change at any moment. This is what ``date --set`` and a 
 monotonic clock, which neither can move, is given another origin by a time namespace instead.
 
 At SIGUSR2 a program writes what each of its trio tasks waits for into the file FUSEFS_TEST_CLOCK.PID.
+
+While the file exists that FUSEFS_TEST_BAD_DISK names, pread(2) ends with EIO.
 """
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
 import signal
@@ -33,6 +36,17 @@ def _install(path: str) -> None:
     time.clock_gettime = lambda clock: clock_gettime_ns(clock) / 1e9
     time.time_ns = lambda: wall_ns() + int(_OFFSETS.unpack_from(shared)[0])
     time.time = lambda: time.time_ns() / 1e9
+
+
+def _spoil_reads(path: str) -> None:
+    read = os.pread
+
+    def pread(fd: int, length: int, offset: int, /) -> bytes:
+        if os.path.exists(path):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return read(fd, length, offset)
+
+    os.pread = pread
 
 
 def _frames(coroutine: Any) -> list[str]:
@@ -65,6 +79,8 @@ def _tasks(path: str) -> None:
     os.rename(path, path + ".tasks")
 
 
+if "FUSEFS_TEST_BAD_DISK" in os.environ:
+    _spoil_reads(os.environ["FUSEFS_TEST_BAD_DISK"])
 if "FUSEFS_TEST_CLOCK" in os.environ:
     _install(os.environ["FUSEFS_TEST_CLOCK"])
     signal.signal(signal.SIGUSR2, lambda *_: _tasks(f"{os.environ['FUSEFS_TEST_CLOCK']}.{os.getpid()}"))

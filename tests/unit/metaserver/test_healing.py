@@ -23,6 +23,7 @@ from metadata.state.command import CommandKind, Format, RegisterServer, SetServe
 from metadata.state.machine import Machine
 from metadata.store.engine_memory import MemoryEngine
 from node.wire.errors import FsError
+from node.wire.limits import HEAL_MOVES_MAX
 from storage.api import DropGroup, GroupDigest, GroupReport, ServerStatus, SyncGroup
 from tests.harness import LONG, seed
 
@@ -39,15 +40,15 @@ class FakeServer:
     blocks: set[Block] = field(default_factory=set)
     up: bool = True
     room: int = 1 << 20
+    unreadable: set[Block] = field(default_factory=set)
 
     @property
     def full(self) -> bool:
         return len(self.blocks) >= self.room
 
-    def take(self, blocks: set[Block]) -> bool:
-        """As many as fit; return whether all do."""
+    def take(self, blocks: set[Block]) -> None:
+        """As many as fit."""
         self.blocks.update(sorted(blocks - self.blocks)[: max(self.room - len(self.blocks), 0)])
-        return blocks <= self.blocks
 
 
 class World:
@@ -59,7 +60,6 @@ class World:
     ) -> None:
         """``place``: the host and the rack of a server."""
         self.block_bytes, self.place = block_bytes, place
-        self.strategy = WEIGHTED
         self.random = random_ or random.Random(1)
         self.engine = MemoryEngine()
         self.machine = Machine(self.engine)
@@ -99,6 +99,9 @@ class World:
         self.beat()
         return number
 
+    def choose(self, strategy: str) -> None:
+        self.apply(CommandKind.SET_TABLE, SetTable(self.machine.pg_epoch, (), strategy=strategy))
+
     def wipe(self, number: int) -> int:
         """The disk of a server is gone; the process comes back with a new one."""
         address = self.servers.pop(number).address
@@ -119,7 +122,7 @@ class World:
     @property
     def volume(self) -> Volume:
         machine = self.machine
-        return Volume(self.replicas, self.strategy, machine.pg_epoch, machine.groups, machine.servers())
+        return Volume(self.replicas, machine.strategy or WEIGHTED, machine.pg_epoch, machine.groups, machine.servers())
 
     @property
     def view(self) -> View:
@@ -176,14 +179,14 @@ class World:
                 server.blocks = {block for block in server.blocks if block[0] != order.group}
             elif isinstance(order, SyncGroup) and self.random.random() < 0.8:
                 sources = [self.servers.get(source) for source in order.sources]
-                complete = True
-                for source in sources:
-                    if source is None or not source.up:
-                        complete = False
-                    else:
-                        complete &= server.take({block for block in source.blocks if block[0] == order.group})
+                living = [source for source in sources if source is not None and source.up]
+                listed = [{block for block in source.blocks if block[0] == order.group} for source in living]
+                for source, blocks in zip(living, listed):
+                    server.take(blocks - source.unreadable)
+                answered, whole = len(living) == len(sources), all(map(server.blocks.issuperset, listed))
                 reports.append(GroupReport(
-                    order.order, order.group, order.groups, order.pg_epoch, complete, 0, 0, 0, 0, 0, b"", 0
+                    order.order, order.group, order.groups, order.pg_epoch, answered and whole, 0, 0, 0, 0, 0, b"", 0,
+                    stuck=answered and not whole,
                 ))
         self.healing.orders.reported(number, reports)
 
@@ -435,7 +438,8 @@ def test_lives_in_which_disks_run_full() -> None:
 def _live_cramped(rng: random.Random) -> None:
     """No last copy is dropped; rows come to rest; and once there are servers with room, all has its copies."""
     replicas = rng.choice((1, 2, 3, 3))
-    world = World(replicas + rng.randrange(4), replicas, rng, rng.choice((1, GIB >> 10)))
+    world = World(replicas + rng.randrange(4), replicas, rng, rng.choice((1, GIB >> 10)), _places(rng))
+    world.choose(rng.choice(sorted(STRATEGIES)))
     for server in world.servers.values():
         server.room = rng.randint(100, 400)
     for _ in range(12):
@@ -481,6 +485,23 @@ def test_a_drained_server_empties_while_writes_go_on() -> None:
     assert world.state(3) == "out"
 
 
+def test_a_drain_saves_all_that_a_bad_disk_still_reads() -> None:
+    world = World(2, 1)
+    world.write(600)
+    bad, good = world.servers.values()
+    bad.unreadable = set({block[0]: block for block in bad.blocks}.values())  # one of each group
+    _ask_for(world, "drain", 1)
+    for _ in range(40):
+        world.step()
+    assert world.committed - good.blocks == bad.unreadable <= bad.blocks
+    told = world.healing.progress(world.volume, world.view, [], world.machine.servers())
+    assert told.stuck == told.changing == len(bad.unreadable) > HEAL_MOVES_MAX
+    bad.unreadable.clear()
+    world.settle()
+    world.check()
+    assert world.state(1) == "out"
+
+
 def test_nobody_is_drained_whose_data_find_no_room() -> None:
     world = World(3, 1)
     volume, fleet = world.volume, world.fleet
@@ -512,7 +533,7 @@ def test_a_new_server_gets_its_share_while_writes_go_on() -> None:
 @pytest.mark.parametrize("strategy", sorted(STRATEGIES))
 def test_copies_come_apart_again_when_a_host_is_back(strategy: str) -> None:
     world = World(6, 3, place=lambda number: (f"h{number % 3}", ""))
-    world.strategy = strategy
+    world.choose(strategy)
     world.write(300)
     world.settle()
     for up in (False, True):
@@ -540,13 +561,17 @@ def test_lives_in_racks_and_hosts_of_any_size() -> None:
         _live_in_domains(random.Random(number))
 
 
+def _places(rng: random.Random) -> Callable[[int], tuple[str, str]]:
+    hosts, racks = rng.randint(2, 5), rng.randint(1, 3)
+    return [(f"h{host}", f"r{host % racks}") for host in rng.choices(range(hosts), k=30)].__getitem__
+
+
 def _live_in_domains(rng: random.Random) -> None:
-    replicas, hosts, racks = rng.choice((2, 3, 3, 4)), rng.randint(2, 5), rng.randint(1, 3)
-    places = [(f"h{host}", f"r{host % racks}") for host in rng.choices(range(hosts), k=20)]
-    world = World(replicas + rng.randrange(4), replicas, rng, rng.choice((1, GIB >> 12)), places.__getitem__)
+    replicas = rng.choice((2, 3, 3, 4))
+    world = World(replicas + rng.randrange(4), replicas, rng, rng.choice((1, GIB >> 12)), _places(rng))
     world.write(200)
     for _ in range(4):
-        world.strategy = rng.choice((world.strategy, *sorted(STRATEGIES)))
+        world.choose(rng.choice((world.volume.strategy, *sorted(STRATEGIES))))
         if rng.random() < 0.5:
             world.add(capacity_bytes=rng.choice((GIB, 5 * GIB)))
         else:

@@ -8,8 +8,7 @@ import pytest
 
 from metadata.balance import slots
 from metadata.placement import choose
-from metadata.server.healing import Volume
-from metadata.state.command import CommandKind, SetServerState, SetTable
+from metadata.state.command import CommandKind, SetServerState
 from storage.api import GroupDigest
 from tests.harness import seed
 from tests.unit.metaserver.test_healing import World
@@ -18,22 +17,16 @@ MIB = 1 << 20
 
 
 class Store(World):
-    """A world that knows its volume's strategy, and in which groups are of different sizes."""
+    """A world in which groups are of different sizes."""
 
     def __init__(self, servers: int, replicas: int, weights: tuple[float, ...] = (), *, skew: bool = False) -> None:
         self.skew = skew
-        super().__init__(servers, replicas, random.Random(seed("strategies")))
+        super().__init__(servers, replicas, random.Random(seed("strategies")), MIB)
         for server, weight in enumerate(weights, 1):
             self.weigh(server, weight)
 
     def weigh(self, server: int, weight: float) -> None:
         self.apply(CommandKind.SET_SERVER_STATE, SetServerState(server, "serving", weight))
-
-    @property
-    def volume(self) -> Volume:
-        machine = self.machine
-        strategy = machine.strategy or "weighted"
-        return Volume(self.replicas, strategy, machine.pg_epoch, machine.groups, machine.servers())
 
     def bytes_of(self, group: int, blocks: int) -> int:
         """Groups from a third of the usual size to three times that."""
@@ -42,9 +35,6 @@ class Store(World):
     def digest(self, number: int, group: int) -> GroupDigest:
         found = super().digest(number, group)
         return GroupDigest(group, found.blocks, self.bytes_of(group, found.blocks), found.digest, found.touches)
-
-    def choose(self, strategy: str) -> None:
-        self.apply(CommandKind.SET_TABLE, SetTable(self.machine.pg_epoch, (), strategy=strategy))
 
     def load(self) -> None:
         """A hundred blocks at most in each group, and all that they are short of."""

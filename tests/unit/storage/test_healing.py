@@ -11,10 +11,12 @@ import trio
 import trio.testing
 
 from node.wire.errors import Code, FsError
+from node.wire.limits import SYNC_PAUSE_S_MIN
 from storage import api
 from storage.entry import Entry, State
 from storage.order import group_of
 from storage.records import Kind
+from storage.scrubbing import Scrubber
 from storage.segments import segment_name
 from storage.server.pacer import Pacer
 from storage.store import Operation
@@ -334,3 +336,47 @@ async def test_the_rate_is_kept(autojump_clock: trio.testing.MockClock) -> None:
         for _ in range(4):
             nursery.start_soon(work, [500] * 5)
     assert 9.4 <= trio.current_time() - started <= 10.1, "10,000 bytes, the last of them paid in advance"
+
+
+async def _told(server: ChunkServer, condition: Callable[[api.GroupReport], bool]) -> None:
+    await until(lambda: any(isinstance(one, api.GroupReport) and condition(one) for one in server.reports()))
+
+
+def _read_again(server: ChunkServer) -> None:
+    scrubber = Scrubber(server.store, clock=lambda: 0.0)  # no pass is due
+    while scrubber.step():
+        pass
+
+
+@pytest.mark.parametrize("others_are_there", [False, True])
+async def test_a_group_is_not_complete_without_what_its_source_cannot_read(others_are_there: bool) -> None:
+    """The source would leave and drop them: a loose cable during a drain would cost the only copies."""
+    datas = [plain(seed) for seed in range(20)]
+    names = [api.name_block(data) for data in datas]
+    async with chunk_servers(2) as (one, two):
+        await fill(one, datas)
+        one.disk.broken_reads = True
+        if others_are_there:  # so that the digests are the same
+            await fill(two, datas[5:])
+            await get(one.client, *map(api.BlockRange, names[:5]))
+        two.healing.take(api.SyncGroup(1, 0, 1, 5, (1,)))
+        await _told(two, lambda report: report.stuck)
+        _read_again(one)
+        await trio.sleep(2 * SYNC_PAUSE_S_MIN)
+        assert not two.finished
+        one.disk.broken_reads = False
+        _read_again(one)
+        await _told(two, lambda report: report.complete and not report.stuck)
+        assert await get(two.client, *map(api.BlockRange, names)) == datas
+
+
+async def test_what_was_read_twice_and_is_bad_holds_nothing_up() -> None:
+    datas = [plain(seed) for seed in range(20)]
+    async with chunk_servers(2) as (one, two):
+        await fill(one, datas)
+        flip(one, api.name_block(datas[0]))
+        two.healing.take(api.SyncGroup(1, 0, 1, 5, (1,)))
+        await _told(two, lambda report: report.stuck)
+        _read_again(one)
+        await _told(two, lambda report: report.complete)
+        assert two.store.block_count == len(datas) - 1

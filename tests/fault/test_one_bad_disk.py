@@ -1,8 +1,9 @@
-"""One chunk server runs out of room while the others have plenty: they take its groups, and writes go on."""
+"""The disk of one chunk server runs full, or does not read, while the others are well: they take its groups."""
 
 from __future__ import annotations
 
 import errno
+import json
 import os
 from collections.abc import Iterator
 from contextlib import suppress
@@ -12,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from tests.fault.healing_worker import read_anew
+from tests.fault.hosts import CLOCKWORK
 from tests.fault.test_healing import FAST, PATIENCE_S, healed, restart, servers
-from tests.harness import FUSEFS, Cluster, cluster, need_fuse, run, wait_for
+from tests.harness import FUSEFS, LONG, Cluster, cluster, need_fuse, run, wait_for
 
 FILE_BYTES = 3 << 19
 
@@ -94,4 +96,32 @@ def test_a_strategy_that_gives_a_small_server_too_much(small_disk: Path, tmp_pat
         files.write(30)
         print(f"{files.refused} files were refused meanwhile")
         healed(made)
+        files.check()
+
+
+@pytest.mark.timeout(900)
+def test_a_drain_waits_for_the_only_copies(tmp_path: Path) -> None:
+    need_fuse()
+    with cluster(tmp_path / "cluster", FAST, servers=2, replicas=1, capacity="1GiB") as made:
+        loose = tmp_path / "cable"
+        made.kill(made.server_pids()["storage-1"])
+        environment = {**os.environ, "FUSEFS_TEST_BAD_DISK": str(loose), "PYTHONPATH": str(CLOCKWORK)}
+        run(FUSEFS, "up", made.directory, "--only", "storage-1", "--detach", env=environment)
+        files = Files(made.mount(tmp_path / "mnt"))
+        files.write(10)
+        loose.touch()
+        run(FUSEFS, "server", "drain", made.config, "storage-1", "--no-wait")
+
+        def stuck() -> bool:
+            told = json.loads(run(FUSEFS, "server", "list", made.config, "--json").stdout)
+            return bool(0 < told["stuck_groups"] == told["changing_groups"] == servers(made)["storage-1"]["groups"])
+
+        wait_for(stuck, PATIENCE_S, "all groups to move that can")
+        if LONG:
+            done = run(FUSEFS, "server", "drain", made.config, "storage-1", check=False)
+            assert done.returncode == 3 and "blocks are unreadable" in done.stderr, done
+            print(done.stderr, run(FUSEFS, "server", "list", made.config).stdout)
+        loose.unlink()
+        run(FUSEFS, "server", "drain", made.config, "storage-1", timeout_s=PATIENCE_S)
+        run(FUSEFS, "server", "remove", made.config, "storage-1")
         files.check()
