@@ -43,14 +43,14 @@ def about_server(command: Callable[..., Any]) -> Callable[..., Any]:
 @server.command("add")
 @click.option("--address", metavar="HOST:PORT", help="Where it serves (tcp).")
 @click.option("--capacity", callback=as_size, metavar="SIZE", help="What it may store. Default: as the last one.")
-@click.option("--host", default="", help="Failure domain: copies go to different hosts. Default: by address.")
-@click.option("--rack", default="", help="Failure domain: and to different racks.")
-@click.option("--weight", type=click.FloatRange(min=0, min_open=True), default=1.0,
-              help="Its share beside others of its size.")
+@click.option("--host", help="Failure domain: copies go to different hosts. Default: by address.")
+@click.option("--rack", help="Failure domain: and to different racks.")
+@click.option("--weight", type=click.FloatRange(min=0, min_open=True),
+              help="Its share beside others of its size. Default: 1.")
 @about_server
 def add(
     context: click.Context, cluster: str, name: str, key: Path | None, address: str | None, capacity: int | None,
-    host: str, rack: str, weight: float,
+    host: str | None, rack: str | None, weight: float | None,
 ) -> None:
     """Add chunk server NAME to the configuration, and make its key. Once it runs it takes its share of the data.
 
@@ -61,13 +61,16 @@ def add(
     path, config, output = _open(context, cluster)
     layout = layout_of(path.parent)
     known = [entry for entry in config.servers if entry.name == name]
+    flags = {"capacity_bytes": capacity or None, "host": host, "rack": rack, "weight": weight}
+    given: dict[str, Any] = {field: value for field, value in flags.items() if value is not None}
     if known:
+        if msgspec.structs.replace(known[0], **given) != known[0] or not known[0].address.endswith(address or ""):
+            raise UsageError(f"{name} is configured otherwise: change that in {path}, and start it again")
         _again(config, path, key, name)
     else:
         entry = _place(layout, config, name, address)
-        size = capacity or (config.servers[-1].capacity_bytes if config.servers else 0)
-        entry = msgspec.structs.replace(entry, capacity_bytes=size, host=host, rack=rack, weight=weight)
-        known = [entry]
+        given.setdefault("capacity_bytes", config.servers[-1].capacity_bytes if config.servers else 0)
+        known = [msgspec.structs.replace(entry, **given)]
     introduced = config.transport != "tcp" or _introduce(config, path, key, known[0])
     if known[0] not in config.servers and introduced and (config.transport == "tcp" or layout.living()):
         _again(config, path, key, name, new=True)  # it may have been drained and removed, and have its directory still

@@ -256,27 +256,22 @@ class Leader:
                 self._propose(("register", other.uuid), CommandKind.REGISTER_SERVER, there)
 
     def _registration(self, status: ServerStatus, record: Optional[ServerRecord]) -> RegisterServer:
-        public_key = ""
+        """Weight and failure domains are as the server says: this member may have read its cluster.toml long ago."""
         configured = [server for server in self._config.servers if server.name == status.name]
         configured += [server for server in self._config.servers if server.address == status.address]
+        name, public_key = status.name or status.address, ""
         if configured:
-            server = configured[0]
-            name, weight, public_key = server.name, server.weight, server.public_key
-            host, rack = server.host or status.host, server.rack or status.rack
-        else:
-            name, weight, host, rack = status.name or status.address, status.weight, status.host, status.rack
-        host = host or machine_of(status.address)
-        if record is not None:
-            weight = record.weight  # an operator may have changed it since
+            name, public_key = configured[0].name, configured[0].public_key
         state = "joining" if self._machine.table else "serving"  # of a new one
         if not public_key:
             wanted = name, status.address
             public_key = next((k.public_key for k in self._machine.introduced if (k.name, k.address) == wanted), "")
         if not public_key and record is not None:
             public_key = record.public_key  # it moved: the key came with its store
-        capacity_bytes = status.capacity_bytes
+        host = status.host or machine_of(status.address)
         return RegisterServer(
-            status.uuid, name, status.address, host, rack, weight, capacity_bytes, state, public_key
+            status.uuid, name, status.address, host, status.rack, status.weight, status.capacity_bytes, state,
+            public_key,
         )
 
     def _registered(self, call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
@@ -417,6 +412,7 @@ def _same(record: ServerRecord, wanted: RegisterServer) -> bool:
         and record.name == wanted.name
         and record.host == wanted.host
         and record.rack == wanted.rack
+        and record.weight == wanted.weight
         and (record.public_key == wanted.public_key or not wanted.public_key)
         and abs(record.capacity_bytes - wanted.capacity_bytes) <= record.capacity_bytes // CAPACITY_GRAIN
     )

@@ -8,8 +8,11 @@ import shutil
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from node.host.cluster import load_cluster
+from fusefs.cli.layout import layout_of
+from fusefs.cli.rewriting import relative
+from node.host.cluster import load_cluster, save_cluster
 from tests.harness import FUSEFS, Cluster, run, wait_for
 
 
@@ -56,6 +59,22 @@ def test_a_server_that_is_added_is_written_down_beside_the_others(cluster: Clust
     added = after.server("storage-2")
     assert (added.weight, added.rack, added.capacity_bytes) == (2.0, "r2", before.servers[-1].capacity_bytes)
     assert str(cluster.directory) not in cluster.config.read_text()
+    assert "configured otherwise" in refused("server", "add", cluster.config, "storage-2", "--weight", "3", code=2)
+
+
+def test_weight_and_domains_that_are_changed_count_when_the_server_starts_again(cluster: Cluster) -> None:
+    cluster.up()
+    config = load_cluster(cluster.config)
+    changed = replace(config, servers=(replace(config.servers[0], weight=2.5, host="h", rack="r"),))
+    save_cluster(cluster.config, relative(layout_of(cluster.directory), changed))
+    cluster.kill(cluster.server_pids()["storage-1"])
+    cluster.start("storage-1")
+
+    def counts() -> bool:
+        (row,) = json.loads(run(FUSEFS, "server", "list", cluster.config, "--json").stdout)["servers"]
+        return (row["weight"], row["host"], row["rack"]) == (2.5, "h", "r")
+
+    wait_for(counts, 30, "the leader to hear of it")
 
 
 def state(cluster: Cluster, name: str) -> tuple[str, bool]:
