@@ -185,10 +185,15 @@ class Healing:
                 nursery.start_soon(self._work, key, free)
 
     async def _work(self, key: Key, free: trio.Semaphore) -> None:
-        job = self._jobs[key]
+        job = self._jobs.get(key)
         try:
+            if job is None:  # it was in the queue twice
+                return
             if isinstance(job, _Drop):
                 await self._drop(key, job)
+            elif self._table.withdrawn(job.order.group, job.order.groups, job.order.pg_epoch):
+                del self._jobs[key]  # nobody takes an order back, and this one may have waited for room
+                self._told.pop(key, None)
             else:
                 await self._make_complete(key, job)
         finally:

@@ -81,6 +81,13 @@ class KnownTable:
             return table.reached == (0, 0) and self._told <= pg_epoch
         return groups == len(table) and self.server not in table.rows[group].servers
 
+    def withdrawn(self, group: int, groups: int, pg_epoch: int) -> bool:
+        """Whether a group's row has changed since ``pg_epoch``, and this server leaves it or has left."""
+        if groups != len(self.table) or not self.server:
+            return False
+        row = self.table.rows[group]
+        return row.changed > pg_epoch and (self.server not in row.servers or self.server in row.leaving)
+
     async def wait_changed(self) -> None:
         """Return when a difference was taken."""
         await self._changed.wait()

@@ -20,6 +20,7 @@ from storage.scrubbing import Scrubber
 from storage.segments import segment_name
 from storage.server.pacer import Pacer
 from storage.store import Operation
+from storage.table import GroupRow, TableDifference, place_of
 from tests.unit.storage.cluster import ChunkServer, chunk_servers
 from tests.unit.storage.stores import open_store, plain
 from tests.unit.storage.test_service import get, send
@@ -380,3 +381,17 @@ async def test_what_was_read_twice_and_is_bad_holds_nothing_up() -> None:
         _read_again(one)
         await _told(two, lambda report: report.complete)
         assert two.store.block_count == len(datas) - 1
+
+
+@pytest.mark.parametrize("row", [GroupRow(0, 6, (1,)), GroupRow(0, 6, (1, 2), (), (2,))], ids=["gone", "leaving"])
+async def test_who_was_withdrawn_does_not_go_on_when_it_has_room_again(row: GroupRow) -> None:
+    """It would run full of a group that is not its own."""
+    async with chunk_servers(2) as (one, two):
+        await fill(one, [plain(seed) for seed in range(5)])
+        two.store.options.capacity_bytes = 1
+        two.healing.take(api.SyncGroup(1, 0, 1, 5, (1,)))
+        await _told(two, lambda report: report.stuck)
+        two.table.take(TableDifference((0, 0), place_of(6), 6, 1, (row,)))
+        two.store.options.capacity_bytes = 0
+        await until(lambda: not two.healing.statistics()["orders"])
+        assert not two.store.block_count
