@@ -79,7 +79,7 @@ class Chunk(RealStore):
             found = [digest_of(self.real, group, request.groups) for group in request.wanted]
             return storage.GroupDigestsReply(tuple(found)), []
         if isinstance(request, storage.ListGroup):
-            listed = self.real.group_blocks(request.group, request.groups, request.after, request.limit + 1)
+            listed = self.real.group_listed(request.group, request.groups, request.after, request.limit + 1)
             blocks = [storage.GroupBlock(block, entry.epoch, entry.plain, entry.stored) for block, entry in listed]
             return storage.GroupBlocks(tuple(blocks[: request.limit]), len(blocks) > request.limit), []
         return super().get(request)
@@ -172,7 +172,7 @@ class HealingWorld(GcWorld):
         if isinstance(request, api.GetClusterMap):
             rows = [
                 api.TableRow(number, group.servers, group.filling, group.leaving)
-                for number, group in enumerate(self.machine.groups) if group.filling or group.leaving
+                for number, group in enumerate(self.machine.groups) if group.changing
             ]  # fmt: skip
             machine = self.machine
             return api.ClusterMap(
@@ -303,7 +303,7 @@ class HealingWorld(GcWorld):
     def calm(self) -> bool:
         """Whether everything is as it shall be, as the leader sees it."""
         groups, healing = self.machine.groups, self.healer.healing
-        changing = any(group.filling or group.leaving or self.lost(group.servers) for group in groups)
+        changing = any(group.changing or self.lost(group.servers) for group in groups)
         short = healing.under_replicated(self.healer.volume, self.view)
         return not changing and not short and not healing.orders.under_way()
 
