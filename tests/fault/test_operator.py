@@ -1,5 +1,6 @@
 """A bad week of an operator's, in any order, while two mounts write: servers and members come, go and die, also in the
-middle of a move; disks are wiped, put back as they once were, or turn up again; catalogs, segments and states go.
+middle of a move; disks are wiped, put back as they once were, turn up again or get too small; catalogs, segments and
+states go.
 
 What destroys a copy waits until all copies are there. No call of the writers fails, and nothing is lost."""
 
@@ -13,8 +14,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from node.host.cluster import load_cluster
+from fusefs.cli.layout import layout_of
+from fusefs.cli.rewriting import relative
+from node.host.cluster import ClusterConfig, load_cluster, save_cluster
+from node.wire.limits import BLOCK_BYTES_MAX
 from tests.fault.test_healing import FAST, PATIENCE_S, Load, servers
 from tests.harness import FUSEFS, LONG, Cluster, cluster, need_fuse, run, seed, wait_for
 
@@ -30,7 +35,7 @@ class Operator:
     def week(self) -> None:
         kinds: list[Callable[[], object]] = [
             self.add_server, self.drain, self.wipe, self.put_back, self.lose_catalog, self.lose_segment, self.restart,
-            self.add_member, self.remove_member, self.replace_member, self.lose_state,
+            self.add_member, self.remove_member, self.replace_member, self.lose_state, self.squeeze,
         ]  # fmt: skip
         kinds = [self.die_in_a_move, self.die_in_a_move, *self.rng.sample(kinds, 5)]
         for _ in range(STEPS):
@@ -95,6 +100,25 @@ class Operator:
         name = self.kill(self.servers())
         self.load.progress()
         self.do("server", "remove", name, "--lost")
+
+    def squeeze(self) -> None:
+        """A server may store half of what it has. Writers do without it until it has room, so only of three copies."""
+        if self.replicas < 3:
+            return
+        if len(self.servers()) == self.replicas:
+            self.add_server()
+            self.whole()
+        name, config = self.kill(self.servers()), load_cluster(self.cluster.config)
+        capacity_bytes = max(servers(self.cluster)[name]["used_bytes"] // 2, 4 * BLOCK_BYTES_MAX)
+        less = [replace(one, capacity_bytes=capacity_bytes) if one.name == name else one for one in config.servers]
+        self.configure(name, replace(config, servers=tuple(less)))
+        self.load.progress()
+        self.whole()
+        self.configure(self.kill([name]), config)
+
+    def configure(self, name: str, config: ClusterConfig) -> None:
+        save_cluster(self.cluster.config, relative(layout_of(self.cluster.directory), config))
+        self.cluster.start(name)
 
     def damage(self, harm: Callable[[Path], object]) -> None:
         name = self.kill(self.servers())
