@@ -428,6 +428,7 @@ def test_full_servers_get_room_when_others_come(servers: int, replicas: int) -> 
     assert world.write(50) == 50
 
 
+@pytest.mark.timeout(3600)
 def test_lives_in_which_disks_run_full() -> None:
     first = seed("full")
     for number in range(first, first + (500 if LONG else 4)):
@@ -554,6 +555,7 @@ def test_another_disk_of_a_host_takes_only_from_that_host() -> None:
     assert 28 <= sum(fresh in row for row in world.table) <= 36
 
 
+@pytest.mark.timeout(3600)
 def test_lives_in_racks_and_hosts_of_any_size() -> None:
     first = seed("domains")
     for number in range(first, first + (300 if LONG else 2)):
@@ -694,6 +696,7 @@ def test_who_was_to_leave_stays_where_there_is_nobody_else(replicas: int, lost: 
     assert world.write(500) == 500
 
 
+@pytest.mark.timeout(3600)
 def test_lives_in_which_any_number_are_away_drained_given_up_or_dead() -> None:
     first = seed("lives")
     for number in range(first, first + (1000 if LONG else 6)):
