@@ -11,7 +11,18 @@ from typing import Optional
 import msgspec
 
 from metadata import acl, lockset
-from metadata.garbage import CollectGarbage, FindReferences, GarbageReply, ListReferences, References
+from metadata.garbage import (
+    CollectGarbage,
+    ExtentsOfFiles,
+    FindNames,
+    FindReferences,
+    FoundNames,
+    GarbageReply,
+    ListExtents,
+    ListReferences,
+    Named,
+    References,
+)
 from metadata.lockset import Held, LockRow
 from metadata.operations import (
     ATTR_ACCESS_ACL,
@@ -96,7 +107,7 @@ __all__ = [  # what the outside may use
     "SessionStatus", "StatusReply", "ChangeMembers", "ChangeMembersReply", "ChangeServer", "CollectGarbage",
     "FindReferences", "ListReferences", "References", "GetHealing", "HealingReply", "ServerHealing", "SetStrategy",
     "StartScrub", "GarbageReply", "CATALOGUE", "Heartbeat", "HeartbeatReply", "MemberAddress", "changed", "named",
-    "shown", "told",
+    "shown", "told", "ListExtents", "ExtentsOfFiles", "FindNames", "FoundNames", "Named",
 ]  # fmt: skip
 
 
@@ -508,5 +519,7 @@ CATALOGUE = Catalogue(
         Method(0x233, SetStrategy, HealingReply),
         Method(0x221, ListReferences, References),
         Method(0x222, FindReferences, References),
+        Method(0x223, ListExtents, ExtentsOfFiles),
+        Method(0x224, FindNames, FoundNames),
     ],
 )

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import msgspec
 
+from metadata.operations import Extent
+
 
 class CollectGarbage(msgspec.Struct, frozen=True, array_like=True):
     """Ask the leader about its garbage collector; with ``advance`` it takes a round first, which moves the epoch where
@@ -52,3 +54,38 @@ class References(msgspec.Struct, frozen=True, array_like=True):
     more: bool
     gc_epoch: int
     logged: tuple[bytes, ...] = ()
+
+
+class ListExtents(msgspec.Struct, frozen=True, array_like=True):
+    """List the extents of all files; for auditors. ``after``: empty at first, then that of the last reply."""
+
+    after: bytes = b""
+
+
+class ExtentsOfFiles(msgspec.Struct, frozen=True, array_like=True):
+    """(inode, extents); those of one file come in order, perhaps in several parts. A page may be empty; it is the last
+    one where ``after`` is. What is written meanwhile may lack."""
+
+    files: tuple[tuple[int, tuple[Extent, ...]], ...]
+    after: bytes
+
+
+class FindNames(msgspec.Struct, frozen=True, array_like=True):
+    """Ask what these inodes are called, INVENTORY_ROWS_MAX at most; for auditors."""
+
+    inos: tuple[int, ...]
+
+
+class Named(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One of the ``links`` names of an inode."""
+
+    ino: int
+    parent: int
+    name: bytes
+    links: int
+
+
+class FoundNames(msgspec.Struct, frozen=True, array_like=True):
+    """Of those that have a name."""
+
+    names: tuple[Named, ...]

@@ -14,10 +14,11 @@ import click
 import msgspec
 import trio
 
+from fusefs.cli.casualties import Casualty, casualties_of
 from fusefs.cli.layout import config_path_of
 from fusefs.cli.leading import Ask, asking_leader
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
-from fusefs.cli.output import Progress, count
+from fusefs.cli.output import Output, Progress, count
 from metadata.api import ClusterMap, FindReferences, GetClusterMap, ListReferences, References, ServerRecord
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.exitcodes import Exit
@@ -45,6 +46,7 @@ class Audit:
     lost: list[bytes] = field(default_factory=list)  # referenced, and nowhere
     short: list[bytes] = field(default_factory=list)  # referenced, on fewer servers than its group has
     unreferenced: list[bytes] = field(default_factory=list)  # stored, old, and the volume does not know it
+    files: list[Casualty] = field(default_factory=list)  # that use what is lost
 
     @property
     def clean(self) -> bool:
@@ -59,22 +61,32 @@ class Audit:
 def fsck(context: click.Context, cluster: str, key: Path | None) -> None:
     """Compare what the files of CLUSTER reference with what its chunk servers store. Reads names, no data.
 
+    Files that have lost data are named. Damage is known once a program or `fusefs scrub` has read it.
+
     Exit code 3 when something is missing or left over. All chunk servers must answer.
     """
     path = config_path_of(cluster)
     config = load_cluster(path)
     with Progress("comparing blocks"):
         audit = trio.run(run_audit, config, client_keys(config, path, key))
-    output = output_of(context)
+    _print(output_of(context), audit)
+    context.exit(Exit.OK if audit.clean else Exit.FINDINGS)
+
+
+def _print(output: Output, audit: Audit) -> None:
     found = {"lost": audit.lost, "short": audit.short, "unreferenced": audit.unreferenced}
     names = {what: [block.hex() for block in blocks] for what, blocks in found.items()}
-    output.document({"clean": audit.clean, "blocks": audit.blocks, "copies": audit.copies, **names})
+    files = [file.document() for file in audit.files]
+    output.document({"clean": audit.clean, "blocks": audit.blocks, "copies": audit.copies, **names, "files": files})
     output.line(f"{count(audit.blocks, 'block')} referenced, {audit.copies} copies stored")
     for what, blocks in names.items():
         if blocks:
             more = f" and {len(blocks) - SHOWN_MAX} more" if len(blocks) > SHOWN_MAX else ""
             output.line(f"{what}: {', '.join(blocks[:SHOWN_MAX])}{more}")
-    context.exit(Exit.OK if audit.clean else Exit.FINDINGS)
+    if audit.files:
+        output.line(f"{count(len(audit.files), 'file')} cannot be read whole:")
+    for file in audit.files:
+        output.line(f"  {file.line()}")
 
 
 async def run_audit(config: ClusterConfig, keys: CurveKeys | None) -> Audit:
@@ -90,6 +102,7 @@ async def run_audit(config: ClusterConfig, keys: CurveKeys | None) -> Audit:
                 await nursery.start(connection.run)
                 servers[record.server] = _asking(connection)
         audit = await compare(cluster, ask, servers)
+        audit.files = await casualties_of(audit.lost, ask, CALL_TIMEOUT_S)
         nursery.cancel_scope.cancel()
     return audit
 
@@ -127,7 +140,8 @@ async def compare(cluster: ClusterMap, ask: Ask, servers: dict[int, AskServer]) 
         while more:
             listed: ListBlocksReply = await one(ListBlocks(after, PAGE_BLOCKS))
             page = await ask(FindReferences(tuple(block.block for block in listed.blocks)), CALL_TIMEOUT_S)
-            unknown = {block.block: block for block in listed.blocks if block.block not in dict(page.blocks)}
+            known = dict(page.blocks)
+            unknown = {block.block: block for block in listed.blocks if block.block not in known}
             audit.copies += sum(block.state == LIVE for block in unknown.values())
             doubtful += _judge(cluster, References((), False, page.gc_epoch), {server: unknown}, Audit())
             more, after = listed.more, listed.blocks[-1].block if listed.blocks else after

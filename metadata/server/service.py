@@ -23,7 +23,15 @@ from metadata.state.command import CommandKind, encode_command
 from metadata.state.machine import Machine, Outcome
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
-from node.wire.limits import METADATA_WAITING_MAX, READ_QUERIES_MAX, RECLAIM_BLOCKS_MAX, SESSION_LEASE_S, SUBMIT_OPS_MAX
+from node.wire.limits import (
+    INVENTORY_PLACE_BYTES_MAX,
+    INVENTORY_ROWS_MAX,
+    METADATA_WAITING_MAX,
+    READ_QUERIES_MAX,
+    RECLAIM_BLOCKS_MAX,
+    SESSION_LEASE_S,
+    SUBMIT_OPS_MAX,
+)
 from node.wire.types import BLOCK_ID_BYTES
 from storage.api import Heartbeat
 
@@ -77,6 +85,8 @@ class Service:
             api.ChangeServer: healing or self.misdirected,
             api.SetStrategy: healing or self.misdirected,
             api.FindReferences: self.find_references,
+            api.ListExtents: self.list_extents,
+            api.FindNames: self.find_names,
         }
         assert self._handlers.keys() == api.CATALOGUE.by_request.keys()
 
@@ -293,6 +303,18 @@ class Service:
     def _answer_found_references(self, call: Call) -> None:
         request: api.FindReferences = call.request
         call.reply(self._references(self.machine.blocks_among(request.blocks), False))
+
+    def list_extents(self, call: Call) -> None:
+        request: api.ListExtents = call.request
+        if len(request.after) > INVENTORY_PLACE_BYTES_MAX:
+            raise FsError(Code.INVALID, f"a place of {len(request.after)} bytes")
+        self._read(call, lambda call: call.reply(self.machine.inventory.extents(request.after)))
+
+    def find_names(self, call: Call) -> None:
+        request: api.FindNames = call.request
+        if len(request.inos) > INVENTORY_ROWS_MAX:
+            raise FsError(Code.INVALID, f"the names of {len(request.inos)} inodes")
+        self._read(call, lambda call: call.reply(api.FoundNames(self.machine.inventory.names(request.inos))))
 
     # --- chunk servers, commands -----------------------------------------------------------------------------
 

@@ -19,7 +19,8 @@ What it promises, and who tests it:
 
 Where things are: ``keys`` and ``records`` are the schema; ``command`` is the entry; ``machine`` dispatches to ``root``
 (sessions, chunk servers, placement, epochs) and ``shard`` (inodes), whose concerns are ``names``, ``files`` over
-``data`` over ``extents`` and ``blocks``, ``attributes``, ``inodes``, ``sessions``, ``reclaim``; ``query`` reads.
+``data`` over ``extents`` and ``blocks``, ``attributes``, ``inodes``, ``sessions``, ``reclaim``; ``query`` reads for
+mounts, ``inventory`` for auditors.
 
 Known costs: a removal writes one orphan row for each live session; reading a range out of which very many chunks were
 just cut steps over their rows until they are reclaimed (about 1 us each).

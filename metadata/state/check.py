@@ -225,8 +225,7 @@ class Auditor:
         counts: Counter[int] = Counter()
         stored: Counter[int] = Counter()
         for key, value in self._rows(keys.EXTENTS):
-            ino, generation = keys.first(key), int.from_bytes(key[9:13], "big")
-            chunk, row = keys.NUMBER.unpack_from(key, keys.EXTENTS_CHUNK_AT)[0], decode_row(value)
+            (ino, generation, chunk), row = keys.parse_extents(key), decode_row(value)
             where = f"inode {ino} generation {generation}: row {chunk}"
             self._check_extents(where, row.extents)
             if not row.extents or any(extent.offset // CHUNK != chunk for extent in row.extents):

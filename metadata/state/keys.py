@@ -93,7 +93,7 @@ JOB_SESSION = 3  # id: an ended session: its orphans, results and unused inode n
 _ONE = Struct(">cQ").pack
 _TWO = Struct(">cQQ").pack
 _DENTRY = Struct(">cQH").pack
-_EXTENTS = Struct(">cQIQ").pack
+_EXTENTS = Struct(">cQIQ")
 _JOB = Struct(">cBQI")
 _GROUP = Struct(">cI").pack
 
@@ -119,7 +119,13 @@ def inode(ino: int) -> bytes:
 
 
 def extents(ino: int, generation: int, chunk: int) -> bytes:
-    return _EXTENTS(EXTENTS, ino, generation, chunk)
+    return _EXTENTS.pack(EXTENTS, ino, generation, chunk)
+
+
+def parse_extents(key: bytes) -> tuple[int, int, int]:
+    """Return inode, generation and chunk."""
+    _, ino, generation, chunk = _EXTENTS.unpack(key)
+    return ino, generation, chunk
 
 
 EXTENTS_CHUNK_AT = 13  # where the chunk begins in the key of a row of extents

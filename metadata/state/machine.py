@@ -22,6 +22,7 @@ from metadata.api import Query, Result, ServerRecord, Submit
 from metadata.state import keys
 from metadata.state.audit import Auditor
 from metadata.state.command import ROOT, Audit, Command, FenceSession, Format, FormatReply, Nothing, decode_command
+from metadata.state.inventory import Inventory
 from metadata.state.query import Queries
 from metadata.state.records import Applied, Audited, Group, Introduced, Session, decode_applied, encode
 from metadata.state.root import UUID_BYTES, Root, server_record
@@ -66,6 +67,7 @@ class Machine:
         self._shard = Shard(tables, self._sessions)
         self._queries = Queries(tables, self._shard)
         self._auditor = Auditor(tables)
+        self.inventory = Inventory(tables, self._shard.inodes)
         self._read_applied()
 
     def reload(self) -> None:

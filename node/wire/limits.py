@@ -155,6 +155,8 @@ DIRECTORY_DEPTH_MAX = 16_384  # directories between the root and the target of a
 RECLAIM_ROWS_MAX = 4096  # of one paced step
 RECLAIM_BLOCKS_MAX = 16_384  # block names in one command of the garbage collector
 INODE_CACHE_MAX = 16_384
+INVENTORY_ROWS_MAX = 256  # inodes or rows of extents that are looked at for one request of an auditor
+INVENTORY_PLACE_BYTES_MAX = 64  # of where it goes on
 
 # Raft
 RAFT_TICK_S = 0.05
@@ -211,6 +213,7 @@ TABLE_WAIT_S = 2.0  # a delete of a newer table waits this long until the chunk 
 HEAL_DUTY_S = 0.5  # how often the leader looks at rows and reports
 HEAL_ASK_S = 2.0  # how often it asks every chunk server what it holds
 HEAL_CALL_S = 5.0
+HEAL_DAMAGED_MAX = 1024  # damaged copies of a server that are looked up each time; any further ones count as needed
 HEAL_AGAIN_ASKS = 5  # groups whose members differ are read again after so many of these, if they still do
 CENSUS_BUSY_ROUNDS = 10  # of questions, about a group that never gives the same answers twice
 HEAL_GROUPS_MAX = 64  # reading orders under way in the whole cluster
