@@ -29,7 +29,7 @@ __all__ = [
     "ListBlocksReply", "ListGroup", "ListUnconfirmed", "Locate", "LocateReply", "Located", "METADATA_FOR_SERVERS",
     "MemberAddress", "Order", "Place", "PlacementTable", "Put", "PutReply", "Report", "Scrub", "ScrubReport",
     "SegmentReader", "ServerAddress", "ServerStatus", "StoredBlock", "Suspect", "SuspectReply", "SyncGroup",
-    "TableDifference", "Touch", "TouchReply", "Unconfirmed",
+    "TableDifference", "Touch", "TouchReply", "Unconfirmed", "ListDamaged",
 ]
 
 FORMAT_VERSION = 1
@@ -157,6 +157,12 @@ class ListBlocks(msgspec.Struct, frozen=True, array_like=True):
     limit: int
 
 
+class ListDamaged(msgspec.Struct, frozen=True, array_like=True):
+    """List the first of the blocks that count as damaged."""
+
+    limit: int
+
+
 class StoredBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):
     block: bytes
     epoch: int  # of the last touch
@@ -199,8 +205,8 @@ class GroupDigest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a server has of a group: the blocks that live, none in quarantine, none known to be damaged.
 
     Two servers have the same blocks where ``blocks`` and ``digest`` are equal, and have them with the same touch epochs
-    where ``touches`` is equal as well. ``doubtful`` ones count as damaged and may be whole, as when the disk does not
-    read them at the moment.
+    where ``touches`` is equal as well. ``doubtful`` ones count as ``damaged`` and may be whole, as when the disk does
+    not read them at the moment.
     """
 
     group: int
@@ -209,6 +215,7 @@ class GroupDigest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: bytes  # 16 bytes: of the names, in whatever order
     touches: int  # 64 bits: of the names with their touch epochs
     doubtful: int = 0
+    damaged: int = 0
 
 
 class GroupDigestsReply(msgspec.Struct, frozen=True, array_like=True):
@@ -447,6 +454,7 @@ CATALOGUE = Catalogue(
         Method(0x10C, ListGroup, GroupBlocks),
         Method(0x10D, Suspect, SuspectReply),
         Method(0x10E, Locate, LocateReply),
+        Method(0x10F, ListDamaged, ListBlocksReply),
     ],
 )
 

@@ -153,5 +153,6 @@ def _print(output: Output, report: dict[str, Any]) -> None:
         output.line(f"{files}, {format_size(volume['bytes'])} of data, {stored} stored, {copies}")
         if volume["under_replicated_blocks"]:
             output.line(f"{volume['under_replicated_blocks']} blocks have fewer copies than they should")
+            output.line("should that stay so, `fusefs fsck` tells whether files have lost data, and which")
     for row in report["sessions"]:
         output.line(f"mounted on {row['host']}:{row['mount']} (session {row['id']}, {count(row['leases'], 'lease')})")

@@ -8,7 +8,7 @@ CENSUS_BUSY_ROUNDS counts: what is under way comes and goes, what is missing sta
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from metadata.rows import View, live_copies
@@ -34,12 +34,15 @@ class Census:
 
     def __init__(self) -> None:
         self._held: dict[int, dict[int, GroupDigest]] = {}
+        self._damaged: dict[int, dict[int, int]] = {}  # copies that files depend on
         self._current: set[int] = set()
         self._seen: dict[int, _Difference] = {}  # of groups whose members differed when last asked
         self.differing: set[int] = set()  # groups whose members differ, and keep so
 
-    def asked(self, server: int, digests: Iterable[GroupDigest]) -> None:
-        """Take a server's answer, which is about all groups."""
+    def asked(self, server: int, digests: Sequence[GroupDigest], needless: Mapping[int, int] | None = None) -> None:
+        """Take a server's answer, which is about all groups. ``needless``: of its damaged copies, by group."""
+        spared = needless or {}
+        self._damaged[server] = {d.group: max(d.damaged - spared.get(d.group, 0), 0) for d in digests if d.damaged}
         self._held[server] = {digest.group: digest for digest in digests if digest.blocks}
         self._current.add(server)
 
@@ -121,12 +124,12 @@ class Census:
         return max([self.blocks(server, number) for server in complete or group.servers], default=0)
 
     def missing(self, number: int, group: Group, view: View) -> int:
-        """How many copies of blocks a group lacks."""
+        """How many copies of blocks a group lacks, at least. Members agree also where none has a whole copy."""
         blocks = self.size(number, group)
         short = max(view.replicas - live_copies(group, view), 0) * blocks
         if number in self.differing:
             short += self._seen[number].busy or self._gaps(number, group, view)
-        return short
+        return max(short, sum([self._damaged.get(server, {}).get(number, 0) for server in group.servers]))
 
     def _gaps(self, number: int, group: Group, view: View) -> int:
         """What the members lack, one compared with another."""

@@ -7,13 +7,14 @@ here waits for a server: one that does not answer was not asked.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import trio
 
 from metadata.api import ChangeServer, HealingReply, ServerRecord, SetStrategy, StartScrub
-from metadata.placement import STRATEGIES, WEIGHTED
+from metadata.placement import STRATEGIES, WEIGHTED, group_of
 from metadata.server.collector import CallServer, Group
 from metadata.server.duty import repeat
 from metadata.server.fleet import Fleet
@@ -24,8 +25,8 @@ from node.host.logging import get_logger
 from node.host.tasks import Tasks
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
-from node.wire.limits import GROUP_DIGESTS_MAX, HEAL_ASK_S, HEAL_CALL_S, HEAL_DUTY_S
-from storage.api import GroupDigest, GroupDigests, Order, Report
+from node.wire.limits import GROUP_DIGESTS_MAX, HEAL_ASK_S, HEAL_CALL_S, HEAL_DAMAGED_MAX, HEAL_DUTY_S
+from storage.api import GroupDigest, GroupDigests, ListBlocksReply, ListDamaged, Order, Report
 
 log = get_logger(__name__)
 
@@ -115,10 +116,18 @@ class Healer:
                 question = GroupDigests(count, wanted, record.server)
                 reply: Any = await self._call(record, question, timeout_s=HEAL_CALL_S)
                 digests += reply.digests
+            needless = await self._needless(record, count) if any(digest.damaged for digest in digests) else None
         except FsError as error:
             log.info("a chunk server does not say what it holds", server=record.server, reason=str(error))
             return
-        self.healing.census.asked(record.server, digests)
+        self.healing.census.asked(record.server, digests, needless)
+
+    async def _needless(self, record: ServerRecord, count: int) -> Counter[int]:
+        """How many of a server's damaged copies no file depends on, by group."""
+        listed: ListBlocksReply = await self._call(record, ListDamaged(HEAL_DAMAGED_MAX), timeout_s=HEAL_CALL_S)
+        blocks = [found.block for found in listed.blocks]
+        unused = [block for block in blocks if not self._machine.references(block)]
+        return Counter([group_of(block, count) for block in (*unused, *self._machine.logged_among(blocks))])
 
     # --- deciding --------------------------------------------------------------------------------------------
 

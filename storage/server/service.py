@@ -9,6 +9,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, Optional, Protocol
 
 import trio
@@ -87,7 +88,7 @@ class Service:
         return {
             0x100: self.put, 0x101: self.touch, 0x102: self.get, 0x103: self.delete, 0x104: self.get_status,
             0x108: self.list_unconfirmed, 0x109: self.list_blocks, 0x10A: self.find_blocks, 0x10B: self.group_digests,
-            0x10C: self.list_group, 0x10D: self.suspect, 0x10E: self.locate,
+            0x10C: self.list_group, 0x10D: self.suspect, 0x10E: self.locate, 0x10F: self.list_damaged,
         }
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -243,15 +244,14 @@ class Service:
             raise ProtocolError(f"a list of {request.limit} blocks after a name of {len(request.after)} bytes")
         self._tasks.start_soon(self._task, self._list_blocks, call)
 
+    def list_damaged(self, call: Call) -> None:
+        """List what is damaged here."""
+        if not 0 < call.request.limit <= UNCONFIRMED_MAX:
+            raise ProtocolError(f"a list of {call.request.limit} blocks")
+        self._tasks.start_soon(self._task, self._list_blocks, call)
+
     async def _list_blocks(self, call: Call) -> None:
-        request: api.ListBlocks = call.request
-
-        def look() -> list[api.StoredBlock]:
-            found = self._store.listed(request.after, request.limit + 1)
-            return [api.StoredBlock(block, entry.epoch, entry.state) for block, entry in found]
-
-        found = await trio.to_thread.run_sync(look, limiter=self._fetching)
-        call.reply(api.ListBlocksReply(tuple(found[: request.limit]), len(found) > request.limit))
+        call.reply(await trio.to_thread.run_sync(list_of, self._store, call.request, limiter=self._fetching))
 
     def find_blocks(self, call: Call) -> None:
         """Say which of some blocks are here."""
@@ -454,7 +454,18 @@ def digest_of(store: BlockStore, group: int, groups: int) -> api.GroupDigest:
     """Return what a store has of a group."""
     found = store.group_sum(group, groups)
     doubtful = found.damaged if store.doubtful else 0
-    return api.GroupDigest(group, found.blocks, found.stored_bytes, found.digest, found.touches, doubtful)
+    sums = found.stored_bytes, found.digest, found.touches
+    return api.GroupDigest(group, found.blocks, *sums, doubtful, found.damaged)
+
+
+def list_of(store: BlockStore, request: api.ListBlocks | api.ListDamaged) -> api.ListBlocksReply:
+    """Return a page of what a store has. Any thread."""
+    if isinstance(request, api.ListDamaged):
+        found = list(islice(store.damaged_blocks(), request.limit + 1))
+    else:
+        found = store.listed(request.after, request.limit + 1)
+    blocks = [api.StoredBlock(block, entry.epoch, entry.state) for block, entry in found[: request.limit]]
+    return api.ListBlocksReply(tuple(blocks), len(found) > request.limit)
 
 
 def _refused(call: Call, operations: Sequence[Operation]) -> bool:

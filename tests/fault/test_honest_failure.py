@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import json
 import os
 import signal
 import subprocess
@@ -15,6 +16,7 @@ import pytest
 
 from fusefs.mount.state import label_of
 from node.wire.limits import SEGMENT_BYTES_MIN
+from tests.fault.test_healing import FAST
 from tests.harness import FUSEFS, Cluster, cluster, need_fuse, run, wait_for
 
 MIB = 1 << 20
@@ -182,6 +184,35 @@ def test_flipped_byte_is_eio_and_named(tmp_path: Path) -> None:
         made.lost = {name}
     finally:
         made.clean()
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_whoever_has_lost_all_copies_is_told_which_files(tmp_path: Path, copies: int) -> None:
+    need_fuse()
+    with cluster(tmp_path / "data", FAST, servers=copies, replicas=copies) as made:
+        mount, data = made.mount(tmp_path / "mnt"), os.urandom(3 * MIB)
+        (mount / "2026" / "summer").mkdir(parents=True)
+        (mount / "2026" / "summer" / "film").write_bytes(data)
+        (mount / "2026" / "its beginning").write_bytes(data[:MIB])
+        made.umount(mount)
+        wait_for(lambda: all(server["blocks"] == 3 for server in made.status()["servers"]), 60, "all copies")
+        for segment in made.directory.glob("storage-*/segments/*.seg"):
+            with open(segment, "r+b", buffering=0) as file:
+                os.pwrite(file.fileno(), bytes(64), segment.read_bytes().index(data[-64:]))
+        assert made.command("scrub", made.config).returncode == 3
+        wait_for(lambda: made.status()["volume"]["under_replicated_blocks"] == copies, 60, "the loss to be counted")
+        assert made.status()["health"] == "degraded"
+
+        done = made.command("fsck", made.config)
+        assert done.returncode == 3
+        assert done.stdout.endswith(
+            f"1 file cannot be read whole:\n  2026/summer/film: 1MiB lost, the first at byte {2 * MIB}\n"
+        )
+        (file_hit,) = json.loads(made.command("fsck", made.config, "--json").stdout)["files"]
+        made.mount(mount)
+        assert (mount / file_hit["path"]).stat().st_ino == file_hit["inode"]
+        (mount / file_hit["path"]).unlink()
+        wait_for(lambda: made.status()["health"] == "healthy", 60, "nobody to miss the block any more")
 
 
 def test_the_only_copy_is_back_soon_after_the_disk_gives_it_again(tmp_path: Path) -> None:

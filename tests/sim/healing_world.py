@@ -26,7 +26,7 @@ from node.wire.limits import REPORTS_MAX
 from storage import api as storage
 from storage.entry import State
 from storage.server.healing import Healing
-from storage.server.service import digest_of
+from storage.server.service import digest_of, list_of
 from storage.server.tables import KnownTable
 from storage.store import Operation
 from tests.sim.gc_world import GcWorld, RealStore
@@ -78,6 +78,8 @@ class Chunk(RealStore):
         if isinstance(request, storage.GroupDigests):
             found = [digest_of(self.real, group, request.groups) for group in request.wanted]
             return storage.GroupDigestsReply(tuple(found)), []
+        if isinstance(request, storage.ListDamaged):
+            return list_of(self.real, request), []
         if isinstance(request, storage.ListGroup):
             listed = self.real.group_listed(request.group, request.groups, request.after, request.limit + 1)
             blocks = [storage.GroupBlock(block, entry.epoch, entry.plain, entry.stored) for block, entry in listed]
