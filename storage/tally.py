@@ -71,6 +71,9 @@ class Tally:
     def __init__(self, rows: Iterable[tuple[int, bytes]] = ()) -> None:
         """``rows``: (bucket, packed row)."""
         self._columns: Sequence[array[int]] = [array(code, [0]) * BUCKETS for code in _COLUMNS]
+        self._damaged: set[int] = set()
+        self._width = 1  # of the groups that were asked for last
+        self._sums: dict[int, Sum] = {}  # of those that have not changed since, by their first bucket
         for bucket, value in rows:
             self._change(bucket, ROW.unpack(value))
 
@@ -89,15 +92,25 @@ class Tally:
         one[bucket] = (one[bucket] + d) & _MASK
         two[bucket] = (two[bucket] + e) & _MASK
         touches[bucket] = (touches[bucket] + f) & _MASK
+        self._sums.pop(bucket - bucket % self._width, None)
+        if b:
+            (self._damaged.add if damaged[bucket] else self._damaged.discard)(bucket)
 
     def sum(self, buckets: range) -> Sum:
-        """Return what these neighbouring buckets add up to."""
+        """Return what the buckets of a group add up to. The leader asks for all groups every few seconds."""
+        assert not buckets.start % len(buckets), buckets
+        if len(buckets) != self._width:
+            self._width, self._sums = len(buckets), {}
+        if buckets.start not in self._sums:
+            self._sums[buckets.start] = self._add_up(buckets)
+        return self._sums[buckets.start]
+
+    def _add_up(self, buckets: range) -> Sum:
         part = slice(buckets.start, buckets.stop)
         blocks, damaged, stored, one, two, touches = [sum(column[part]) for column in self._columns]
         digest = _WORDS.pack(one & _MASK, two & _MASK, 0)[:16]
         return Sum(blocks, damaged, stored, digest, touches & _MASK)
 
     def with_damage(self) -> list[int]:
-        """Return the buckets that have damaged blocks."""
-        damaged = self._columns[1]
-        return [bucket for bucket, count in enumerate(damaged) if count] if any(damaged) else []
+        """Return the buckets that have damaged blocks. Any thread."""
+        return sorted(self._damaged)
