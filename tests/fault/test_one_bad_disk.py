@@ -85,6 +85,7 @@ def test_a_disk_that_something_else_fills(small_disk: Path, tmp_path: Path) -> N
         files.check()
 
 
+@pytest.mark.skipif(not LONG, reason="runs with LONG=1")
 @pytest.mark.timeout(900)
 def test_a_strategy_that_gives_a_small_server_too_much(small_disk: Path, tmp_path: Path) -> None:
     with cluster(small_disk.parent, FAST, servers=2, replicas=2, capacity="1GiB") as made:

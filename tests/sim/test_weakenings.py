@@ -10,7 +10,14 @@ from tests.sim.run import simulate
 from tests.sim.weakenings import WEAKENINGS, Weakening
 
 SEEDS = 150  # most need a few, the rarest about thirty
-FIRST = {"a_joint_configuration_asks_one_half": 75}  # where it does not take long
+FIRST = {  # where the search for the rarer ones ended last
+    "a_joint_configuration_asks_one_half": 80,
+    "a_follower_commits_what_was_not_proved": 22,
+    "lost_entries_do_not_count_in_a_vote": 24,
+    "a_lease_without_a_quorum": 17,
+    "a_lease_that_voters_do_not_honour": 10,
+    "votes_are_counted_by_message": 7,
+}
 
 
 @pytest.mark.parametrize("weakening", WEAKENINGS, ids=lambda weakening: weakening.name)

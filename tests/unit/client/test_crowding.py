@@ -31,22 +31,29 @@ def clock(monkeypatch: pytest.MonkeyPatch, autojump_clock: object) -> object:
 
 
 class Work:
-    """Some files, each opened anew for each change; and all that they have ever been."""
+    """Some files, each opened anew for each change."""
 
     def __init__(self, world: World, volume: Volume, inos: list[int]) -> None:
         self.world, self.volume, self.inos = world, volume, inos
         self.files = {ino: bytearray() for ino in inos}
-        self.moments = {self._moment()}
+        self.moments: set[int] | None = None
 
-    def _moment(self) -> int:
-        return hash(tuple(map(bytes, self.files.values())))
+    def remember(self) -> set[int]:
+        """Return the hashes of all that the files are from now on."""
+        self.moments = set()
+        self._note()
+        return self.moments
+
+    def _note(self) -> None:
+        if self.moments is not None:
+            self.moments.add(hash(tuple(map(bytes, self.files.values()))))
 
     async def write(self, ino: int, *pieces: tuple[int, bytes], flags: int = 0) -> None:
         handle, file = await self.volume.open(ino, os.O_WRONLY | flags), self.files[ino]
         for offset, data in pieces:
             file.extend(bytes(max(offset - len(file), 0)))
             file[offset : offset + len(data)] = data
-            self.moments.add(self._moment())
+            self._note()
             await self.volume.write(handle, offset, data)
         await self.volume.flush(handle)
         await self.volume.release(handle)
@@ -57,13 +64,13 @@ class Work:
 
     async def cut(self, ino: int, size: int) -> None:
         self.files[ino] = self.files[ino][:size].ljust(size, b"\0")
-        self.moments.add(self._moment())
+        self._note()
         await self.volume.setattr(ino, size=size)
 
     async def punch(self, ino: int, low: int, high: int) -> None:
         handle, file = await self.volume.open(ino, os.O_WRONLY), self.files[ino]
         file[low:high] = bytes(len(file[low:high]))
-        self.moments.add(self._moment())
+        self._note()
         await self.volume.allocate(handle, PUNCH_HOLE | KEEP_SIZE, low, high - low)
         await self.volume.release(handle)
 
@@ -220,6 +227,7 @@ async def test_the_service_always_has_what_there_was_at_some_moment(clock: objec
     rng, logs = Random(seed), seed % 3 == 2
     async with working(rng.choice([1, 3]), answer_s=rng.choice([0.0002, 0.002, 0.02]), log_data=logs) as work:
         seen: set[int] = set()
+        moments = work.remember()
         if not logs:
             work.world.member.after.append(lambda request: seen.add(hash(tuple(map(work.committed, work.inos)))))
         for _ in range(800):
@@ -235,4 +243,4 @@ async def test_the_service_always_has_what_there_was_at_some_moment(clock: objec
             else:
                 count = 120 if what < 0.05 else 1
                 await work.write(ino, *[(at + 20 * number, rng.randbytes(10)) for number in range(count)])
-    assert seen <= work.moments
+    assert seen <= moments

@@ -151,8 +151,10 @@ class World:
         volume = self.volume
         for number, server in self.servers.items():
             if server.up and asking:
-                held = [self.digest(number, group) for group in range(len(volume.groups))]
-                self.healing.census.asked(number, held)
+                held: list[list[Block]] = [[] for _ in volume.groups]
+                for block in server.blocks:
+                    held[block[0]].append(block)
+                self.healing.census.asked(number, [self.digest(*group) for group in enumerate(held)])
         self.healing.compare(volume, self.view, self.now_s)
         for change in self.healing.transitions(volume, self.fleet, self.now_s):
             self.apply(CommandKind.SET_SERVER_STATE, change)
@@ -166,9 +168,8 @@ class World:
             if self.servers[number].up and working:
                 self.work(number)
 
-    def digest(self, number: int, group: int) -> GroupDigest:
-        mine = [block for block in self.servers[number].blocks if block[0] == group]
-        return GroupDigest(group, len(mine), len(mine) * self.block_bytes, repr(sorted(mine)).encode(), 0)
+    def digest(self, group: int, blocks: list[Block]) -> GroupDigest:
+        return GroupDigest(group, len(blocks), len(blocks) * self.block_bytes, b"%d" % hash(frozenset(blocks)), 0)
 
     def work(self, number: int) -> None:
         server = self.servers[number]

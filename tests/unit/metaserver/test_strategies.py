@@ -11,7 +11,7 @@ from metadata.placement import choose
 from metadata.state.command import CommandKind, SetServerState
 from storage.api import GroupDigest
 from tests.harness import seed
-from tests.unit.metaserver.test_healing import World
+from tests.unit.metaserver.test_healing import Block, World
 
 MIB = 1 << 20
 
@@ -32,8 +32,8 @@ class Store(World):
         """Groups from a third of the usual size to three times that."""
         return blocks * (MIB * (1 + group * 7 % 17) // 6 if self.skew else MIB)
 
-    def digest(self, number: int, group: int) -> GroupDigest:
-        found = super().digest(number, group)
+    def digest(self, group: int, blocks: list[Block]) -> GroupDigest:
+        found = super().digest(group, blocks)
         return GroupDigest(group, found.blocks, self.bytes_of(group, found.blocks), found.digest, found.touches)
 
     def load(self) -> None:
