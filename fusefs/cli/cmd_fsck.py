@@ -21,11 +21,12 @@ from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Output, Progress, count
 from metadata.api import ClusterMap, FindReferences, GetClusterMap, ListReferences, References, ServerRecord
 from node.host.cluster import ClusterConfig, load_cluster
-from node.host.exitcodes import Exit
+from node.host.exitcodes import Exit, exit_code
 from node.host.keys import client_security
 from node.rpc.client import Connection
 from node.rpc.context import Transport
 from node.rpc.security import CurveKeys
+from node.wire.errors import FsError
 from storage.api import CATALOGUE, FindBlocks, FindBlocksReply, ListBlocks, ListBlocksReply, StoredBlock, group_of
 
 PAGE_BLOCKS = 4096
@@ -100,7 +101,7 @@ async def run_audit(config: ClusterConfig, keys: CurveKeys | None) -> Audit:
                 public_key = record.public_key or public_keys.get(record.address, "")
                 connection = _connect(transport, config, keys, record, public_key)
                 await nursery.start(connection.run)
-                servers[record.server] = _asking(connection)
+                servers[record.server] = _asking(connection, record.name)
         audit = await compare(cluster, ask, servers)
         audit.files = await casualties_of(audit.lost, ask, CALL_TIMEOUT_S)
         nursery.cancel_scope.cancel()
@@ -114,9 +115,15 @@ def _connect(
     return Connection(transport, record.address, CATALOGUE, cluster_id=config.cluster_id_bytes, security=security)
 
 
-def _asking(connection: Connection) -> AskServer:
+def _asking(connection: Connection, name: str) -> AskServer:
     async def ask(request: msgspec.Struct) -> Any:
-        return (await connection.call(request, timeout_s=CALL_TIMEOUT_S)).body
+        try:
+            return (await connection.call(request, timeout_s=CALL_TIMEOUT_S)).body
+        except FsError as error:
+            if exit_code(error) is not Exit.UNREACHABLE:
+                raise
+            hint = "start it; or, if its disk is gone, `fusefs server remove --lost` it"
+            raise FsError(error.code, f"{name} does not answer ({error.detail}): {hint}") from error
 
     return ask
 

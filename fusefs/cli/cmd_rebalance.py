@@ -9,7 +9,7 @@ import trio
 
 from fusefs.cli.layout import config_path_of
 from fusefs.cli.options import as_size, client_keys, key_option, output_of, with_json
-from fusefs.cli.output import count
+from fusefs.cli.output import Output, count
 from fusefs.cli.watching import Step, watch
 from metadata.api import STRATEGIES, HealingReply, SetStrategy, StartScrub
 from node.host.cluster import load_cluster
@@ -67,7 +67,8 @@ def rebalance(context: click.Context, cluster: str, key: Path | None, strategy: 
 def scrub(context: click.Context, cluster: str, key: Path | None, rate: int | None) -> None:
     """Have every chunk server of CLUSTER read all that it stores now, and wait until it has.
 
-    What is damaged is repaired from other copies. Exit code 3 where something was damaged.
+    What is damaged is repaired from other copies. Exit code 3 where something was damaged or still is, or a server is
+    away.
     """
     path = config_path_of(cluster)
     config = load_cluster(path)
@@ -89,13 +90,20 @@ def scrub(context: click.Context, cluster: str, key: Path | None, rate: int | No
         return Step(left, text, not waiting)
 
     reply = trio.run(watch, config, client_keys(config, path, key), step, "scrubbing", StartScrub(rate or 0))
-    output = output_of(context)
-    rows = [found for found in reply.servers if found.record.alive]
-    damaged = sum(found.scrub_damaged for found in rows)
-    output.document({"damaged_blocks": damaged, "servers": [
-        {"name": found.record.name, "bytes": found.scrub_total_bytes, "damaged_blocks": found.scrub_damaged}
-        for found in rows
+    context.exit(_tell_of_scrub(output_of(context), reply))
+
+
+def _tell_of_scrub(output: Output, reply: HealingReply) -> Exit:
+    """A pass counts only what it is the first to find; what was known and is not repaired is as bad."""
+    read = [found for found in reply.servers if found.record.alive]
+    away = [found.record.name for found in reply.servers if found.groups and not found.record.alive]
+    damaged = [max(found.scrub_damaged, found.damaged) for found in read]
+    output.document({"damaged_blocks": sum(damaged), "not_read": away, "servers": [
+        {"name": found.record.name, "bytes": found.scrub_total_bytes, "damaged_blocks": blocks}
+        for found, blocks in zip(read, damaged)
     ]})
-    read_bytes = sum(found.scrub_total_bytes for found in rows)
-    output.line(f"{format_size(read_bytes)} read, {count(damaged, 'block')} damaged")
-    context.exit(Exit.FINDINGS if damaged else Exit.OK)
+    read_bytes = sum(found.scrub_total_bytes for found in read)
+    output.line(f"{format_size(read_bytes)} read, {count(sum(damaged), 'block')} damaged")
+    for name in away:
+        output.line(f"{name} does not answer: what it stores was not read")
+    return Exit.FINDINGS if any(damaged) or away else Exit.OK

@@ -13,7 +13,7 @@ import trio
 from fusefs.cli.layout import SERVER_PREFIX, Layout, config_path_of, layout_of
 from fusefs.cli.leading import asking_leader
 from fusefs.cli.options import as_size, client_keys, key_option, output_of, with_json
-from fusefs.cli.output import Failure, Output
+from fusefs.cli.output import Failure, Output, missing_copies
 from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, relative, stop
 from fusefs.cli.watching import CALL_TIMEOUT_S, Step, stuck_text, watch
 from metadata.api import ChangeServer, GetHealing, HealingReply, ServerHealing
@@ -132,6 +132,8 @@ def remove(context: click.Context, cluster: str, name: str, key: Path | None, lo
         save_cluster(path, relative(layout, msgspec.structs.replace(config, servers=left)))
     stopped = stop(layout, name)
     output.line(f"{name} is removed" + (", and stopped" if stopped else ""))
+    if lost:
+        output.line("`fusefs fsck` tells whether it had the only copies of any files, and which")
     output.document({"name": name, "removed": True, "stopped": stopped})
 
 
@@ -179,7 +181,7 @@ def _print(output: Output, reply: HealingReply, rows: list[dict[str, Any]]) -> N
     if reply.stuck:
         output.line(stuck_text(reply.stuck))
     if reply.under_replicated_blocks:
-        output.line(f"{reply.under_replicated_blocks} copies of blocks are missing")
+        output.line(missing_copies(reply.under_replicated_blocks))
 
 
 # --- inside -----------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import trio
 
 from fusefs.cli.layout import config_path_of
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
-from fusefs.cli.output import Output, count
+from fusefs.cli.output import Output, count, missing_copies
 from fusefs.cli.query import Answers, ask_all
 from fusefs.cli.rows import DOWN, member_rows
 from metadata.api import ServerRecord, StatusReply
@@ -152,7 +152,6 @@ def _print(output: Output, report: dict[str, Any]) -> None:
         files, copies = count(volume["files"], "file"), count(volume["replicas"], "replica")
         output.line(f"{files}, {format_size(volume['bytes'])} of data, {stored} stored, {copies}")
         if volume["under_replicated_blocks"]:
-            output.line(f"{volume['under_replicated_blocks']} blocks have fewer copies than they should")
-            output.line("should that stay so, `fusefs fsck` tells whether files have lost data, and which")
+            output.line(missing_copies(volume["under_replicated_blocks"]))
     for row in report["sessions"]:
         output.line(f"mounted on {row['host']}:{row['mount']} (session {row['id']}, {count(row['leases'], 'lease')})")

@@ -122,3 +122,9 @@ class Progress:
 def count(number: int, noun: str) -> str:
     """Return ``1 member`` or ``3 members``."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def missing_copies(number: int) -> str:
+    """Return the line for so many copies of blocks too few."""
+    what = "1 copy of a block is" if number == 1 else f"{number} copies of blocks are"
+    return f"{what} missing; should that stay so, `fusefs fsck` tells whether files have lost data, and which"

@@ -84,6 +84,10 @@ class Census:
         """What a server stores of all groups."""
         return sum(digest.stored_bytes for digest in self._held.get(server, {}).values())
 
+    def damaged(self, server: int) -> int:
+        """How many of a server's copies that files depend on are damaged."""
+        return sum(self._damaged.get(server, {}).values())
+
     def _contents(self, server: int, group: int) -> Contents:
         held = self._held.get(server, {}).get(group)
         return (held.blocks, held.digest, held.touches) if held is not None else (0, b"", 0)

@@ -245,7 +245,8 @@ class Healing:
     def _server(self, record: ServerRecord, rows: Mapping[int, int], shares: Shares) -> ServerHealing:
         server, target = record.server, shares.targets.get(record.server, 0.0)
         stored_bytes, target_bytes = self.census.total_bytes(server), shares.target_bytes(server)
-        found = ServerHealing(record, rows.get(server, 0), target, stored_bytes, target_bytes=target_bytes)
+        groups, damaged = rows.get(server, 0), self.census.damaged(server)
+        found = ServerHealing(record, groups, target, stored_bytes, target_bytes=target_bytes, damaged=damaged)
         scrub = self.orders.scrubs.get(server)
         if scrub is None:
             return found

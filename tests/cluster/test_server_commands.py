@@ -84,8 +84,8 @@ def state(cluster: Cluster, name: str) -> tuple[str, bool]:
 
 
 def give_up(cluster: Cluster, name: str) -> None:
-    """Kill a chunk server and declare it lost."""
-    cluster.kill(cluster.server_pids()[name])
+    """Kill a chunk server, if it runs, and declare it lost."""
+    cluster.kill(*[pid for known, pid in cluster.server_pids().items() if known == name])
     lost = FUSEFS, "server", "remove", "--lost", cluster.config, name
     wait_for(lambda: not run(*lost, check=False).returncode, 60, "its silence to be noticed")
 
@@ -118,9 +118,14 @@ def test_the_only_copies_come_back_with_a_store_that_was_given_up(cluster: Clust
         file.write_bytes(content)
     cluster.umount(mount)
 
+    cluster.kill(cluster.server_pids()["storage-2"])
+    scrubbed = cluster.command("scrub", cluster.config, "--json")
+    assert scrubbed.returncode == 3 and json.loads(scrubbed.stdout)["not_read"] == ["storage-2"]
+    assert "storage-2 does not answer" in refused("fsck", cluster.config, code=4)
     give_up(cluster, "storage-2")
     wait_for(lambda: state(cluster, "storage-2") == ("", False), 60, "its groups to go to the other one")
-    assert cluster.command("fsck", cluster.config).returncode == 3
+    audit = cluster.command("fsck", cluster.config, "--json")
+    assert audit.returncode == 3 and json.loads(audit.stdout)["files"]
     run(FUSEFS, "server", "add", cluster.config, "storage-2")
     cluster.start("storage-2")
     cluster.audit(60)

@@ -202,6 +202,8 @@ def test_whoever_has_lost_all_copies_is_told_which_files(tmp_path: Path, copies:
         assert made.command("scrub", made.config).returncode == 3
         wait_for(lambda: made.status()["volume"]["under_replicated_blocks"] == copies, 60, "the loss to be counted")
         assert made.status()["health"] == "degraded"
+        again = made.command("scrub", made.config, "--json")
+        assert (again.returncode, json.loads(again.stdout)["damaged_blocks"]) == (3, copies), "it is as bad as before"
 
         done = made.command("fsck", made.config)
         assert done.returncode == 3
