@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 import os
 import threading
+from collections.abc import Iterator
+from contextlib import closing
 from typing import Any, Optional
 
 import pyfuse3
@@ -13,6 +15,7 @@ import trio
 from trio.testing import MockClock
 
 from fusefs.mount.caching import ARRIVAL_S, CONTENDED_MAX, CONTENDED_S, WANTED_S, KernelCache
+from fusefs.mount.calls import KernelCalls
 from fusefs.mount.entries import BRIEF_S, NEGATIVE_AFTER
 from fusefs.mount.kernel import MARGIN_S, KernelView
 from fusefs.mount.mapped import Mappable
@@ -73,9 +76,15 @@ class Kernel:
         self.epochs = 0
         self.unknown: set[int] = set()
         self.lock = threading.Lock()
+        self._calls = KernelCalls()
+        monkeypatch.setattr("fusefs.mount.notify.KernelCalls", lambda: self._calls)
         monkeypatch.setattr(pyfuse3, "invalidate_inode", self._invalidate)
         monkeypatch.setattr("fusefs.mount.notify.os.write", self._write)
         monkeypatch.setattr("fusefs.mount.entries.LOCK_S", 30.0)  # or a busy machine looks like a lock
+
+    def close(self) -> None:
+        """As an unmount does: a thread that was abandoned would tell the kernel of the next test."""
+        self._calls.close()
 
     def _invalidate(self, ino: int, attr_only: bool = False) -> None:
         (self.forgot if attr_only else self.pages).append(ino)
@@ -93,8 +102,9 @@ class Kernel:
 
 
 @pytest.fixture
-def kernel(monkeypatch: pytest.MonkeyPatch) -> Kernel:
-    return Kernel(monkeypatch)
+def kernel(monkeypatch: pytest.MonkeyPatch) -> Iterator[Kernel]:
+    with closing(Kernel(monkeypatch)) as made:
+        yield made
 
 
 @pytest.fixture

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 import textwrap
+from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 import trio
@@ -25,8 +27,9 @@ def leased() -> Leased:
 
 
 @pytest.fixture
-def kernel(monkeypatch: pytest.MonkeyPatch) -> Kernel:
-    return Kernel(monkeypatch)
+def kernel(monkeypatch: pytest.MonkeyPatch) -> Iterator[Kernel]:
+    with closing(Kernel(monkeypatch)) as made:
+        yield made
 
 
 class Table:
