@@ -231,7 +231,7 @@ class Data:
         while True:
             page = self._tables.range(keys.extents(inode.ino, inode.generation, first), high, _PAGE)
             for key, value in page:
-                chunk = keys.NUMBER.unpack_from(key, keys.EXTENTS_CHUNK_AT)[0]
+                _, _, chunk = keys.parse_extents(key)
                 yield chunk, decode_row(value)
             if len(page) < _PAGE:
                 return

@@ -128,9 +128,6 @@ def parse_extents(key: bytes) -> tuple[int, int, int]:
     return ino, generation, chunk
 
 
-EXTENTS_CHUNK_AT = 13  # where the chunk begins in the key of a row of extents
-
-
 def link(ino: int, parent: int, name: bytes) -> bytes:
     return _TWO(LINK, ino, parent) + name
 

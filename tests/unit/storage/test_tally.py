@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from storage.entry import Entry, State
-from storage.order import bucket_of, buckets_of, key_of
+from storage.order import bucket_of, buckets_of, group_of, key_of
 from storage.tally import Tally
 
 
@@ -25,7 +25,7 @@ def test_whatever_was_asked_before_a_change() -> None:
         if rng.random() < 0.1:
             groups = rng.choice((32, 64, 1 << 16))
         for name in names:
-            buckets = buckets_of(int.from_bytes(name[:8], "big") % groups, groups)
+            buckets = buckets_of(group_of(name, groups), groups)
             assert tally.sum(buckets) == fresh.sum(buckets)
         damaged = {bucket_of(key_of(name)) for name, entry in entries.items() if entry.state == State.DAMAGED}
         assert tally.with_damage() == sorted(damaged)
