@@ -50,6 +50,7 @@ class Model:
     def __init__(self) -> None:
         self.names: dict[str, File | str | None] = {}
         self.opened: dict[str, File] = {}
+        self.overwritten = b""  # by the last write
 
     def execute(self, step: Step) -> None:
         names, call = self.names, step.call
@@ -58,7 +59,9 @@ class Model:
         elif call in ("open", "open to append"):
             self.opened[step.handle] = self.file(step.path)
         elif call in ("write", "append"):
-            _place(self.opened[step.handle].data, step.offset, step.data)
+            data = self.opened[step.handle].data
+            self.overwritten = bytes(data[step.offset : step.offset + len(step.data)])
+            _place(data, step.offset, step.data)
         elif call == "close":
             del self.opened[step.handle]
         elif call == "truncate":

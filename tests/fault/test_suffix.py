@@ -7,6 +7,7 @@ import random
 import subprocess
 import sys
 import time
+from bisect import bisect_left
 from pathlib import Path
 
 import blake3
@@ -34,7 +35,8 @@ def found_in(top: Path) -> State:
 
 
 def is_torn(work: Work, step: Step, top: Path, found: State, wrong: set[str]) -> bool:
-    """Whether all that is wrong after a write is that its end is missing, as where a file's blocks meet."""
+    """Whether all that is wrong after a write is that only a beginning of it was made. Linux hands a write over in parts
+    (the first ends with its page, where that is not cached), and the moment that is left may lie between two."""
     opened = work.model.opened.get(step.handle)
     if opened is None or step.call not in ("write", "append"):
         return False
@@ -42,10 +44,17 @@ def is_torn(work: Work, step: Step, top: Path, found: State, wrong: set[str]) ->
         if work.model.names.get(path) is not opened or not isinstance(found.get(path), bytes):
             return False
         data = (top / path).read_bytes()
-        end = step.offset + len(step.data)
-        if not (step.offset <= len(data) < end == len(opened.data) and opened.data.startswith(data)):
+        cut, end = agree(data, opened.data), step.offset + len(step.data)
+        rest = work.model.overwritten[cut - step.offset :] + opened.data[end:]
+        if not (step.offset <= cut < end and data[cut:] == rest):
             return False
     return True
+
+
+def agree(one: bytes, other: bytes | bytearray) -> int:
+    """How long the beginning is that two have in common."""
+    lengths = range(1, min(len(one), len(other)) + 1)
+    return bisect_left(lengths, True, key=lambda length: not one.startswith(other[:length]))
 
 
 def kept(seed_: int, steps: int, top: Path) -> int:
@@ -72,6 +81,27 @@ def kept(seed_: int, steps: int, top: Path) -> int:
                 state[path] = what
     sizes = {path: (top / path).stat().st_size if path in found else None for path in sorted(best[2])[:5]}
     raise AssertionError(f"SEED={seed_}: after no step it was so; nearest: {best[1]} of {steps}, but for {sizes}")
+
+
+@pytest.mark.parametrize(
+    ("before", "left", "torn"),
+    [
+        (b"oo", b"oonn", True),
+        (b"oooo", b"oono", True),
+        (b"oooooooo", b"oonnoooo", True),
+        (b"oooooooo", b"oooonnoo", False),  # its end without its beginning
+        (b"oooooooo", b"oonnonoo", False),
+        (b"oooooooo", b"oonn", False),  # what was there is gone
+        (b"oooo", b"oono\0\0", False),  # the size without the bytes
+        (b"oooo", b"xonn", False),
+    ],
+)
+def test_only_a_beginning_of_a_write_counts_as_a_moment(before: bytes, left: bytes, torn: bool, tmp_path: Path) -> None:
+    work, write = Work(0), Step("write", offset=2, data=b"nnnn", handle="1")
+    for step in (Step("create", "file", handle="1"), Step("write", data=before, handle="1"), write):
+        work.model.execute(step)
+    (tmp_path / "file").write_bytes(left)
+    assert is_torn(work, write, tmp_path, found_in(tmp_path), {"file"}) == torn
 
 
 @pytest.mark.timeout(3600 if LONG else 600)
