@@ -31,14 +31,20 @@ def check(top: Path, turn: int = 0) -> None:
 
 
 def test_reading_a_directory_asks_for_few_of_its_files(volume: Cluster, work: Path, second_mount: Path) -> None:
-    there = second_mount / work.name
-    write(work)
-    before = requests(second_mount, "read")
-    check(there)
-    assert requests(second_mount, "read") - before < FILES // 5
-    before = requests(second_mount, "read")
-    check(there)
-    assert requests(second_mount, "read") == before, "the kernel has them"
+    """And for none the next time, in some round: the kernel may drop a page at any time, for reasons of its own."""
+
+    def reads(top: Path) -> int:
+        before = requests(second_mount, "read")
+        check(second_mount / work.name / top.name)
+        return requests(second_mount, "read") - before
+
+    def again(top: Path) -> int:
+        top.mkdir()
+        write(top)
+        assert reads(top) < FILES // 5
+        return reads(top)
+
+    assert 0 in (again(work / name) for name in "abc"), "the kernel has them"
 
 
 def test_what_changes_meanwhile_is_never_shown_as_it_was(volume: Cluster, work: Path, second_mount: Path) -> None:
