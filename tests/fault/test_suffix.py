@@ -35,8 +35,8 @@ def found_in(top: Path) -> State:
 
 
 def is_torn(work: Work, step: Step, top: Path, found: State, wrong: set[str]) -> bool:
-    """Whether all that is wrong after a write is that only a beginning of it was made. Linux hands a write over in parts
-    (the first ends with its page, where that is not cached), and the moment that is left may lie between two."""
+    """Whether all that is wrong after a write is that only a beginning of it was made. Linux hands a write over in
+    parts (the first ends with its page, where that is not cached), and the moment that is left may lie between two."""
     opened = work.model.opened.get(step.handle)
     if opened is None or step.call not in ("write", "append"):
         return False
