@@ -73,11 +73,13 @@ class Segments:
         if not self._lengths:
             self._begin(1)
         self.active = max(self._lengths)
+        self._writer = self._file(self.active)  # one descriptor for writes and syncs, so that no error is missed
+        self._writer.truncate(self._lengths[self.active])  # gives back what a crash left set aside
         if self.salts[self.active] is None:
-            self._begin(self.active + 1)
-        else:
-            self._writer = self._file(self.active)  # one descriptor for writes and syncs, so that no error is missed
-            self._writer.truncate(self._lengths[self.active])  # gives back what a crash left set aside
+            try:
+                self.roll()
+            except OSError as error:  # a full disk must not keep a server from serving what it has
+                _log.warning("the next segment is begun when something is stored, it cannot be now: %s", error)
         self._written.append((self.active, self._lengths[self.active], self._lengths[self.active]))
 
     def _load(self) -> None:
@@ -142,8 +144,9 @@ class Segments:
         Not durable before ``sync``. When it raises OSError (a full disk), nothing of the group is left.
         """
         total = sum(RECORD_HEADER_BYTES + record.stored for record, _ in group)
-        if self._lengths[self.active] > SEGMENT_HEADER_BYTES and self._lengths[self.active] + total > self._max_bytes:
-            self._begin(self.active + 1)
+        length = self._lengths[self.active]
+        if self.salts[self.active] is None or (length > SEGMENT_HEADER_BYTES and length + total > self._max_bytes):
+            self.roll()
         if self._lengths[self.active] + total > self._asked:
             self._reserve(total)
         start = at = self._lengths[self.active]

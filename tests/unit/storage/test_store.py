@@ -537,6 +537,23 @@ def test_the_only_segment_without_its_headers() -> None:
     assert read(again, name) == plain(1)
 
 
+def test_the_last_segment_without_its_headers_on_a_full_disk() -> None:
+    disk, catalog = FaultDisk(), MemoryCatalog()
+    store = open_store(disk, catalog)
+    (old,) = store_all(store, [plain(1)])
+    store.close()
+    for copy in (0, SEGMENT_COPY_BYTES):
+        disk.flip(segment_name(1), 8 * (20 + copy))
+    disk.capacity_bytes = store.used_bytes
+    again = open_store(disk, catalog)
+    assert read(again, old) == plain(1)
+    assert commit(again, put(plain(2)), touch(old, 2)) == [Code.NO_SPACE] * 2
+    disk.capacity_bytes = 1 << 20
+    (new,) = store_all(again, [plain(2)])
+    assert read(again, old) == plain(1)
+    assert read(open_store(disk), new) == plain(2), "it is where a scan finds it"
+
+
 def test_the_reserve_is_for_touches() -> None:
     disk = FaultDisk(capacity_bytes=10_000)
     store = open_store(disk, reserve_bytes=3_000)
