@@ -370,10 +370,11 @@ class BlockStore:
             if len(found) >= limit or seen >= _WALK_RECORDS_MAX:
                 return list(found), self._list(place), True
             entry = self._catalog.get(record.block) if record.kind in _BRINGS else None
-            if entry is not None and entry.state != State.QUARANTINED and record.epoch >= entry.epoch:
-                if entry.epoch > epoch:
+            if entry is not None and entry.state != State.QUARANTINED:
+                if entry.epoch <= epoch:  # at any of its records: the newest may be damaged
+                    found[record.block] = None
+                elif record.epoch >= entry.epoch:
                     return list(found), self._list(place), False
-                found[record.block] = None
             place = behind
         return list(found), self._list(end), False
 
