@@ -61,9 +61,11 @@ class KernelRequests:
         grown: Callable[[int, int], None] = lambda ino, end: None,
         bring: Callable[[int], Awaitable[None]] = _nothing,
         strip: Callable[[Handle, int, int], Awaitable[None]] = _kept,
+        doubt: Callable[[int], None] = lambda ino: None,
     ) -> None:
         """``grown`` is told how far the kernel believes a file to reach after an answer. ``bring`` has it write back
-        what programs have changed in mapped pages. ``strip`` takes privileges from a file that a user has changed."""
+        what programs have changed in mapped pages. ``strip`` takes privileges from a file that a user has changed.
+        ``doubt`` is told of a file that is changed past its pages."""
         self._volume = volume
         self._files = files
         self._complaints = complaints
@@ -72,6 +74,7 @@ class KernelRequests:
         self._grown = grown
         self._bring = bring
         self._strip = strip
+        self._doubt = doubt
         self.on_begun: Callable[[], None] = lambda: None  # a task waits for its first turn
         self._handlers: dict[str, Callable[..., Awaitable[None]]] = {
             "getlk": self._getlk,
@@ -215,7 +218,10 @@ class KernelRequests:
         length = min(length, COPY_BYTES_MAX)
         source, target = self._files[fh], self._files[target_fh]
         self._complaints.endured.again(target.ino)
+        # The kernel drops pages only when the copier runs again: who is told the new size before would read zeros
+        self._doubt(target.ino)
         copied = await self._volume.copy(source, offset, target, target_offset, length)
+        self._doubt(target.ino)
         self._grown(target.ino, target_offset + copied)
         await self._strip(target, request.uid, request.pid)
         self._profile.operations["copy_file_range"].bytes += copied

@@ -299,6 +299,7 @@ class _Kernel:
             operations.kernel.grown,
             operations.bring,
             operations.strip,
+            operations.doubt,
         )
         extension.set_handler(requests.handle)
         operations.flusher = extension.take_flusher

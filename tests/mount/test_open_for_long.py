@@ -139,6 +139,29 @@ def test_what_is_read_was_there_meanwhile(work: Path, other: Path) -> None:
         live((work / str(number), other / str(number)), rng)
 
 
+def test_a_copy_that_makes_a_file_longer_shows_no_zeros_behind_its_old_end(work: Path) -> None:
+    def look(descriptor: int, over: threading.Event) -> None:
+        while not over.is_set():
+            assert 0 not in os.pread(descriptor, MIB, 0)
+
+    (work / "source").write_bytes(b"n" * 5000)
+    path, end = work / "file", time.monotonic() + 2 * FILE_S
+    with open(work / "source", "rb") as source, ThreadPoolExecutor(3) as pool:
+        while time.monotonic() < end:
+            path.write_bytes(b"o" * 999)
+            over = threading.Event()
+            with open(path, "r+b") as target, open(path, "rb") as read:
+                looking = [pool.submit(look, read.fileno(), over) for _ in range(3)]
+                try:
+                    for at in range(25, 80_000, 4026):
+                        assert os.copy_file_range(source.fileno(), target.fileno(), 5000, 0, at) == 5000
+                finally:
+                    over.set()
+                for one in looking:
+                    one.result()
+            path.unlink()
+
+
 def test_without_pages_also_where_it_is_truncated(volume: Cluster, work: Path, tmp_path: Path) -> None:
     rng = random.Random(seed("without pages"))
     with ExitStack() as stack:

@@ -31,7 +31,7 @@ class AttributeHandlers(Handlers):
         for _ in range(ASKED_MAX):
             attr = await self.volume.getattr(inode)
             if cache is None:
-                self._doubt(inode)
+                self.doubt(inode)
             elif of_reader and (kept := cache.kept(attr)) is not None:
                 return entry_of(kept)
             taken = not self.mappable.cutting(inode) and self.kernel.takes(

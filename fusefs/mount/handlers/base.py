@@ -84,7 +84,7 @@ class Handlers(pyfuse3.Operations):
         new = not self.kernel.knows(attr.ino)
         cache = self.cache
         if cache is None:
-            self._doubt(attr.ino)
+            self.doubt(attr.ino)
         if self.kernel.looked_up(attr):
             await self._drop(attr)
         if cache is None:
@@ -92,7 +92,7 @@ class Handlers(pyfuse3.Operations):
         cache.show(parent)
         return entry_of(attr, *cache.made_s(parent, name, attr, new=new))
 
-    def _doubt(self, ino: int) -> None:
+    def doubt(self, ino: int) -> None:
         """This may be changed, and no recall takes its pages away before. Matters where programs read them."""
         if self.mappable.shows(ino):
             self.kernel.doubt((ino,))

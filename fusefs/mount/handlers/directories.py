@@ -100,7 +100,7 @@ class DirectoryHandlers(Handlers):
         """These files are being read, and are about to be listed."""
         if self.cache is None:
             for attr in attrs:
-                self._doubt(attr.ino)
+                self.doubt(attr.ino)
         stale = {attr.ino for attr in attrs if self.kernel.behind(attr)}
         for ino in stale:
             await self._drop_pages(ino)

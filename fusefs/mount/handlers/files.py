@@ -185,7 +185,7 @@ class FileHandlers(Handlers):
             if not paged and (sizes := self.kernel.sizes(handle.ino)).lags:
                 sizes.crosses(thread, self._crossings.now_s())
             if flags & os.O_APPEND and not handle.direct and not self.volume.ends(handle, off + written):
-                self._doubt(handle.ino)
+                self.doubt(handle.ino)
                 self._dropper.drop(handle.ino)  # the kernel has it in its pages where the file ended before
             if not paged and (handle.direct or self.paged is not None):  # a recall would wait for what waits for this
                 await self.strip(handle, uid, thread)
@@ -219,7 +219,7 @@ class FileHandlers(Handlers):
                 if self._crossings.waits(ino):
                     break
             if self.mappable.read(ino) or not self._crossings.waits(ino):  # it may not have come to all of them
-                self._doubt(ino)
+                self.doubt(ino)
             nursery.cancel_scope.cancel()
 
     def _passes_stores(self, handle: Handle) -> bool:
@@ -230,7 +230,7 @@ class FileHandlers(Handlers):
     def _past_pages(self, handle: Handle) -> None:
         """Something is written to this. With direct I/O the kernel drops pages only when the writer runs again."""
         if handle.direct:
-            self._doubt(handle.ino)
+            self.doubt(handle.ino)
 
     def take(self, fh: int, pieces: Sequence[tuple[int, bytes]], count: int) -> None:
         """So many writes have followed the last one to this file, and were answered."""

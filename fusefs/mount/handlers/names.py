@@ -40,7 +40,7 @@ class NameHandlers(Handlers):
             return missing_entry(missing_s)
         known = self.kernel.knows(attr.ino)
         if cache is None:
-            self._doubt(attr.ino)
+            self.doubt(attr.ino)
         if self.kernel.looked_up(attr):
             await self._drop(attr)
         if known and self._resizes(attr):
