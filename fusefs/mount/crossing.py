@@ -152,11 +152,9 @@ class Crossings:
                 return
             await trio.sleep(LOOK_S)
 
-    def waits(self, ino: int) -> bool:
-        """Whether all that the kernel is being told of an inode waits for pages, and something does."""
-        with self._lock:
-            callers = [caller for caller, one in self._calling.items() if one == ino]
-        return bool(callers) and all(map(blocked, callers))
+    def waits(self, caller: int) -> bool:
+        """Whether what this thread of ours tells the kernel waits for a page."""
+        return caller in self._calling and blocked(caller)
 
     def protects(self, ino: int, thread: int, asked_s: float) -> bool:
         """A thread is given an answer that must not be void. Return whether nothing has crossed its question; then

@@ -223,7 +223,8 @@ class Mappable:
         """What this thread has written to these pages is taken. Return whether the kernel may have them without that.
 
         It puts the bytes into a page that it has, and lets go of it before we hear of them: meanwhile that page may be
-        dropped, and filled for somebody else. What is still being filled is read anew."""
+        dropped, and filled for somebody else, as may those that it has dropped for direct I/O. What is still being
+        filled is read anew."""
         for other in self._held.get(ino, ()):
             if other.fills and other.start < held.end and held.start < other.end:
                 other.overtaken = True

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import mmap
 import os
+import threading
 from collections.abc import Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pyfuse3
@@ -180,8 +181,10 @@ class FileHandlers(Handlers):
             written = await self.volume.write(handle, off, buf, flags=flags, paged=told)
             self._past_pages(handle)
             self.kernel.grown(handle.ino, off + written, paged=not handle.direct)
-            if held is not None and self.mappable.wrote(handle.ino, held, thread):
-                await self._forget_written(handle.ino, held)
+            if not paged:
+                pages = held or Held(off, off + written, fills=False)
+                if self.mappable.wrote(handle.ino, pages, thread):
+                    await self._forget_written(handle.ino, pages)
             if not paged and (sizes := self.kernel.sizes(handle.ino)).lags:
                 sizes.crosses(thread, self._crossings.now_s())
             if flags & os.O_APPEND and not handle.direct and not self.volume.ends(handle, off + written):
@@ -203,10 +206,19 @@ class FileHandlers(Handlers):
 
     async def _forget_written(self, ino: int, held: Held) -> None:
         """Have these pages dropped before their write is answered. The last one may be locked for that very write, and
-        then shows nothing."""
-        if self.forget_pages is None:
+        then shows nothing. After direct I/O the kernel drops them too, but takes the new size first: who has asked for
+        that before would read zeros behind the old end."""
+        forget_pages, last, at_last = self.forget_pages, held.end - mmap.PAGESIZE, 0
+        if forget_pages is None:
             return
-        forget = partial(self.forget_pages, ino, held.start, held.end)
+
+        def forget() -> None:
+            nonlocal at_last
+            if held.start < last:
+                forget_pages(ino, held.start, last)
+            at_last = threading.get_native_id()
+            forget_pages(ino, last, held.end)
+
         async with trio.open_nursery() as nursery:
 
             async def drop() -> None:
@@ -216,9 +228,9 @@ class FileHandlers(Handlers):
             nursery.start_soon(drop)
             for _ in range(LOOKS_MAX):
                 await trio.sleep(LOOK_S)
-                if self._crossings.waits(ino):
+                if self._crossings.waits(at_last):  # for that write, or for a read that has what was written
                     break
-            if self.mappable.read(ino) or not self._crossings.waits(ino):  # it may not have come to all of them
+            else:
                 self.doubt(ino)
             nursery.cancel_scope.cancel()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -39,14 +40,14 @@ class Followed:
         self.number = (await self.operations.open(INO, os.O_RDONLY, CTX)).fh
         await self.read()
 
-    async def open_for_writing(self) -> None:
-        self.volume.answers.update(open=Opened(ino=INO, flags=os.O_WRONLY, append=False), write=1)
+    async def open_for_writing(self, flags: int = 0) -> None:
+        self.volume.answers.update(open=Opened(ino=INO, flags=os.O_WRONLY | flags, append=False), write=1)
         self.operations.forget_pages = lambda ino, start, end: self.heard.append(("forgot", start, end))
         self.writing = (await self.operations.open(INO, os.O_WRONLY, CTX)).fh
 
-    async def write(self, offset: int, thread: int) -> None:
+    async def write(self, offset: int, thread: int, data: bytes = b"y") -> None:
         self.operations.writer = lambda: (0, thread, os.O_WRONLY)
-        await self.operations.write(self.writing, offset, b"y")
+        await self.operations.write(self.writing, offset, data)
 
     def becomes(self, size: int, **changes: int) -> None:
         self._version += 1
@@ -206,15 +207,49 @@ async def test_no_reply_makes_a_file_longer_that_is_written_here(who: str, file:
     assert file.heard == [(who, 100), ("extended", 200) if who == "stat" else "void", (who, 200)]
 
 
+@pytest.mark.parametrize("flags", [0, os.O_DIRECT])
 @pytest.mark.parametrize(("offset", "thread", "forgets"), [(10, 8, True), (10, 7, False), (5000, 8, False)])
 async def test_a_page_that_may_have_been_filled_behind_a_write_goes(
-    offset: int, thread: int, forgets: bool, file: Followed
+    offset: int, thread: int, forgets: bool, flags: int, file: Followed
 ) -> None:
-    await file.open_for_writing()
+    await file.open_for_writing(flags)
     await file.read(thread=7)
     await file.write(offset, thread)
     await file.write(offset, thread)
     assert file.heard == [("forgot", 0, 4096)] * forgets
+
+
+async def test_a_write_waits_for_its_own_pages_but_the_last_whoever_else_waits(
+    file: Followed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each call of the kernel stands at a locked page here until it is let go, and so does one for a reader."""
+    crossings, gates = file.operations._crossings, {0: threading.Event(), 4096: threading.Event()}
+
+    def forget_pages(ino: int, start: int, end: int) -> None:
+        with crossings.invalidating(ino):
+            gates[start].wait(10)
+
+    async def in_thread(call: Callable[[], None]) -> None:
+        await trio.to_thread.run_sync(call, abandon_on_cancel=True)
+
+    async def write() -> None:
+        await file.write(4095, 8, b"yy")
+        file.heard.append("written")
+
+    monkeypatch.setattr("fusefs.mount.crossing.blocked", lambda thread: True)
+    monkeypatch.setattr("fusefs.mount.handlers.files.LOOKS_MAX", 10_000)
+    monkeypatch.setattr(file, "in_thread", in_thread)
+    await file.open_for_writing()
+    file.operations.forget_pages = forget_pages
+    await file.read(thread=7)
+    with crossings.invalidating(INO), trio.fail_after(5):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write)
+            await trio.sleep(0.05)
+            assert not file.heard
+            gates[0].set()
+    gates[4096].set()
+    assert file.heard == ["written"]
 
 
 async def test_a_page_that_is_being_filled_is_read_anew_after_a_write(file: Followed) -> None:
