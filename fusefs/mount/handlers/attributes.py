@@ -87,13 +87,13 @@ class AttributeHandlers(Handlers):
                 drop_setgid=bool(hands_over) and await self._loses_setgid(inode, ctx),
                 handle=handle,
             )
-        unseen = self.kernel.told(changed, compared=False)
-        if fields.update_size:
-            await self._cut(inode, changed.size, ctx.pid)
-        if unseen:
-            self._drop_soon(changed)  # while it truncates, the kernel holds back writes of pages
-        if handle is not None:
-            await self.strip(handle, ctx.uid, ctx.pid)
+            unseen = self.kernel.told(changed, compared=False)
+            if fields.update_size:
+                await self._cut(inode, changed.size, ctx.pid)
+            if unseen:
+                self._drop_soon(changed)  # while it truncates, the kernel holds back writes of pages
+            if handle is not None:
+                await self.strip(handle, ctx.uid, ctx.pid)
         return entry_of(changed)
 
     async def _drops_setid(self, inode: int, fields: pyfuse3.SetattrFields, uid: int) -> bool:

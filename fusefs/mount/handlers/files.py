@@ -57,11 +57,11 @@ class FileHandlers(Handlers):
                 if error.code is Code.STALE:
                     self.reopening.stale(ctx.pid)
                 raise
-        if self.reopening:
-            await self.reopening.opened(ctx.pid)
-        handle.uid = ctx.uid
-        if truncates:
-            await self._cut(inode, 0, ctx.pid)
+            if self.reopening:
+                await self.reopening.opened(ctx.pid)
+            handle.uid = ctx.uid
+            if truncates:
+                await self._cut(inode, 0, ctx.pid)
         return self._opened(handle, ctx.pid)
 
     def _opened(self, handle: Handle, thread: int) -> pyfuse3.FileInfo:
