@@ -23,6 +23,7 @@ from tests.harness import LONG, Cluster, seed
 
 FILES = 200 if LONG else 8
 CHANGES = 300
+TURNS = 3000 if LONG else 100
 FILE_S = 4.0 if LONG else 1.5
 BYTES_MAX = 60_000
 KINDS = ("append", "write", "direct", "anew", "beyond", "allocate", "copy", "chmod", "utime")
@@ -160,6 +161,43 @@ def test_a_copy_that_makes_a_file_longer_shows_no_zeros_behind_its_old_end(work:
                 for one in looking:
                     one.result()
             path.unlink()
+
+
+@pytest.mark.parametrize(("grows", "cutter"), [("write", "here"), ("write", "there"), ("append", "there")])
+def test_a_file_that_is_cut_and_grows_in_turns(grows: str, cutter: str, work: Path, other: Path) -> None:
+    """Nothing is stored but what was written. Readers may meet what README says of truncations, but seldom."""
+    short, long = b"x" * 950, b"x" * 5950
+    wrong: set[int] = set()  # turns in which somebody has seen something else
+    turn, over = 0, threading.Event()
+
+    def look(descriptor: int) -> None:
+        while not over.is_set():
+            if not long.startswith(os.pread(descriptor, MIB, 0)):
+                wrong.add(turn)
+
+    (work / "file").write_bytes(short)
+    with ExitStack() as stack:
+
+        def opened(top: Path, flags: int) -> int:
+            descriptor = os.open(top / "file", flags)
+            stack.callback(os.close, descriptor)
+            return descriptor
+
+        reading, checking = opened(work, os.O_RDONLY), opened(work, os.O_RDONLY | os.O_DIRECT)
+        writing = opened(work, os.O_WRONLY | (os.O_APPEND if grows == "append" else 0))
+        cutting = opened(work if cutter == "here" else other, os.O_WRONLY)
+        pool = stack.enter_context(ThreadPoolExecutor(3))
+        stack.callback(over.set)
+        looking = [pool.submit(look, reading) for _ in range(3)]
+        for turn in range(TURNS):
+            start = len(short) if grows == "append" else 50
+            assert os.pwrite(writing, long[start:], start) == len(long) - start
+            assert os.pread(checking, len(long), 0) == long, f"turn {turn}"
+            os.ftruncate(cutting, len(short))
+        over.set()
+        for one in looking:
+            one.result()
+    assert len(wrong) <= TURNS // 25, sorted(wrong)
 
 
 def test_without_pages_also_where_it_is_truncated(volume: Cluster, work: Path, tmp_path: Path) -> None:

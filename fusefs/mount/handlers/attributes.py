@@ -34,9 +34,12 @@ class AttributeHandlers(Handlers):
                 self.doubt(inode)
             elif of_reader and (kept := cache.kept(attr)) is not None:
                 return entry_of(kept)
+            clears = self._resizes(attr)
             taken = not self.mappable.cutting(inode) and self.kernel.takes(
-                attr, ctx.pid, asked_s, reads=of_reader, voids=self._resizes(attr)
+                attr, ctx.pid, asked_s, reads=of_reader, voids=clears
             )
+            if taken and clears:
+                self._clearings.told(inode, attr.size, ctx.pid)
             drops, sizes = self.kernel.told(attr), self.kernel.sizes(inode)
             cuts = sizes.cuts
             if taken and drops:
@@ -55,6 +58,8 @@ class AttributeHandlers(Handlers):
             self._crossings.look()
             if sizes.extended(attr.size, cuts):
                 break
+        if of_reader and attr.size < sizes.shown and self._resizes(attr) and not self.mappable.cutting(inode):
+            self._clearings.told(inode, attr.size, ctx.pid)  # what seems to have crossed it may have come before
         attr_s = 0.0 if cache is None else cache.attr_s(attr)
         sizes.lags = not attr_s
         return entry_of(attr, attr_s)

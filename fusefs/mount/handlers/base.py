@@ -11,6 +11,7 @@ import pyfuse3
 import trio
 
 from fusefs.mount.attributes import entry_of
+from fusefs.mount.clearing import Clearings
 from fusefs.mount.crossing import Crossings
 from fusefs.mount.errors import Complaints
 from fusefs.mount.groups import is_member
@@ -47,6 +48,7 @@ class Handlers(pyfuse3.Operations):
         self.complaints = Complaints()
         self._crossings = crossings or Crossings()
         self.kernel = KernelView(self._crossings)
+        self._clearings = Clearings(self._crossings.now_s)
         self.files: HandleTable[Handle] = HandleTable()
         self._directories: HandleTable[DirHandle] = HandleTable()
         self._dropper = dropper
@@ -135,8 +137,7 @@ class Handlers(pyfuse3.Operations):
         if not self.mappable.written(attr.ino):
             return False
         sizes = self.kernel.sizes(attr.ino)
-        # Pages that can be read have gone with the recall, and one that is read anew makes the file shorter by itself
-        return attr.size > sizes.least or (attr.size < sizes.shown and not self.mappable.readable(attr.ino))
+        return not sizes.shown <= attr.size <= sizes.least
 
     def _drop_soon(self, attr: Attr) -> None:
         """The same where the reply cannot wait."""

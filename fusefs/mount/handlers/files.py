@@ -118,13 +118,14 @@ class FileHandlers(Handlers):
         handle, came_s, thread = self.files[fh], self._crossings.now_s(), self.reader()
         if fills or (fills is None and not handle.direct):
             data = await self._fill(handle, off, size, thread)
+            # Else it is for a mapping, which shows zeros there anyway. A short read with O_DIRECT goes on in the pages
+            if len(data) < size and (not handle.direct or handle.flags & os.O_DIRECT):
+                if self.kernel.refuses(handle.ino, off, off + size, len(data), came_s, thread):
+                    raise FsError(Code.INTERRUPTED, "the file was made shorter meanwhile")
         else:
             if self._passes_stores(handle):
                 await self.bring(handle.ino)
             data = await self.volume.read(handle, off, size)
-        if len(data) < size and not handle.direct:
-            if self.kernel.refuses(handle.ino, off, off + size, len(data), came_s, thread):
-                raise FsError(Code.INTERRUPTED, "the file was made shorter meanwhile")
         self.profile.operations["read"].bytes += len(data)
         return data
 
@@ -133,7 +134,7 @@ class FileHandlers(Handlers):
         ino, sizes = handle.ino, self.kernel.sizes(handle.ino)
         least, deadline = sizes.least, trio.current_time() + self.timeout_s
         held = self.mappable.holds(ino, off, off + size, fills=True)
-        held.moves = lambda: handle.file.fetching
+        held.moves, came_s = lambda: handle.file.fetching, self._crossings.now_s()
         try:
             while trio.current_time() < deadline:
                 data = await self.volume.read(handle, off, size, held=True)
@@ -148,6 +149,7 @@ class FileHandlers(Handlers):
                 held.again += 1
         finally:
             self.mappable.gives(ino, held)
+            self._clearings.waited(ino, came_s)
         raise FsError(Code.TIMEOUT, "others changed the file again and again while it was read")
 
     async def _ends(self, ino: int, end: int, deadline: float) -> None:
@@ -172,6 +174,8 @@ class FileHandlers(Handlers):
         self.complaints.endured.again(handle.ino)
         paged = self.paged is not None and self.paged()  # before anything is awaited
         uid, thread, flags = (handle.uid, 0, handle.flags) if self.writer is None else self.writer()
+        if not (handle.direct or paged) and self._clearings.spoil(handle.ino, off, buf, thread):
+            raise FsError(Code.INTERRUPTED, "the file was given another size meanwhile")
         held = None if handle.direct or paged else self.mappable.holds(handle.ino, off, off + len(buf), fills=False)
         try:
             told = None if self.paged is None else paged
@@ -180,18 +184,19 @@ class FileHandlers(Handlers):
             self._past_pages(handle)
             written = await self.volume.write(handle, off, buf, flags=flags, paged=told)
             self._past_pages(handle)
-            self.kernel.grown(handle.ino, off + written, paged=not handle.direct)
+            misplaced = flags & os.O_APPEND and not self.volume.ends(handle, off + written)
             if not paged:
                 pages = held or Held(off, off + written, fills=False)
                 if self.mappable.wrote(handle.ino, pages, thread):
                     await self._forget_written(handle.ino, pages)
-            if not paged and (sizes := self.kernel.sizes(handle.ino)).lags:
-                sizes.crosses(thread, self._crossings.now_s())
-            if flags & os.O_APPEND and not handle.direct and not self.volume.ends(handle, off + written):
+            if misplaced and not handle.direct:
                 self.doubt(handle.ino)
                 self._dropper.drop(handle.ino)  # the kernel has it in its pages where the file ended before
             if not paged and (handle.direct or self.paged is not None):  # a recall would wait for what waits for this
                 await self.strip(handle, uid, thread)
+            self.kernel.grown(handle.ino, off + written, paged=not handle.direct)  # nothing is awaited from here on
+            if not paged and ((sizes := self.kernel.sizes(handle.ino)).lags or misplaced):
+                sizes.crosses(thread, self._crossings.now_s())
         except FsError as error:
             self.complaints.gaps.failed(handle.thread, error)
             raise
@@ -200,7 +205,7 @@ class FileHandlers(Handlers):
                 self.mappable.gives(handle.ino, held)
         self.profile.operations["write"].bytes += written
         if self.follow is not None and not paged and self.volume.follows(handle, flags):
-            if not self._passes_stores(handle):
+            if not self._passes_stores(handle) and not self._clearings.impend(handle.ino):
                 self.follow(fh, uid, flags)
         return written
 

@@ -286,6 +286,57 @@ async def test_a_short_read_waits_for_a_truncation_from_here(file: Followed) -> 
     assert file.heard[-1] == 50
 
 
+@pytest.mark.parametrize("how", ["setattr", "open"])
+async def test_a_truncation_lasts_until_it_is_answered(how: str, file: Followed) -> None:
+    """It may have to wait for an invalidation after the file was cut."""
+    operations, entry = file.operations, pyfuse3.EntryAttributes()
+    entry.st_size = 0
+    file.becomes(0)
+    async with trio.open_nursery() as nursery:
+        with operations._crossings.invalidating(INO):
+            if how == "open":
+                nursery.start_soon(operations.open, INO, os.O_WRONLY | os.O_TRUNC, CTX)
+            else:
+                nursery.start_soon(operations.setattr, INO, entry, fields("size"), None, CTX)
+            await wait_all_tasks_blocked()
+            assert operations.mappable.cutting(INO)
+    assert not operations.mappable.cutting(INO)
+
+
+@pytest.mark.parametrize("crossed", [False, True])
+async def test_a_write_is_made_again_that_a_smaller_size_may_have_cleared(crossed: bool, file: Followed) -> None:
+    await file.open_for_writing()
+    file.becomes(50)
+    if crossed:
+        with file.operations._crossings.invalidating(INO):
+            pass
+    await file.ask("reader")
+    with pytest.raises(pyfuse3.FUSEError) as refused:
+        await file.write(40, CTX.pid + 1, b"y" * 10 + bytes(10))
+    assert refused.value.errno == errno.EINTR and "write" not in [call[0] for call in file.volume.calls]
+    await file.write(40, CTX.pid + 1, b"y" * 10 + bytes(10))
+
+
+async def test_who_only_looks_does_not_make_a_file_shorter_that_is_written_here(file: Followed) -> None:
+    await file.open_for_writing()
+    file.becomes(50)
+    await file.ask("lookup")
+    assert file.heard[-2:] == ["void", ("lookup", 50)]
+
+
+async def test_the_kernel_takes_the_end_of_a_write_whatever_was_read_while_that_waited(file: Followed) -> None:
+    """As with an append that it puts behind where the file ended before others cut it."""
+
+    async def strip(*_: object) -> None:
+        await file.read()
+
+    await file.open_for_writing(os.O_DIRECT)
+    file.becomes(50)
+    file.volume.strip = strip  # type: ignore[method-assign]
+    await file.write(100, 8)
+    assert file.operations.kernel.sizes(INO).shown == 101
+
+
 async def test_only_files_are_given_a_size(file: Followed) -> None:
     """Without the extension whoever asks counts as a reader."""
     file.becomes(200, mode=0o40755)
