@@ -34,11 +34,11 @@ class AttributeHandlers(Handlers):
                 self.doubt(inode)
             elif of_reader and (kept := cache.kept(attr)) is not None:
                 return entry_of(kept)
-            clears = self._resizes(attr)
+            voids, shown = self._resizes(attr), self.kernel.sizes(inode).shown
             taken = not self.mappable.cutting(inode) and self.kernel.takes(
-                attr, ctx.pid, asked_s, reads=of_reader, voids=clears
+                attr, ctx.pid, asked_s, reads=of_reader, voids=voids
             )
-            if taken and clears:
+            if taken and (voids or attr.size < shown) and self.mappable.written(inode):
                 self._clearings.told(inode, attr.size, ctx.pid)
             drops, sizes = self.kernel.told(attr), self.kernel.sizes(inode)
             cuts = sizes.cuts
@@ -58,8 +58,7 @@ class AttributeHandlers(Handlers):
             self._crossings.look()
             if sizes.extended(attr.size, cuts):
                 break
-        if of_reader and attr.size < sizes.shown and self._resizes(attr) and not self.mappable.cutting(inode):
-            self._clearings.told(inode, attr.size, ctx.pid)  # what seems to have crossed it may have come before
+        self._shortens(attr, ctx.pid)
         attr_s = 0.0 if cache is None else cache.attr_s(attr)
         sizes.lags = not attr_s
         return entry_of(attr, attr_s)

@@ -137,7 +137,17 @@ class Handlers(pyfuse3.Operations):
         if not self.mappable.written(attr.ino):
             return False
         sizes = self.kernel.sizes(attr.ino)
-        return not sizes.shown <= attr.size <= sizes.least
+        # A smaller one it needs where the file can be read: copy_file_range(2) goes by it. See ``_shortens``
+        return attr.size > sizes.least or (attr.size < sizes.shown and not self.mappable.readable(attr.ino))
+
+    def _shortens(self, attr: Attr, thread: int) -> None:
+        """A thread is given these attributes, or is about to; 0: any. The kernel may make the file shorter by them,
+        also where something seems to have crossed the question: that may have come before."""
+        ino = attr.ino
+        if self.mappable.written(ino) and not self.mappable.cutting(ino):
+            sizes = self.kernel.sizes(ino)
+            if sizes.lags and attr.size < sizes.shown:
+                self._clearings.told(ino, attr.size, thread)
 
     def _drop_soon(self, attr: Attr) -> None:
         """The same where the reply cannot wait."""

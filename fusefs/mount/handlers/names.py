@@ -45,6 +45,7 @@ class NameHandlers(Handlers):
             await self._drop(attr)
         if known and self._resizes(attr):
             self._void(attr.ino)
+        self._shortens(attr, ctx.pid)
         if cache is None:
             return entry_of(attr)
         attr_s = cache.attr_s(attr)

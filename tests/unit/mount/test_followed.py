@@ -303,25 +303,21 @@ async def test_a_truncation_lasts_until_it_is_answered(how: str, file: Followed)
     assert not operations.mappable.cutting(INO)
 
 
-@pytest.mark.parametrize("crossed", [False, True])
-async def test_a_write_is_made_again_that_a_smaller_size_may_have_cleared(crossed: bool, file: Followed) -> None:
+@pytest.mark.parametrize(("who", "crossed"), [("reader", False), ("reader", True), ("stat", False), ("lookup", False)])
+async def test_a_write_is_made_again_that_a_smaller_size_may_have_cleared(
+    who: str, crossed: bool, file: Followed
+) -> None:
     await file.open_for_writing()
+    file.operations.kernel.lag([INO])
     file.becomes(50)
     if crossed:
         with file.operations._crossings.invalidating(INO):
             pass
-    await file.ask("reader")
+    await file.ask(who)
     with pytest.raises(pyfuse3.FUSEError) as refused:
         await file.write(40, CTX.pid + 1, b"y" * 10 + bytes(10))
     assert refused.value.errno == errno.EINTR and "write" not in [call[0] for call in file.volume.calls]
     await file.write(40, CTX.pid + 1, b"y" * 10 + bytes(10))
-
-
-async def test_who_only_looks_does_not_make_a_file_shorter_that_is_written_here(file: Followed) -> None:
-    await file.open_for_writing()
-    file.becomes(50)
-    await file.ask("lookup")
-    assert file.heard[-2:] == ["void", ("lookup", 50)]
 
 
 async def test_the_kernel_takes_the_end_of_a_write_whatever_was_read_while_that_waited(file: Followed) -> None:
