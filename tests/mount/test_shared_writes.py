@@ -288,6 +288,17 @@ def test_a_file_that_two_mounts_change_can_be_mapped(work: Path, other: Path) ->
         assert (work / "f").read_bytes()[:8] == b"here%04d" % (i % 10000)
 
 
+def test_a_store_in_a_mapping_does_not_make_a_file_longer_that_was_cut(work: Path, other: Path) -> None:
+    (work / "f").write_bytes(b"x" * 8000)
+    (other / "f").stat()
+    (work / "f").chmod(0o600)  # so it is opened for direct I/O
+    with open(other / "f", "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        os.truncate(work / "f", 3000)
+        mapped[:1] = b"y"
+        mapped.flush()
+    assert (work / "f").read_bytes() == b"y" + b"x" * 2999
+
+
 def test_two_mounts_store_in_one_mapped_file(work: Path, other: Path) -> None:
     """Each in a page of its own; nothing waits until somebody gives up."""
     rounds = 40

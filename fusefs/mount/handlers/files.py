@@ -118,10 +118,9 @@ class FileHandlers(Handlers):
         handle, came_s, thread = self.files[fh], self._crossings.now_s(), self.reader()
         if fills or (fills is None and not handle.direct):
             data = await self._fill(handle, off, size, thread)
-            # Else it is for a mapping, which shows zeros there anyway. A short read with O_DIRECT goes on in the pages
-            if len(data) < size and (not handle.direct or handle.flags & os.O_DIRECT):
-                if self.kernel.refuses(handle.ino, off, off + size, len(data), came_s, thread):
-                    raise FsError(Code.INTERRUPTED, "the file was made shorter meanwhile")
+            # For a mapping too: what is stored there would be written back up to where the file ended before
+            if len(data) < size and self.kernel.refuses(handle.ino, off, off + size, len(data), came_s, thread):
+                raise FsError(Code.INTERRUPTED, "the file was made shorter meanwhile")
         else:
             if self._passes_stores(handle):
                 await self.bring(handle.ino)

@@ -644,12 +644,12 @@ async def test_a_short_read_that_crossed_an_invalidation_is_made_again() -> None
     assert await operations.read(number, 0, 4096) == b"x" * 10
     opened.direct = True
     assert await operations.read(number, 8192, 4096) == b"x" * 10, "nothing fills this up"
-    opened.flags, operations.paged = os.O_DIRECT, lambda: True
+    operations.paged = lambda: True
     await operations.lookup(1, b"f", CTX)
     with operations._crossings.invalidating(5):
         pass
     with pytest.raises(pyfuse3.FUSEError):
-        await operations.read(number, 0, 4096)  # what is missing after direct I/O the kernel looks for in pages
+        await operations.read(number, 0, 4096)  # for a mapping, or for what O_DIRECT has not brought
 
 
 async def test_a_read_of_what_a_program_here_has_cut_is_answered() -> None:
