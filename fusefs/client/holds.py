@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Optional
 
@@ -45,6 +45,7 @@ class Holds:
         self._released: OrderedDict[int, Optional[Attr]] = OrderedDict()  # gone for this mount; how it was, if known
         self._queue: dict[int, None] = {}
         self._sending = False
+        self.on_unlinked: Callable[[int, bool], None] = lambda ino, over: None  # Volume.unlinks
 
     # --- names --------------------------------------------------------------------------------------------------
 
@@ -77,15 +78,16 @@ class Holds:
     @contextmanager
     def removing(self, ino: int) -> Iterator[tuple[int, ...]]:
         """While a removal of ``ino`` (0: unknown) is under way; yields what to vouch for with ``not_held``."""
-        if not ino or self.held(ino) or ino in self._removing:
-            yield ()
-            return
-        event = self._removing[ino] = trio.Event()
+        vouches = bool(ino) and not self.held(ino) and ino not in self._removing
+        if vouches:
+            self._removing[ino] = trio.Event()
+        self.on_unlinked(ino, False)
         try:
-            yield (ino,)
+            yield (ino,) if vouches else ()
         finally:
-            del self._removing[ino]
-            event.set()
+            self.on_unlinked(ino, True)
+            if vouches:
+                self._removing.pop(ino).set()
 
     def is_removing(self, ino: int) -> bool:
         """Whether a removal of the inode is under way."""
@@ -95,6 +97,7 @@ class Holds:
         """Take note of a removal's outcome. ``last``: how the inode was before, where that is known. ``unseen``: no
         other mount ever knew it."""
         if nlink:
+            self.on_unlinked(ino, True)
             return
         file = self._files.get(ino)
         if file is not None and unseen:

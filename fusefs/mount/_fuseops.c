@@ -545,6 +545,7 @@ static PyMethodDef module_methods[] = {
      "The kernel is told these attributes when it asks, for so many seconds, and of names that are not among these "
      "that they are missing; None: not all are known."},
     {"hide", hide, METH_O, "Not any more, of an inode. How many seconds ago it was told last, None: not lately."},
+    {"take_told", take_told, METH_O, "The thread that was told of an inode since the last call; 0: none, -1: several."},
     {"hide_all", hide_all, METH_NOARGS, "Of none."},
     {"keep_listing", keep_listing, METH_O, "The kernel keeps the listing of what is opened next; True: as it has it."},
     {"none_incapable", none_incapable, METH_NOARGS, "Of no inode that is known any more."},

@@ -23,6 +23,7 @@ static struct place {
     fuse_ino_t ino;
     uint64_t until_ns; /* 0: hidden */
     uint64_t answered_ns;
+    pid_t thread; /* that was answered since the last change; 0: none, -1: several, or not known */
     struct stat attr;
     PyObject *names; /* all there are, as keys; NULL: not known */
     int tries;       /* so many more names may be answered to be missing */
@@ -53,6 +54,8 @@ bool shown_getattr(fuse_req_t req, fuse_ino_t ino)
 
     if (place->ino != ino || !place->until_ns || (now = clock_ns()) >= place->until_ns)
         return false;
+    pid_t thread = fuse_req_ctx(req)->pid;
+    place->thread = thread && (!place->thread || place->thread == thread) ? thread : -1;
     place->answered_ns = now;
     answered++;
     fuse_reply_attr(req, &place->attr, (double)(place->until_ns - now) / 1e9);
@@ -139,6 +142,7 @@ PyObject *show(PyObject *module, PyObject *const *arguments, Py_ssize_t count)
         if (place->answered_ns + REMEMBERED_NS > now)
             Py_RETURN_NONE;
         place->answered_ns = 0;
+        place->thread = 0;
     }
     place->ino = (fuse_ino_t)fields[INO];
     place->until_ns = left_s > 0 ? now + (uint64_t)(left_s * 1e9) : 0;
@@ -174,6 +178,20 @@ PyObject *hide(PyObject *module, PyObject *argument)
     if (!place->answered_ns)
         Py_RETURN_NONE;
     return PyFloat_FromDouble((double)(clock_ns() - place->answered_ns) / 1e9);
+}
+
+PyObject *take_told(PyObject *module, PyObject *argument)
+{
+    unsigned long long ino = PyLong_AsUnsignedLongLong(argument);
+    (void)module;
+    if (ino == (unsigned long long)-1 && PyErr_Occurred())
+        return NULL;
+    struct place *place = &places[ino % PLACES];
+    if (place->ino != ino)
+        return PyLong_FromLong(0);
+    pid_t thread = place->thread;
+    place->thread = 0;
+    return PyLong_FromLong(thread);
 }
 
 PyObject *hide_all(PyObject *module, PyObject *nothing)

@@ -30,6 +30,7 @@ uint64_t shown_missed(void);
 /* Functions of the module. */
 PyObject *show(PyObject *module, PyObject *const *arguments, Py_ssize_t count);
 PyObject *hide(PyObject *module, PyObject *ino);
+PyObject *take_told(PyObject *module, PyObject *ino);
 PyObject *hide_all(PyObject *module, PyObject *nothing);
 
 #pragma GCC visibility pop

@@ -91,14 +91,18 @@ class Shown(Protocol):
 
     def hide(self, ino: int, /) -> float | None: ...
 
+    def take_told(self, ino: int, /) -> int: ...
+
     def hide_all(self) -> None: ...
 
 
 class _Told(Struct, frozen=True, gc=False):
-    """When the kernel was sent attributes, and until when it believes them."""
+    """When the kernel was sent attributes, and until when it believes them. ``thread``: the only one that was
+    answered so since the last change; 0: not known."""
 
     at_s: float
     until_s: float
+    thread: int = 0
 
 
 class KernelCache:
@@ -139,14 +143,16 @@ class KernelCache:
 
     # --- time-outs ----------------------------------------------------------------------------------------------
 
-    def attr_s(self, attr: Attr) -> float:
+    def attr_s(self, attr: Attr, thread: int = 0) -> float:
         """How long the kernel may believe attributes that are sent to it now, before anything else is awaited."""
         left_s = self._leased.attr_left_s(attr) - MARGIN_S
         now_s = self._clock_s()
         if left_s <= 0 or self._wanted(attr.ino, now_s):
             left_s = 0.0
-        self._attrs.pop(attr.ino, None)
-        self._attrs[attr.ino] = _Told(now_s, now_s + left_s + ARRIVAL_S if left_s else now_s)
+        older = self._attrs.pop(attr.ino, None)
+        if older is not None and older.thread != thread:
+            thread = 0
+        self._attrs[attr.ino] = _Told(now_s, now_s + left_s + ARRIVAL_S if left_s else now_s, thread)
         if now_s >= self._tidy_at_s:
             self._tidy(now_s)
         return left_s
@@ -160,9 +166,20 @@ class KernelCache:
                 return
             del self._attrs[ino]
 
-    def show(self, ino: int) -> None:
+    def overtake(self, ino: int, thread: int) -> None:
+        """A thread has changed names in this, its name or its extended attributes. The kernel forgets its attributes
+        then, but would take those of before from another thread that has not looked at its answer yet."""
+        told = self._attrs.get(ino)
+        other = 0 if self._shown is None else self._shown.take_told(ino)
+        if told is not None and (told.thread != thread or other not in (0, thread)):
+            self._attrs[ino] = replace(told, thread=thread)
+            if told.until_s > self._clock_s():
+                self._notifier.forget_attributes((ino,))
+
+    def show(self, ino: int, thread: int = 0) -> None:
         """Names of this directory were just changed from here. The kernel asks for its attributes before the next one,
         and whether what it is to make is there already, and is told how it is now, as long as it may believe that."""
+        self.overtake(ino, thread)
         shown = self._shown
         attr, names = self._leased.directory(ino)
         if shown is None or attr is None:
@@ -175,7 +192,7 @@ class KernelCache:
             if left_s <= 0:
                 return
             self._attrs.pop(ino, None)  # what may be told must be known, or it would not be taken back
-            older = self._attrs[ino] = replace(older or _Told(0.0, 0.0), until_s=now_s + left_s + ARRIVAL_S)
+            older = self._attrs[ino] = replace(older or _Told(0.0, 0.0, thread), until_s=now_s + left_s + ARRIVAL_S)
         shown.show(attr, IO_BYTES, older.until_s - ARRIVAL_S - now_s, names)
 
     def changed(self, inos: Iterable[int]) -> None:
@@ -195,13 +212,13 @@ class KernelCache:
         self.attr_s(attr)
         return replace(attr, mtime_ns=mtime_ns)
 
-    def made_s(self, parent: int, name: bytes, attr: Attr, *, new: bool) -> tuple[float, float]:
+    def made_s(self, parent: int, name: bytes, attr: Attr, thread: int = 0, *, new: bool) -> tuple[float, float]:
         """How long it may believe attributes and name of what was just made, ``new`` to it: where others look at the
         directory they are likely to come for that next, and would have to wait for its being taken back."""
         if not self._leased.alone(parent) or self._wanted(parent, self._clock_s()):
             self._want((attr.ino,))
             return 0.0, 0.0
-        attr_s = self.attr_s(attr) if new else 0.0
+        attr_s = self.attr_s(attr, thread) if new else 0.0
         leased = attr_s or self._leased.alone(attr.ino)
         return attr_s, self.names.name_s(parent, name, attr.ino) if leased else 0.0
 

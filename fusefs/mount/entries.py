@@ -142,14 +142,17 @@ class KernelNames:
         """This name is about to come into being."""
         self._asked.pop((parent, name), None)
 
-    def renaming(self, parent: int, name: bytes, new_parent: int, new_name: bytes) -> None:
-        """The kernel is about to carry what it believes of one name over to another, and back in an exchange."""
+    def renaming(self, parent: int, name: bytes, new_parent: int, new_name: bytes) -> tuple[int, ...]:
+        """The kernel is about to carry what it believes of one name over to another, and back in an exchange. Return
+        what it takes them to mean, as far as it was told."""
         now_s = self._clock_s()
         told = self._told.told
         if self._forgetting or told(parent, name, now_s) or told(new_parent, new_name, now_s):
             ino, replaced = self._told.means(parent, name), self._told.means(new_parent, new_name)
             self._told.tell(parent, name, replaced, now_s)
             self._told.tell(new_parent, new_name, ino, now_s)
+            return ino, replaced
+        return ()
 
     def renamed(self, parent: int, name: bytes, new_parent: int, new_name: bytes) -> None:
         """It has been answered. Where there is no lease on what it carried over, that would never be recalled."""

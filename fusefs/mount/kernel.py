@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterable
 
+from fusefs.mount.arrival import LOOK_S, LOOKS_MAX
 from fusefs.mount.crossing import Crossings
 from fusefs.mount.sizes import Sizes
 from metadata.api import Attr
@@ -18,7 +20,8 @@ class _Known(Sizes):
     """One inode in the kernel. ``pages`` is the data version that its page cache holds at oldest, 0: not known.
     ``doubted``: it may be changed, and keep its pages. ``stale``: not 0 from when it is found that it was until they
     are gone; each finding has its number. ``opened``: it may have pages. ``since``: the time of ours alone in which
-    readers were told the truth, 0: none. ``kept``: how many have been spared it since the last write."""
+    readers were told the truth, 0: none. ``kept``: how many have been spared it since the last write.
+    ``unlinked_s``: when it lost one of several names here; 0: not lately."""
 
     count: int = 0
     version: int = 0  # data version that the kernel was told last
@@ -30,6 +33,7 @@ class _Known(Sizes):
     opened: bool = False
     since: int = 0
     kept: int = 0
+    unlinked_s: float = 0.0
 
 
 def _access(attr: Attr) -> int:
@@ -211,6 +215,22 @@ class KernelView:
         known.shown = offset + length
         known.sends(known.shown, self._crossings.now_s())  # taking it makes void what ends sooner and was asked before
         return False
+
+    def unlinked(self, ino: int, over: bool) -> None:
+        """A program here removes a name of this, and is answered now where that is ``over``."""
+        known = self._inodes.get(ino)
+        if known is not None:
+            known.unlinked_s = self._crossings.now_s() if over else math.inf
+
+    def counts_down(self, ino: int) -> bool:
+        """Whether that thread may not have looked at its answer yet. The kernel takes one from the number of links
+        then, also where it has been told the new one; at 0 it says ENOENT to link(2)."""
+        known = self._inodes.get(ino)
+        if known is None or not known.unlinked_s:
+            return False
+        if known.unlinked_s < self._crossings.now_s() - LOOKS_MAX * LOOK_S:
+            known.unlinked_s = 0.0
+        return known.unlinked_s != 0
 
     def untouched(self, ino: int) -> tuple[int, int] | None:
         """Data version and size that the kernel was told of a file that it never opened since it knows it: so it has no

@@ -62,10 +62,11 @@ class KernelRequests:
         bring: Callable[[int], Awaitable[None]] = _nothing,
         strip: Callable[[Handle, int, int], Awaitable[None]] = _kept,
         doubt: Callable[[int], None] = lambda ino: None,
+        overtake: Callable[[int, int], None] = lambda thread, ino: None,
     ) -> None:
         """``grown`` is told how far the kernel believes a file to reach after an answer. ``bring`` has it write back
         what programs have changed in mapped pages. ``strip`` takes privileges from a file that a user has changed.
-        ``doubt`` is told of a file that is changed past its pages."""
+        ``doubt`` is told of a file that is changed past its pages, ``overtake`` who has made a hole in one."""
         self._volume = volume
         self._files = files
         self._complaints = complaints
@@ -75,6 +76,7 @@ class KernelRequests:
         self._bring = bring
         self._strip = strip
         self._doubt = doubt
+        self._overtake = overtake
         self.on_begun: Callable[[], None] = lambda: None  # a task waits for its first turn
         self._handlers: dict[str, Callable[..., Awaitable[None]]] = {
             "getlk": self._getlk,
@@ -200,7 +202,9 @@ class KernelRequests:
         handle = self._files[fh]
         self._complaints.endured.again(ino)
         await self._volume.allocate(handle, mode, offset, length)
-        if not mode & KEEP_SIZE:
+        if mode & KEEP_SIZE:
+            self._overtake(request.pid, ino)
+        else:
             self._grown(ino, offset + length)
         await self._strip(handle, request.uid, request.pid)
 

@@ -203,6 +203,7 @@ class _Kernel:
         gaps = self._operations.complaints.gaps
         volume.losses.on_unheard, gaps.on_told = gaps.lost, volume.losses.told
         volume.gives_up(self._dropper.drop)
+        volume.unlinks(self._operations.kernel.unlinked)
         self._notifier: Notifier | None = None
         self._pruner: Pruner | None = None
         self._device = ""
@@ -300,6 +301,7 @@ class _Kernel:
             operations.bring,
             operations.strip,
             operations.doubt,
+            operations.overtake,
         )
         extension.set_handler(requests.handle)
         operations.flusher = extension.take_flusher

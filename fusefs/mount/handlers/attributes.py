@@ -58,8 +58,8 @@ class AttributeHandlers(Handlers):
             self._crossings.look()
             if sizes.extended(attr.size, cuts):
                 break
-        self._shortens(attr, ctx.pid)
-        attr_s = 0.0 if cache is None else cache.attr_s(attr)
+        self._tells(attr, ctx.pid)
+        attr_s = 0.0 if cache is None else cache.attr_s(attr, ctx.pid)
         sizes.lags = not attr_s
         return entry_of(attr, attr_s)
 
@@ -136,6 +136,7 @@ class AttributeHandlers(Handlers):
         await self.volume.setxattr(inode, name, value, flags, drop_setgid=drop_setgid)
         if self.incapable is not None:  # who looked meanwhile may have found none
             self.incapable.forget((inode,))
+        self.overtake(ctx.pid, inode)
 
     @handler
     async def getxattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> bytes:
@@ -163,3 +164,4 @@ class AttributeHandlers(Handlers):
         except FsError as error:
             if error.code is not Code.NO_ATTRIBUTE or name not in ACLS:  # a list that is not there is removed
                 raise
+        self.overtake(ctx.pid, inode)

@@ -79,7 +79,7 @@ class Handlers(pyfuse3.Operations):
         self.misled = Misled()
         self.reopening = Reopening(volume, self._crossings.now_s)
 
-    async def _entry(self, parent: int, name: bytes, attr: Attr) -> pyfuse3.EntryAttributes:
+    async def _entry(self, parent: int, name: bytes, attr: Attr, thread: int) -> pyfuse3.EntryAttributes:
         """Reply to a change with a name's inode: the kernel holds one reference more.
 
         Attributes of an inode that it knew before it would not compare with what was recalled since it asked."""
@@ -91,8 +91,8 @@ class Handlers(pyfuse3.Operations):
             await self._drop(attr)
         if cache is None:
             return entry_of(attr)
-        cache.show(parent)
-        return entry_of(attr, *cache.made_s(parent, name, attr, new=new))
+        cache.show(parent, thread)
+        return entry_of(attr, *cache.made_s(parent, name, attr, thread, new=new))
 
     def doubt(self, ino: int) -> None:
         """This may be changed, and no recall takes its pages away before. Matters where programs read them."""
@@ -137,13 +137,15 @@ class Handlers(pyfuse3.Operations):
         if not self.mappable.written(attr.ino):
             return False
         sizes = self.kernel.sizes(attr.ino)
-        # A smaller one it needs where the file can be read: copy_file_range(2) goes by it. See ``_shortens``
+        # A smaller one it needs where the file can be read: copy_file_range(2) goes by it. See ``_tells``
         return attr.size > sizes.least or (attr.size < sizes.shown and not self.mappable.readable(attr.ino))
 
-    def _shortens(self, attr: Attr, thread: int) -> None:
-        """A thread is given these attributes, or is about to; 0: any. The kernel may make the file shorter by them,
-        also where something seems to have crossed the question: that may have come before."""
+    def _tells(self, attr: Attr, thread: int) -> None:
+        """A thread is given these attributes now; 0: any. The kernel may make the file shorter by them, also where
+        something seems to have crossed the question: that may have come before."""
         ino = attr.ino
+        if attr.nlink and self.kernel.counts_down(ino):
+            self._void(ino)
         if self.mappable.written(ino) and not self.mappable.cutting(ino):
             sizes = self.kernel.sizes(ino)
             if sizes.lags and attr.size < sizes.shown:
@@ -161,11 +163,17 @@ class Handlers(pyfuse3.Operations):
             await self._crossings.effected(ino)
         sizes.cut(size, thread)
 
-    def _show(self, *directories: int) -> None:
-        """These were changed by name, and the kernel is about to ask for their attributes."""
+    def _show(self, thread: int, *directories: int) -> None:
+        """A thread has changed these by name, and the kernel is about to ask for their attributes."""
         if self.cache is not None:
             for ino in directories:
-                self.cache.show(ino)
+                self.cache.show(ino, thread)
+
+    def overtake(self, thread: int, *inos: int) -> None:
+        """A thread has changed these in a way by which the kernel makes no answer void."""
+        if self.cache is not None:
+            for ino in inos:
+                self.cache.overtake(ino, thread)
 
     def _heard(self, ctx: pyfuse3.RequestContext) -> None:
         """This thread asks for something: the kernel has looked at whatever it was answered before."""

@@ -95,7 +95,7 @@ class DirectoryHandlers(Handlers):
                 self._drop_soon(attr)
             if self._resizes(attr):
                 self._void(attr.ino)
-            self._shortens(attr, 0)
+            self._tells(attr, 0)
 
     async def _drop_stale(self, attrs: list[Attr]) -> None:
         """These files are being read, and are about to be listed."""

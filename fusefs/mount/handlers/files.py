@@ -36,7 +36,7 @@ class FileHandlers(Handlers):
         handle, attr = await self.volume.create(parent_inode, name, mode, flags, ctx.uid, ctx.gid, self._umask(ctx))
         handle.uid = ctx.uid
         self.complaints.gaps.made(ctx.pid, attr.ino)
-        entry = await self._entry(parent_inode, name, attr)
+        entry = await self._entry(parent_inode, name, attr, ctx.pid)
         if self.incapable is not None:
             self.incapable.look(attr.ino)
         return self._opened(handle, ctx.pid), entry

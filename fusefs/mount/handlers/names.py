@@ -45,10 +45,10 @@ class NameHandlers(Handlers):
             await self._drop(attr)
         if known and self._resizes(attr):
             self._void(attr.ino)
-        self._shortens(attr, ctx.pid)
+        self._tells(attr, ctx.pid)
         if cache is None:
             return entry_of(attr)
-        attr_s = cache.attr_s(attr)
+        attr_s = cache.attr_s(attr, ctx.pid)
         if not attr_s:
             return entry_of(attr)
         if known:
@@ -72,7 +72,7 @@ class NameHandlers(Handlers):
         self._changes(ctx, parent_inode)
         self._creating(parent_inode, name)
         attr = await self.volume.mknod(parent_inode, name, mode, rdev, ctx.uid, ctx.gid, self._umask(ctx))
-        return await self._entry(parent_inode, name, attr)
+        return await self._entry(parent_inode, name, attr, ctx.pid)
 
     @locked
     async def mkdir(
@@ -81,19 +81,19 @@ class NameHandlers(Handlers):
         self._changes(ctx, parent_inode)
         self._creating(parent_inode, name)
         attr = await self.volume.mkdir(parent_inode, name, mode, ctx.uid, ctx.gid, self._umask(ctx))
-        return await self._entry(parent_inode, name, attr)
+        return await self._entry(parent_inode, name, attr, ctx.pid)
 
     @locked
     async def unlink(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         self._changes(ctx, parent_inode)
         await self.volume.unlink(parent_inode, name)
-        self._show(parent_inode)
+        self._show(ctx.pid, parent_inode)
 
     @locked
     async def rmdir(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         self._changes(ctx, parent_inode)
         await self.volume.rmdir(parent_inode, name)
-        self._show(parent_inode)
+        self._show(ctx.pid, parent_inode)
 
     @locked
     async def symlink(
@@ -102,7 +102,7 @@ class NameHandlers(Handlers):
         self._changes(ctx, parent_inode)
         self._creating(parent_inode, name)
         attr = await self.volume.symlink(parent_inode, name, target, ctx.uid, ctx.gid)
-        return await self._entry(parent_inode, name, attr)
+        return await self._entry(parent_inode, name, attr, ctx.pid)
 
     @locked
     async def rename(
@@ -126,12 +126,12 @@ class NameHandlers(Handlers):
             raise FsError(Code.INVALID, f"rename flags {flags:#x}")
         self._creating(parent_inode_new, name_new)
         cache = self.cache
-        if cache is not None:
-            cache.names.renaming(parent_inode_old, name_old, parent_inode_new, name_new)
+        moved = () if cache is None else cache.names.renaming(parent_inode_old, name_old, parent_inode_new, name_new)
         self.busy.enter(parent_inode_new)
         try:
             await self.volume.rename(parent_inode_old, name_old, parent_inode_new, name_new, wanted, whiteout)
-            self._show(parent_inode_old, parent_inode_new)
+            self._show(ctx.pid, parent_inode_old, parent_inode_new)
+            self.overtake(ctx.pid, *moved)
         finally:
             self.busy.leave(parent_inode_new)
             if cache is not None:
@@ -145,4 +145,4 @@ class NameHandlers(Handlers):
         self._creating(new_parent_inode, new_name)
         with self.busy.during(new_parent_inode):
             attr = await self.volume.link(inode, new_parent_inode, new_name)
-            return await self._entry(new_parent_inode, new_name, attr)
+            return await self._entry(new_parent_inode, new_name, attr, ctx.pid)

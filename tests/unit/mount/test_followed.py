@@ -333,6 +333,21 @@ async def test_the_kernel_takes_the_end_of_a_write_whatever_was_read_while_that_
     assert file.operations.kernel.sizes(INO).shown == 101
 
 
+async def test_the_kernel_is_not_told_fewer_links_before_it_has_counted_down(
+    file: Followed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s = 1.0
+    monkeypatch.setattr(file.operations._crossings, "now_s", lambda: now_s)
+    file.operations.kernel.unlinked(INO, False)
+    now_s += 1
+    await file.ask("stat")
+    file.operations.kernel.unlinked(INO, True)
+    await file.ask("lookup")
+    now_s += 1
+    await file.ask("stat")
+    assert file.heard == ["void", ("stat", 100), "void", ("lookup", 100), ("stat", 100)]
+
+
 async def test_only_files_are_given_a_size(file: Followed) -> None:
     """Without the extension whoever asks counts as a reader."""
     file.becomes(200, mode=0o40755)

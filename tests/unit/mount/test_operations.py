@@ -619,7 +619,7 @@ async def test_only_of_new_inodes_a_change_may_tell_attributes() -> None:
     operations = Operations(FakeVolume(mkdir=attr(5), link=attr(5)), FakeDropper())  # type: ignore[arg-type]
     operations.cache = SimpleNamespace(  # type: ignore[assignment]
         names=SimpleNamespace(creating=lambda *_: None, proven=proven.append),
-        made_s=lambda *_, new: (5.0 if new else 0.0, 4.0), show=shown.append,
+        made_s=lambda *_, new: (5.0 if new else 0.0, 4.0), show=lambda ino, thread: shown.append(ino),
     )  # fmt: skip
     entry = await operations.mkdir(1, b"d", 0o755, CTX)
     assert proven == [CTX.pid], "whatever this thread was answered before has arrived"

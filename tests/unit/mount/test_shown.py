@@ -18,6 +18,7 @@ from fusefs.mount.names import Busy
 from fusefs.mount.notify import Notifier
 from metadata.api import Attr
 
+from .attrs import attr
 from .test_caching import Kernel, Leased
 
 
@@ -39,6 +40,7 @@ class Table:
         self.shown: dict[int, float] = {}
         self.names: dict[int, dict[bytes, int] | None] = {}
         self.answered: dict[int, float] = {}
+        self.threads: dict[int, int] = {}
 
     def show(self, attr: Attr, unit_bytes: int, left_s: float, names: dict[bytes, int] | None) -> None:
         self.shown[attr.ino] = left_s
@@ -47,6 +49,9 @@ class Table:
     def hide(self, ino: int) -> float | None:
         self.shown.pop(ino, None)
         return self.answered.get(ino)
+
+    def take_told(self, ino: int) -> int:
+        return self.threads.pop(ino, 0)
 
     def hide_all(self) -> None:
         self.shown.clear()
@@ -120,6 +125,23 @@ def test_what_changes_is_hidden(leased: Leased, kernel: Kernel) -> None:
     assert table.shown.keys() == {7}
     cache.expire([7])
     assert not table.shown and kernel.forgot == [7]
+
+
+@pytest.mark.parametrize(
+    ("asked", "answered_in_c", "void"),
+    [((7,), 7, False), ((7, 7), 0, False), ((8,), 0, True), ((8, 7), 7, True), ((7,), 8, True), ((7,), -1, True)],
+)
+def test_a_change_makes_void_what_another_thread_may_not_have_looked_at(
+    asked: tuple[int, ...], answered_in_c: int, void: bool, leased: Leased, kernel: Kernel
+) -> None:
+    table = Table()
+    cache = made(leased, table)
+    for thread in asked:
+        cache.attr_s(attr(5), thread)
+    table.threads[5] = answered_in_c
+    cache.show(5, 7)
+    cache.show(5, 7)
+    assert kernel.forgot == [5] * void
 
 
 def test_the_table() -> None:
