@@ -170,8 +170,10 @@ class KernelCache:
         """A thread has changed names in this, its name or its extended attributes. The kernel forgets its attributes
         then, but would take those of before from another thread that has not looked at its answer yet."""
         told = self._attrs.get(ino)
+        if told is None:
+            return
         other = 0 if self._shown is None else self._shown.take_told(ino)
-        if told is not None and (told.thread != thread or other not in (0, thread)):
+        if told.thread != thread or (other and other != thread):
             self._attrs[ino] = replace(told, thread=thread)
             if told.until_s > self._clock_s():
                 self._notifier.forget_attributes((ino,))

@@ -130,7 +130,7 @@ class NameHandlers(Handlers):
         self.busy.enter(parent_inode_new)
         try:
             await self.volume.rename(parent_inode_old, name_old, parent_inode_new, name_new, wanted, whiteout)
-            self._show(ctx.pid, parent_inode_old, parent_inode_new)
+            self._show(ctx.pid, *{parent_inode_old, parent_inode_new})
             self.overtake(ctx.pid, *moved)
         finally:
             self.busy.leave(parent_inode_new)
