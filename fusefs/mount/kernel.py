@@ -222,15 +222,18 @@ class KernelView:
         if known is not None:
             known.unlinked_s = self._crossings.now_s() if over else math.inf
 
-    def counts_down(self, ino: int) -> bool:
-        """Whether that thread may not have looked at its answer yet. The kernel takes one from the number of links
-        then, also where it has been told the new one; at 0 it says ENOENT to link(2)."""
-        known = self._inodes.get(ino)
-        if known is None or not known.unlinked_s:
+    def counts_down(self, attr: Attr) -> bool:
+        """Whether a reply has to be void with these attributes, which are not ``told`` yet, because that thread may not
+        have looked at its answer. The kernel takes one from the number of links then, also where it has been told the
+        new one; at 0 it says ENOENT to link(2). Never where it has to hear of other data, or of who may do what."""
+        known = self._inodes.get(attr.ino)
+        if known is None or not known.unlinked_s or not attr.nlink:
             return False
         if known.unlinked_s < self._crossings.now_s() - LOOKS_MAX * LOOK_S:
             known.unlinked_s = 0.0
-        return known.unlinked_s != 0
+            return False
+        same = known.version == attr.data_version and known.access == _access(attr)
+        return same and known.shown <= attr.size <= known.least
 
     def untouched(self, ino: int) -> tuple[int, int] | None:
         """Data version and size that the kernel was told of a file that it never opened since it knows it: so it has no

@@ -34,6 +34,8 @@ class AttributeHandlers(Handlers):
                 self.doubt(inode)
             elif of_reader and (kept := cache.kept(attr)) is not None:
                 return entry_of(kept)
+            if self.kernel.counts_down(attr):
+                self._void(inode)
             voids, shown = self._resizes(attr), self.kernel.sizes(inode).shown
             taken = not self.mappable.cutting(inode) and self.kernel.takes(
                 attr, ctx.pid, asked_s, reads=of_reader, voids=voids
@@ -58,7 +60,7 @@ class AttributeHandlers(Handlers):
             self._crossings.look()
             if sizes.extended(attr.size, cuts):
                 break
-        self._tells(attr, ctx.pid)
+        self._shortens(attr, ctx.pid)
         attr_s = 0.0 if cache is None else cache.attr_s(attr, ctx.pid)
         sizes.lags = not attr_s
         return entry_of(attr, attr_s)

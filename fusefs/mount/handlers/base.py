@@ -137,15 +137,13 @@ class Handlers(pyfuse3.Operations):
         if not self.mappable.written(attr.ino):
             return False
         sizes = self.kernel.sizes(attr.ino)
-        # A smaller one it needs where the file can be read: copy_file_range(2) goes by it. See ``_tells``
+        # A smaller one it needs where the file can be read: copy_file_range(2) goes by it. See ``_shortens``
         return attr.size > sizes.least or (attr.size < sizes.shown and not self.mappable.readable(attr.ino))
 
-    def _tells(self, attr: Attr, thread: int) -> None:
+    def _shortens(self, attr: Attr, thread: int) -> None:
         """A thread is given these attributes now; 0: any. The kernel may make the file shorter by them, also where
         something seems to have crossed the question: that may have come before."""
         ino = attr.ino
-        if attr.nlink and self.kernel.counts_down(ino):
-            self._void(ino)
         if self.mappable.written(ino) and not self.mappable.cutting(ino):
             sizes = self.kernel.sizes(ino)
             if sizes.lags and attr.size < sizes.shown:

@@ -91,11 +91,12 @@ class DirectoryHandlers(Handlers):
                 position |= END
             if not pyfuse3.readdir_reply(token, name, entry_of(attr, attr_s, name_s), position):
                 return
+            counted = self.kernel.counts_down(attr)
             if self.kernel.looked_up(attr):
                 self._drop_soon(attr)
-            if self._resizes(attr):
+            if counted or self._resizes(attr):
                 self._void(attr.ino)
-            self._tells(attr, 0)
+            self._shortens(attr, 0)
 
     async def _drop_stale(self, attrs: list[Attr]) -> None:
         """These files are being read, and are about to be listed."""

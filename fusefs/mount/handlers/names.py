@@ -38,14 +38,14 @@ class NameHandlers(Handlers):
             if not missing_s:
                 raise
             return missing_entry(missing_s)
-        known = self.kernel.knows(attr.ino)
+        known, counted = self.kernel.knows(attr.ino), self.kernel.counts_down(attr)
         if cache is None:
             self.doubt(attr.ino)
         if self.kernel.looked_up(attr):
             await self._drop(attr)
-        if known and self._resizes(attr):
+        if counted or (known and self._resizes(attr)):
             self._void(attr.ino)
-        self._tells(attr, ctx.pid)
+        self._shortens(attr, ctx.pid)
         if cache is None:
             return entry_of(attr)
         attr_s = cache.attr_s(attr, ctx.pid)

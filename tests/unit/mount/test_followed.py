@@ -348,6 +348,16 @@ async def test_the_kernel_is_not_told_fewer_links_before_it_has_counted_down(
     assert file.heard == ["void", ("stat", 100), "void", ("lookup", 100), ("stat", 100)]
 
 
+@pytest.mark.parametrize("change", [{"size": 50}, {"size": 100}, {"size": 100, "mode": 0o100600}])
+async def test_but_it_is_told_what_others_have_changed_meanwhile(change: dict[str, int], file: Followed) -> None:
+    file.operations.kernel.unlinked(INO, False)
+    file.becomes(**change)
+    if "mode" in change:
+        file.volume.answers["getattr"] = attr(INO, version=1, mtime_ns=1, **change)
+    await file.ask("stat")
+    assert "void" not in file.heard
+
+
 async def test_only_files_are_given_a_size(file: Followed) -> None:
     """Without the extension whoever asks counts as a reader."""
     file.becomes(200, mode=0o40755)
