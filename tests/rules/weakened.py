@@ -43,8 +43,10 @@ def told_what_others_want() -> None:
     from fusefs.mount.caching import KernelCache
     from metadata.api import Attr
 
-    def made_s(self: KernelCache, parent: int, name: bytes, attr: Attr, *, new: bool) -> tuple[float, float]:
-        return self.attr_s(attr) if new else 0.0, self.names.name_s(parent, name, attr.ino)
+    def made_s(
+        self: KernelCache, parent: int, name: bytes, attr: Attr, thread: int = 0, *, new: bool
+    ) -> tuple[float, float]:
+        return self.attr_s(attr, thread) if new else 0.0, self.names.name_s(parent, name, attr.ino)
 
     KernelCache._wanted = lambda *_: False  # type: ignore[method-assign]
     KernelCache.made_s = made_s  # type: ignore[method-assign]
