@@ -165,14 +165,23 @@ PyObject *show(PyObject *module, PyObject *const *arguments, Py_ssize_t count)
     Py_RETURN_NONE;
 }
 
-PyObject *hide(PyObject *module, PyObject *argument)
+/* Find the place that an inode has, NULL: none. False: that is no number, and an exception is set. */
+static bool place_of(PyObject *argument, struct place **place)
 {
     unsigned long long ino = PyLong_AsUnsignedLongLong(argument);
-    (void)module;
     if (ino == (unsigned long long)-1 && PyErr_Occurred())
+        return false;
+    *place = places[ino % PLACES].ino == ino ? &places[ino % PLACES] : NULL;
+    return true;
+}
+
+PyObject *hide(PyObject *module, PyObject *argument)
+{
+    struct place *place;
+    (void)module;
+    if (!place_of(argument, &place))
         return NULL;
-    struct place *place = &places[ino % PLACES];
-    if (place->ino != ino)
+    if (!place)
         Py_RETURN_NONE;
     hide_place(place);
     if (!place->answered_ns)
@@ -182,12 +191,11 @@ PyObject *hide(PyObject *module, PyObject *argument)
 
 PyObject *take_told(PyObject *module, PyObject *argument)
 {
-    unsigned long long ino = PyLong_AsUnsignedLongLong(argument);
+    struct place *place;
     (void)module;
-    if (ino == (unsigned long long)-1 && PyErr_Occurred())
+    if (!place_of(argument, &place))
         return NULL;
-    struct place *place = &places[ino % PLACES];
-    if (place->ino != ino)
+    if (!place)
         return PyLong_FromLong(0);
     pid_t thread = place->thread;
     place->thread = 0;
