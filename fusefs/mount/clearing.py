@@ -63,5 +63,7 @@ class Clearings:
 
     def waited(self, ino: int, since_s: float) -> None:
         """Pages were locked from then until now: who is to clear one has had no time for that."""
-        ends, until_s = self._ends.get(ino, {}), self._clock_s() + QUEUE_S
+        if ino not in self._ends:
+            return
+        ends, until_s = self._ends[ino], self._clock_s() + QUEUE_S
         ends.update({end: (asker, until_s) for end, (asker, before_s) in ends.items() if before_s > since_s})
