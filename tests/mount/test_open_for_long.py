@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ import pytest
 from fusefs.mount.caching import CONTENDED_S
 from node.wire.limits import MIB
 from tests.harness import LONG, Cluster, seed
+from tests.mount.looking import looking
 
 FILES = 200 if LONG else 8
 CHANGES = 300
@@ -29,6 +31,12 @@ BYTES_MAX = 60_000
 KINDS = ("append", "write", "direct", "anew", "beyond", "allocate", "copy", "chmod", "utime")
 
 pytestmark = pytest.mark.timeout(3600 if LONG else 300)
+
+
+def open_in(stack: ExitStack, path: Path, flags: int) -> int:
+    descriptor = os.open(path, flags)
+    stack.callback(os.close, descriptor)
+    return descriptor
 
 
 class History:
@@ -104,12 +112,7 @@ def live(paths: tuple[Path, Path], rng: random.Random, *, cuts: bool = False) ->
     """With ``cuts`` only reads are judged: Linux may keep the size of before."""
     history = History(paths[0].read_bytes())
     with ExitStack() as stack:
-
-        def opened(path: Path, flags: int) -> int:
-            descriptor = os.open(path, flags)
-            stack.callback(os.close, descriptor)
-            return descriptor
-
+        opened = partial(open_in, stack)
         looks = ("read",) if cuts else ("read", "seek", "fstat", "list")
         watchers = [(rng.choice(paths), how) for how in ("read", *rng.choices(looks, k=3))]
         descriptors = [opened(path, rng.choice((os.O_RDONLY, os.O_RDWR))) for path, _ in watchers]
@@ -141,25 +144,17 @@ def test_what_is_read_was_there_meanwhile(work: Path, other: Path) -> None:
 
 
 def test_a_copy_that_makes_a_file_longer_shows_no_zeros_behind_its_old_end(work: Path) -> None:
-    def look(descriptor: int, over: threading.Event) -> None:
-        while not over.is_set():
-            assert 0 not in os.pread(descriptor, MIB, 0)
+    def look(descriptor: int) -> None:
+        assert 0 not in os.pread(descriptor, MIB, 0)
 
     (work / "source").write_bytes(b"n" * 5000)
     path, end = work / "file", time.monotonic() + 2 * FILE_S
-    with open(work / "source", "rb") as source, ThreadPoolExecutor(3) as pool:
+    with open(work / "source", "rb") as source:
         while time.monotonic() < end:
             path.write_bytes(b"o" * 999)
-            over = threading.Event()
-            with open(path, "r+b") as target, open(path, "rb") as read:
-                looking = [pool.submit(look, read.fileno(), over) for _ in range(3)]
-                try:
-                    for at in range(25, 80_000, 4026):
-                        assert os.copy_file_range(source.fileno(), target.fileno(), 5000, 0, at) == 5000
-                finally:
-                    over.set()
-                for one in looking:
-                    one.result()
+            with open(path, "r+b") as target, open(path, "rb") as read, looking(partial(look, read.fileno())):
+                for at in range(25, 80_000, 4026):
+                    assert os.copy_file_range(source.fileno(), target.fileno(), 5000, 0, at) == 5000
             path.unlink()
 
 
@@ -168,35 +163,24 @@ def test_a_file_that_is_cut_and_grows_in_turns(grows: str, cutter: str, work: Pa
     """Nothing is stored but what was written. Readers may meet what README says of truncations, but seldom."""
     short, long = b"x" * 950, b"x" * 5950
     wrong: set[int] = set()  # turns in which somebody has seen something else
-    turn, over = 0, threading.Event()
+    turn = 0
 
     def look(descriptor: int) -> None:
-        while not over.is_set():
-            if not long.startswith(os.pread(descriptor, MIB, 0)):
-                wrong.add(turn)
+        if not long.startswith(os.pread(descriptor, MIB, 0)):
+            wrong.add(turn)
 
     (work / "file").write_bytes(short)
     with ExitStack() as stack:
-
-        def opened(top: Path, flags: int) -> int:
-            descriptor = os.open(top / "file", flags)
-            stack.callback(os.close, descriptor)
-            return descriptor
-
-        reading, checking = opened(work, os.O_RDONLY), opened(work, os.O_RDONLY | os.O_DIRECT)
-        writing = opened(work, os.O_WRONLY | (os.O_APPEND if grows == "append" else 0))
-        cutting = opened(work if cutter == "here" else other, os.O_WRONLY)
-        pool = stack.enter_context(ThreadPoolExecutor(3))
-        stack.callback(over.set)
-        looking = [pool.submit(look, reading) for _ in range(3)]
+        opened = partial(open_in, stack, work / "file")
+        reading, checking = opened(os.O_RDONLY), opened(os.O_RDONLY | os.O_DIRECT)
+        writing = opened(os.O_WRONLY | (os.O_APPEND if grows == "append" else 0))
+        cutting = open_in(stack, (work if cutter == "here" else other) / "file", os.O_WRONLY)
+        stack.enter_context(looking(partial(look, reading)))
         for turn in range(TURNS):
             start = len(short) if grows == "append" else 50
             assert os.pwrite(writing, long[start:], start) == len(long) - start
             assert os.pread(checking, len(long), 0) == long, f"turn {turn}"
             os.ftruncate(cutting, len(short))
-        over.set()
-        for one in looking:
-            one.result()
     assert len(wrong) <= TURNS // 25, sorted(wrong)
 
 
