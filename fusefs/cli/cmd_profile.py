@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
+import errno
+import os
+import socket
 import sys
 import time
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
-from rich.console import Console
-from rich.live import Live
-from rich.table import Table
+import msgspec
 
 from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure
 from fusefs.mount import table
-from fusefs.mount.observe import read_profile
-from fusefs.mount.profile import MountProfile, OperationProfile
+from fusefs.mount.profile import READ_S, MountProfile, OperationProfile
 from fusefs.mount.state import find_state
 from node.host.units import format_size
+from node.wire.errors import Code, FsError
 
+if TYPE_CHECKING:
+    from rich.table import Table
+
+DOCUMENT_BYTES_MAX = 1 << 20
 PAUSE_S = 1.0
 
 
@@ -47,6 +52,27 @@ def profile(context: click.Context, mnt: str) -> None:
     output.document(document_of(seen))
     for line in lines_of(seen.operations, seen.elapsed_s):
         output.line(line)
+
+
+def read_profile(path: Path) -> MountProfile:
+    """Ask the mount process that serves this socket. FsError UNREACHABLE where none does, PERMISSION."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
+        connection.settimeout(READ_S)
+        try:
+            connection.connect(os.fspath(path))
+            parts = []
+            while part := connection.recv(1 << 16):
+                parts.append(part)
+                if sum(map(len, parts)) > DOCUMENT_BYTES_MAX:
+                    raise FsError(Code.PROTOCOL, f"{path} gives more than a profile")
+        except OSError as error:
+            if error.errno in (errno.EACCES, errno.EPERM):
+                raise FsError(Code.PERMISSION, f"{path}: only who mounted it may look") from None
+            raise FsError(Code.UNREACHABLE, f"the mount does not answer at {path}: {error.strerror or error}") from None
+    try:
+        return msgspec.json.decode(b"".join(parts), type=MountProfile)
+    except msgspec.MsgspecError as error:
+        raise FsError(Code.PROTOCOL, f"{path}: {error}") from None
 
 
 def document_of(seen: MountProfile) -> dict[str, Any]:
@@ -107,6 +133,9 @@ def lines_of(operations: dict[str, OperationProfile], elapsed_s: float) -> list[
 
 def _follow(path: Path) -> None:
     """Show what was added in each second, until interrupted or until the mount ends."""
+    from rich.console import Console  # only here: it takes longer to load than the rest
+    from rich.live import Live
+
     before = read_profile(path)
     try:
         with Live(console=Console(), auto_refresh=False) as live:
@@ -120,6 +149,8 @@ def _follow(path: Path) -> None:
 
 
 def _panel(now: MountProfile, before: MountProfile) -> Table:
+    from rich.table import Table
+
     nothing = OperationProfile()
     added = {name: row.since(before.operations.get(name, nothing)) for name, row in now.operations.items()}
     panel = Table(title=now.mount)

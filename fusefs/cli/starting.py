@@ -14,8 +14,9 @@ from pathlib import Path
 import trio
 
 from fusefs.cli.layout import Layout
+from fusefs.cli.notifications import Notifications
 from fusefs.cli.output import Failure, Output, Progress
-from fusefs.cli.processes import Child, Notifications, start
+from fusefs.cli.processes import Child, start
 from fusefs.cli.query import Answers, ask_all
 from node.host.cluster import ClusterConfig, split_address
 from node.host.daemon import stop_signals

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import socket
 from collections.abc import Callable, Iterator
@@ -13,16 +12,13 @@ import trio
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from fusefs.mount.profile import MountProfile, Profile, end_ns
+from fusefs.mount.profile import READ_S, MountProfile, Profile, end_ns
 from node.host.logging import get_logger
 from node.host.metrics import LATENCY_BUCKETS_S, Metrics
-from node.wire.errors import Code, FsError
 
 log = get_logger(__name__)
 
 READERS_MAX = 8
-READ_S = 5.0  # what a reader may take
-DOCUMENT_BYTES_MAX = 1 << 20
 
 
 async def serve_profile(path: Path, document: Callable[[], MountProfile]) -> None:
@@ -49,27 +45,6 @@ async def _answer(stream: trio.SocketStream, document: Callable[[], MountProfile
                 await stream.send_all(msgspec.json.encode(document()))
             except trio.BrokenResourceError:
                 pass  # it has gone
-
-
-def read_profile(path: Path) -> MountProfile:
-    """Ask the mount process that serves this socket. FsError UNREACHABLE where none does, PERMISSION."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
-        connection.settimeout(READ_S)
-        try:
-            connection.connect(os.fspath(path))
-            parts = []
-            while part := connection.recv(1 << 16):
-                parts.append(part)
-                if sum(map(len, parts)) > DOCUMENT_BYTES_MAX:
-                    raise FsError(Code.PROTOCOL, f"{path} gives more than a profile")
-        except OSError as error:
-            if error.errno in (errno.EACCES, errno.EPERM):
-                raise FsError(Code.PERMISSION, f"{path}: only who mounted it may look") from None
-            raise FsError(Code.UNREACHABLE, f"the mount does not answer at {path}: {error.strerror or error}") from None
-    try:
-        return msgspec.json.decode(b"".join(parts), type=MountProfile)
-    except msgspec.MsgspecError as error:
-        raise FsError(Code.PROTOCOL, f"{path}: {error}") from None
 
 
 def mount_metrics(profile: Profile, statistics: Callable[[], dict[str, float]]) -> Metrics:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 BUCKETS = 128  # up to two hours
+READ_S = 5.0  # what it may take to hand one to a command
 
 OPERATIONS = (
     "lookup forget getattr setattr readlink mknod mkdir unlink rmdir symlink rename link access create open read write"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import os
 import re
 import select
@@ -17,10 +18,9 @@ from pathlib import Path
 from fusefs.mount.state import find_state
 from node.host.identity import is_ending
 from node.host.libc import LIBC, checked, syscall
-from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
 
-log = get_logger(__name__)
+log = logging.getLogger(__name__)  # commands come here too: they set up no log, and must not print one
 
 FUSE_TYPE = "fuse.fusefs"
 LINKS_MAX = 40  # as the kernel follows
@@ -181,7 +181,7 @@ def open_abort(device: str) -> int | None:
         finally:
             os.close(directory)
     except OSError as error:
-        log.info("the connections to the kernel cannot be opened", device=device, error=str(error))
+        log.info("the connections to the kernel cannot be opened: device %s: %s", device, error)
         return None
 
 

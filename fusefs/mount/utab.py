@@ -7,11 +7,10 @@ finds the name of a helper in a table of libmount; where there is none of this n
 from __future__ import annotations
 
 import ctypes
+import logging
 import os
 
-from node.host.logging import get_logger
-
-log = get_logger(__name__)
+log = logging.getLogger(__name__)  # as in ``table``
 
 _HELPER = b"helper=fusefs"
 _SIGNATURES = {
@@ -48,7 +47,7 @@ def _change(mount: str, source: str | None) -> None:
             function = getattr(library, name)
             function.restype, function.argtypes = result, arguments
     except (OSError, AttributeError) as error:
-        log.debug("umount(8) will not wait for what is flushed", error=str(error))
+        log.debug("umount(8) will not wait for what is flushed: %s", error)
         return
     entry, update = library.mnt_new_fs() if source is not None else None, library.mnt_new_update()
     target = os.fsencode(mount)
@@ -60,7 +59,7 @@ def _change(mount: str, source: str | None) -> None:
     failed = library.mnt_update_set_fs(update, 0, None if entry else target, entry)
     failed = failed or library.mnt_update_table(update, None)
     if failed:
-        log.debug("the table of mounts was not changed", mount=mount, code=failed)
+        log.debug("the table of mounts was not changed for %s: code %d", mount, failed)
     library.mnt_free_update(update)
     if entry:
         library.mnt_unref_fs(entry)

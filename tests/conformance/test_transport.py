@@ -15,10 +15,14 @@ import pytest
 import trio
 import trio.testing
 
-from node.rpc import AnyTransport, Call, Connection, CurveKeys, Reply, Security, Server, Transport
 from node.rpc import client as client_module
 from node.rpc import server as server_module
+from node.rpc.client import Connection, Reply
+from node.rpc.context import Transport
+from node.rpc.link import AnyTransport
 from node.rpc.memory import MemoryTransport
+from node.rpc.security import CurveKeys, Security
+from node.rpc.server import Call, Server
 from node.wire import frames, hello
 from node.wire.catalogue import Catalogue, Method
 from node.wire.errors import Code, FsError

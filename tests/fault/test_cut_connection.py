@@ -11,7 +11,8 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from node.rpc import Connection, Transport
+from node.rpc.client import Connection
+from node.rpc.context import Transport
 from node.wire.errors import FsError
 from node.wire.limits import CONNECT_TIMEOUT_S
 from tests.harness import need_fuse

@@ -18,7 +18,8 @@ import trio
 
 from fusefs.cli import processes
 from fusefs.cli.layout import layout_of
-from fusefs.cli.processes import Child, Ending, Notifications, command_of
+from fusefs.cli.notifications import Notifications
+from fusefs.cli.processes import Child, Ending, command_of
 from fusefs.cli.starting import ROOM_BYTES, look_at
 
 

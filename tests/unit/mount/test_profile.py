@@ -10,8 +10,8 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fusefs.cli.cmd_profile import document_of, lines_of
-from fusefs.mount.observe import mount_metrics, read_profile, serve_profile
+from fusefs.cli.cmd_profile import document_of, lines_of, read_profile
+from fusefs.mount.observe import mount_metrics, serve_profile
 from fusefs.mount.profile import BUCKETS, MountProfile, OperationProfile, Profile, bucket_of, end_ns, flat
 from node.wire.errors import Code, FsError
 

@@ -7,7 +7,8 @@ import sys
 import msgspec
 import trio
 
-from node.rpc import Server, Transport
+from node.rpc.context import Transport
+from node.rpc.server import Server
 from node.wire.catalogue import Catalogue, Method
 
 CLUSTER = b"0123456789abcdef"

@@ -7,7 +7,10 @@ from functools import partial
 import pytest
 import trio
 
-from node.rpc import Connection, CurveKeys, Security, Transport, client, zmqlink
+from node.rpc import client, zmqlink
+from node.rpc.client import Connection
+from node.rpc.context import Transport
+from node.rpc.security import CurveKeys, Security
 from node.wire.errors import Code, FsError
 from tests.unit.node.echo_process import CATALOGUE, CLUSTER, Echo
 

@@ -20,6 +20,12 @@ def test_what_draws_on_terminals_is_loaded_only_to_draw(module: str) -> None:
     assert printed(f"import sys, {module}; print('rich' in sys.modules); import rich.table") == "False"
 
 
+@pytest.mark.parametrize("module", ["main", "cmd_mount", "cmd_umount", "cmd_down", "cmd_profile", "umount_helper"])
+def test_commands_that_ask_no_server_load_nothing_for_it(module: str) -> None:
+    heavy = {"trio", "asyncio", "structlog", "rich", "prometheus_client"}
+    assert printed(f"import sys, fusefs.cli.{module}; print(*{heavy} & set(sys.modules))") == ""
+
+
 def test_the_collector_runs_again_after_loading_even_where_that_failed() -> None:
     script = """
 import gc

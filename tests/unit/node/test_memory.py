@@ -8,8 +8,10 @@ import pytest
 import trio
 from trio.testing import MockClock as Clock
 
-from node.rpc import Call, Connection, CurveKeys, Security, Server
+from node.rpc.client import Connection
 from node.rpc.memory import MemoryTransport
+from node.rpc.security import CurveKeys, Security
+from node.rpc.server import Call, Server
 from node.wire.errors import Code, FsError
 from node.wire.limits import HEARTBEAT_TIMEOUT_S, PEER_SWEEP_S, RECONNECT_GRACE_S, REFUSED_RETRY_S
 from tests.unit.node.echo_process import CATALOGUE, CLUSTER, Echo, EchoReply, Forget

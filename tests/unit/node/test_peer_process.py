@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from node.rpc import Connection, Transport
+from node.rpc.client import Connection
+from node.rpc.context import Transport
 from node.wire.errors import Code, FsError
 from node.wire.limits import HEARTBEAT_TIMEOUT_S
 from tests.harness import free_port
