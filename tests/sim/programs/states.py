@@ -164,5 +164,6 @@ class States(Generic[T]):
     def story(self, floor: int) -> str:
         """The changes around a floor, for a person."""
         floor = min(floor, self.floor)
-        lines = [f"\n{'>' if at == floor else ' '}{at} {story}" for at, story in enumerate(self._stories)]
-        return "".join(lines[max(floor - 8, 0) :][:60])
+        first = max(floor - 8, 0)
+        told = enumerate(self._stories[first : first + 60], first)
+        return "".join([f"\n{'>' if at == floor else ' '}{at} {story}" for at, story in told])

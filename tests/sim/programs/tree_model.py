@@ -96,7 +96,8 @@ class Tree(States[Nodes]):
         return not any(map(fits, self.states[self._safe : number]))
 
     def saw(self, mount: int, floor: int, fits: Callable[[Nodes], bool], *what: object) -> None:
-        require(self.shown(mount, floor, fits), "a tree is as it was made", *what, self.story(floor))
+        if not self.shown(mount, floor, fits):  # the story takes longer to tell than this to find out
+            require(False, "a tree is as it was made", *what, self.story(floor))
 
     def saw_name(self, mount: int, floor: int, parent: int, name: bytes, seen: Optional[Look], where: str) -> None:
         """A name and what it means are looked at one after the other."""
