@@ -17,7 +17,7 @@ from tests.sim.run import simulate
 
 SEED = os.environ.get("SEED", "")
 CHUNK = 25
-CHUNKS = 120 if os.environ.get("LONG") else 7
+CHUNKS = 120 if os.environ.get("LONG") else 12
 
 
 @pytest.mark.parametrize("chunk", range(1 if SEED else CHUNKS))
