@@ -104,7 +104,8 @@ class KernelView:
         unseen = known.opened and known.version != attr.data_version and not _notices(known, attr)
         if unseen or not self._crossings.protects(attr.ino, thread, asked_s):
             return False
-        known.shown, known.access = attr.size, _access(attr)
+        known.takes(attr.size, self._crossings.now_s())
+        known.access = _access(attr)
         return True
 
     def sends(self, attr: Attr) -> None:
@@ -212,9 +213,16 @@ class KernelView:
             return False
         if self._crossings.refuses(ino, offset, end, came_s, thread):
             return True
-        known.shown = offset + length
+        known.takes(offset + length, self._crossings.now_s())
         known.sends(known.shown, self._crossings.now_s())  # taking it makes void what ends sooner and was asked before
         return False
+
+    def resizes(self, ino: int) -> None:
+        """A request comes that may move the end of a file. The kernel has taken no size since the program began with
+        that, some time ago: where it should have, it has filled pages up with zeros."""
+        known = self._inodes.get(ino)
+        if known is not None and known.ignored(self._crossings.now_s()):
+            known.stale = next(self._findings)
 
     def unlinked(self, ino: int, over: bool) -> None:
         """A program here removes a name of this, and is answered now where that is ``over``."""

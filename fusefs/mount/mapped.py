@@ -82,7 +82,8 @@ class Mappable:
         self._held: dict[int, list[Held]] = {}
         self._filled: set[int] = set()  # open inodes of which the kernel may have pages
         self._truncating = Busy()  # inodes by requests while which the kernel writes no pages back
-        self._truncated: dict[int, trio.Event] = {}  # of those, which are waited for
+        self._resizing = Busy()  # by those and others while which it takes no size from any other answer
+        self._resized: dict[int, trio.Event] = {}  # of these, which are waited for
 
     def opened(self, handle: Handle, thread: int, *, kept: bool = True) -> None:
         """``kept``: the kernel keeps the pages that it has."""
@@ -184,20 +185,30 @@ class Mappable:
 
     @contextmanager
     def _truncates(self, ino: int) -> Iterator[None]:
-        try:
-            with self._truncating.during(ino):
-                yield
-        finally:
-            if ino in self._truncated:
-                self._truncated.pop(ino).set()
-
-    async def truncated(self, ino: int) -> None:
-        """Return when the one that is under way is answered; the kernel makes one at a time."""
-        await self._truncated.setdefault(ino, trio.Event()).wait()
+        with self.resizing(ino), self._truncating.during(ino):
+            yield
 
     def cutting(self, ino: int) -> bool:
         """Whether such a one is under way."""
         return self._truncating.any_of((ino,))
+
+    @contextmanager
+    def resizing(self, ino: int) -> Iterator[None]:
+        """While a request is answered that may move the end of a file: the kernel takes no size from other answers."""
+        try:
+            with self._resizing.during(ino):
+                yield
+        finally:
+            if ino in self._resized:
+                self._resized.pop(ino).set()
+
+    def resizes(self, ino: int) -> bool:
+        """Whether such a one is under way."""
+        return self._resizing.any_of((ino,))
+
+    async def resized(self, ino: int) -> None:
+        """Return when it is answered; the kernel makes one at a time."""
+        await self._resized.setdefault(ino, trio.Event()).wait()
 
     def holds(self, ino: int, start: int, end: int, *, fills: bool) -> Held:
         """A request comes for which the kernel has these pages locked, until ``gives``."""

@@ -11,7 +11,8 @@ import errno
 import fcntl
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
+from functools import partial
 from time import perf_counter_ns
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -40,12 +41,26 @@ class Files(Protocol):
     def __getitem__(self, number: int) -> Handle: ...
 
 
-async def _nothing(ino: int) -> None:
-    """There is no kernel that could have changed anything."""
+class Kernel(Protocol):
+    """What keeps the kernel's caches true."""
 
+    async def bring(self, ino: int, /) -> None:
+        """Have it write back what programs have changed in mapped pages."""
 
-async def _kept(handle: Handle, uid: int, thread: int) -> None:
-    """Nor one that leaves it to us."""
+    async def strip(self, handle: Handle, uid: int, thread: int, /) -> None:
+        """Take privileges from a file that a user has changed."""
+
+    def doubt(self, ino: int, /) -> None:
+        """A file is changed past its pages."""
+
+    def overtake(self, thread: int, /, *inos: int) -> None:
+        """A thread has made a hole in these."""
+
+    def resizing(self, ino: int, /) -> AbstractContextManager[None]:
+        """While a request is answered that may make a file longer."""
+
+    def grown(self, ino: int, end: int, thread: int, /) -> None:
+        """It is answered now: the file reaches up to here at least."""
 
 
 class KernelRequests:
@@ -58,25 +73,14 @@ class KernelRequests:
         complaints: Complaints,
         nursery: trio.Nursery,
         profile: Profile,
-        grown: Callable[[int, int], None] = lambda ino, end: None,
-        bring: Callable[[int], Awaitable[None]] = _nothing,
-        strip: Callable[[Handle, int, int], Awaitable[None]] = _kept,
-        doubt: Callable[[int], None] = lambda ino: None,
-        overtake: Callable[[int, int], None] = lambda thread, ino: None,
+        kernel: Kernel,
     ) -> None:
-        """``grown`` is told how far the kernel believes a file to reach after an answer. ``bring`` has it write back
-        what programs have changed in mapped pages. ``strip`` takes privileges from a file that a user has changed.
-        ``doubt`` is told of a file that is changed past its pages, ``overtake`` who has made a hole in one."""
         self._volume = volume
         self._files = files
         self._complaints = complaints
         self._nursery = nursery
         self._profile = profile
-        self._grown = grown
-        self._bring = bring
-        self._strip = strip
-        self._doubt = doubt
-        self._overtake = overtake
+        self._kernel = kernel
         self.on_begun: Callable[[], None] = lambda: None  # a task waits for its first turn
         self._handlers: dict[str, Callable[..., Awaitable[None]]] = {
             "getlk": self._getlk,
@@ -93,8 +97,22 @@ class KernelRequests:
         if handler is None:
             request.fail(errno.ENOSYS)
         elif not self._at_once(name, request, arguments):
-            self._nursery.start_soon(self._answer, name, handler, request, arguments)
+            during = ExitStack()  # from now on: other requests may be answered before the task begins
+            if ino := self._resized(name, arguments):
+                during.enter_context(self._kernel.resizing(ino))
+            self._nursery.start_soon(self._answer, name, partial(handler, request, *arguments), request, during)
             self.on_begun()
+
+    def _resized(self, name: str, arguments: tuple[Any, ...]) -> int:
+        """The file that a request may make longer; 0: none."""
+        if name == "fallocate":
+            ino, _, mode, _, _ = arguments
+            return 0 if mode & KEEP_SIZE else int(ino)
+        if name == "copy_file_range":
+            _, _, target_fh, *_ = arguments
+            with suppress(FsError):  # the task meets it too, and tells
+                return self._files[target_fh].ino
+        return 0
 
     def _at_once(self, name: str, request: Request, arguments: tuple[Any, ...]) -> bool:
         """Answer a lock or an unlock that need not wait; return whether it is one."""
@@ -118,12 +136,13 @@ class KernelRequests:
         return False
 
     async def _answer(
-        self, name: str, handler: Callable[..., Awaitable[None]], request: Request, arguments: tuple[Any, ...]
+        self, name: str, handler: Callable[[], Awaitable[None]], request: Request, during: ExitStack
     ) -> None:
         row, began_ns = self._profile.operations[name], perf_counter_ns()
         failed = True
         try:
-            await handler(request, *arguments)
+            with during:
+                await handler()
             request.fail(0)  # where it has not said anything else
             failed = False
         except FsError as error:
@@ -202,16 +221,16 @@ class KernelRequests:
         handle = self._files[fh]
         self._complaints.endured.again(ino)
         await self._volume.allocate(handle, mode, offset, length)
+        await self._kernel.strip(handle, request.uid, request.pid)
         if mode & KEEP_SIZE:
-            self._overtake(request.pid, ino)
+            self._kernel.overtake(request.pid, ino)
         else:
-            self._grown(ino, offset + length)
-        await self._strip(handle, request.uid, request.pid)
+            self._kernel.grown(ino, offset + length, request.pid)
 
     async def _lseek(self, request: Request, ino: int, fh: int, offset: int, whence: int) -> None:
         if whence not in (os.SEEK_DATA, os.SEEK_HOLE):
             raise FsError(Code.INVALID, f"whence {whence}")
-        await self._bring(ino)  # else a hole is told where a program has just stored something
+        await self._kernel.bring(ino)  # else a hole is told where a program has just stored something
         request.position(await self._volume.seek(self._files[fh], offset, data=whence == os.SEEK_DATA))
 
     async def _copy_file_range(
@@ -223,11 +242,11 @@ class KernelRequests:
         source, target = self._files[fh], self._files[target_fh]
         self._complaints.endured.again(target.ino)
         # The kernel drops pages only when the copier runs again: who is told the new size before would read zeros
-        self._doubt(target.ino)
+        self._kernel.doubt(target.ino)
         copied = await self._volume.copy(source, offset, target, target_offset, length)
-        self._doubt(target.ino)
-        self._grown(target.ino, target_offset + copied)
-        await self._strip(target, request.uid, request.pid)
+        self._kernel.doubt(target.ino)
+        await self._kernel.strip(target, request.uid, request.pid)
+        self._kernel.grown(target.ino, target_offset + copied, request.pid)
         self._profile.operations["copy_file_range"].bytes += copied
         request.count(copied)
 

@@ -297,11 +297,7 @@ class _Kernel:
             operations.complaints,
             nursery,
             operations.profile,
-            operations.kernel.grown,
-            operations.bring,
-            operations.strip,
-            operations.doubt,
-            operations.overtake,
+            operations,
         )
         extension.set_handler(requests.handle)
         operations.flusher = extension.take_flusher

@@ -20,6 +20,8 @@ class Sizes(Struct, eq=False, gc=False):
     shown: int = 0  # and here at most
     sent: int = 0  # the largest in replies that may be on their way still
     sent_s: float = 0.0  # when the last of them went
+    former: int = 0  # what ``shown`` was before answers that the kernel is believed to have taken
+    former_s: float = 0.0  # when the last of them went
     lags: bool = False  # others may have moved the end since the kernel has heard of it
     mover: int = 0  # a thread that moves the end when it looks at its answer, and may not have yet
     cuts: int = 0  # how often it was found to be shorter than before
@@ -35,6 +37,20 @@ class Sizes(Struct, eq=False, gc=False):
         self.shown = max(self.shown, size)
         self.sent = size if self.sent_s < now_s - QUEUE_S else max(self.sent, size)
         self.sent_s = now_s
+
+    def takes(self, size: int, now_s: float) -> None:
+        """An answer goes now by which the kernel lets it end here, as far as is known."""
+        if size < self.shown:
+            self.former = self.shown if self.former_s < now_s - QUEUE_S else max(self.former, self.shown)
+            self.former_s = now_s
+        self.shown = size
+
+    def ignored(self, now_s: float) -> bool:
+        """The kernel may have taken no size for a while. Return whether it was given a smaller one then."""
+        if self.former <= self.shown or self.former_s < now_s - QUEUE_S:
+            return False
+        self.shown, self.former = self.former, 0
+        return True
 
     def grown(self, end: int) -> None:
         """A change was answered that lets the kernel believe that it reaches up to here. It does when that thread
@@ -53,7 +69,7 @@ class Sizes(Struct, eq=False, gc=False):
         """The kernel makes it so long, for a program here: that answer it takes whatever has crossed it."""
         self._ends(size)
         self.grown(size)
-        self.shown = self.sent = size
+        self.shown = self.sent = self.former = size
         self.mover = thread
 
     def shorter(self, end: int) -> bool:

@@ -184,6 +184,32 @@ def test_a_file_that_is_cut_and_grows_in_turns(grows: str, cutter: str, work: Pa
     assert len(wrong) <= TURNS // 25, sorted(wrong)
 
 
+def test_fallocate_does_not_bring_back_the_end_that_another_mount_has_cut_off(work: Path, other: Path) -> None:
+    """While it runs the kernel takes no size from anybody. A read that has just begun then may still be wrong."""
+    wrong: list[int] = []
+    cut = 0  # the turn, from when the file is cut until it is written again
+
+    def look(descriptor: int) -> None:
+        before = cut
+        if len(os.pread(descriptor, MIB, 0)) > 1650 and before and before == cut:
+            wrong.append(before)
+
+    (other / "file").write_bytes(b"x" * 950)
+    with ExitStack() as stack:
+        reading = open_in(stack, work / "file", os.O_RDONLY)
+        there, here = [open_in(stack, top / "file", os.O_RDWR) for top in (other, work)]
+        stack.enter_context(looking(partial(look, reading)))
+        for turn in range(1, TURNS + 1):
+            cut = 0
+            os.pwrite(there, b"x" * 5000, 950)
+            assert len(os.pread(reading, MIB, 0)) == 5950
+            os.ftruncate(there, 950)
+            cut = turn
+            os.posix_fallocate(here, 0, 1650)
+    print(f"{len(wrong)} wrong looks in {TURNS} turns")
+    assert len(wrong) < TURNS // 4, wrong  # else all are wrong until it has returned: several in each turn
+
+
 def test_without_pages_also_where_it_is_truncated(volume: Cluster, work: Path, tmp_path: Path) -> None:
     rng = random.Random(seed("without pages"))
     with ExitStack() as stack:

@@ -37,7 +37,7 @@ class AttributeHandlers(Handlers):
             if self.kernel.counts_down(attr):
                 self._void(inode)
             voids, shown = self._resizes(attr), self.kernel.sizes(inode).shown
-            taken = not self.mappable.cutting(inode) and self.kernel.takes(
+            taken = not self.mappable.resizes(inode) and self.kernel.takes(
                 attr, ctx.pid, asked_s, reads=of_reader, voids=voids
             )
             if taken and (voids or attr.size < shown) and self.mappable.written(inode):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import mmap
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import pyfuse3
@@ -153,19 +154,24 @@ class FileHandlers(Handlers):
 
     async def _ends(self, ino: int, end: int, deadline: float) -> None:
         """A file ends within pages that are being filled. Return when the kernel would take that from the answer, or
-        nothing does that is still to come (``crossing``). It takes no size while a program here cuts the file."""
+        nothing does that is still to come (``crossing``). It takes no size while a program here moves the end."""
         sizes = self.kernel.sizes(ino)
-        if self.mappable.cutting(ino):
-            with trio.move_on_at(deadline):
-                await self.mappable.truncated(ino)
-        if mover := sizes.mover:
-            for pause_s in pauses((mover,)):
-                await trio.sleep(pause_s)
-            sizes.mover = 0 if sizes.mover == mover else sizes.mover
-        if sizes.shorter(end):
+        for _ in range(LOOKS_MAX):
+            if self.mappable.resizes(ino):
+                with trio.move_on_at(deadline):
+                    await self.mappable.resized(ino)
+            if mover := sizes.mover:
+                for pause_s in pauses((mover,)):
+                    await trio.sleep(pause_s)
+                sizes.mover = 0 if sizes.mover == mover else sizes.mover
+            if not sizes.shorter(end):
+                return
             if sizes.overtaken(end, self._crossings.now_s()):
                 self._void(ino)
             await self._crossings.effected(ino)
+            if not self.mappable.written(ino) or (self._crossings.idle() and not self.mappable.resizes(ino)):
+                return
+            await trio.sleep(LOOK_S)  # such a request may be among those that wait for us
 
     @handler
     async def write(self, fh: int, off: int, buf: bytes) -> int:
@@ -248,14 +254,27 @@ class FileHandlers(Handlers):
         if handle.direct:
             self.doubt(handle.ino)
 
+    @contextmanager
+    def resizing(self, ino: int) -> Iterator[None]:
+        """While a request is answered that may make a file longer past its pages."""
+        self.kernel.resizes(ino)
+        with self.mappable.resizing(ino):
+            yield
+        if (sizes := self.kernel.sizes(ino)).size < sizes.shown:
+            self._void(ino)  # as its answer does: what was asked meanwhile cannot make the file shorter
+
+    def grown(self, ino: int, end: int, thread: int) -> None:
+        """Such a one is answered now, and lets the kernel believe that the file reaches up to here at least."""
+        self.kernel.grown(ino, end)
+        if (sizes := self.kernel.sizes(ino)).lags:
+            sizes.crosses(thread, self._crossings.now_s())
+
     def take(self, fh: int, pieces: Sequence[tuple[int, bytes]], count: int) -> None:
         """So many writes have followed the last one to this file, and were answered."""
         handle = self.files[fh]
         self.volume.take(handle, pieces)
         self._past_pages(handle)
-        self.kernel.grown(handle.ino, max([offset + len(data) for offset, data in pieces]))
-        if (sizes := self.kernel.sizes(handle.ino)).lags:
-            sizes.crosses(0, self._crossings.now_s())
+        self.grown(handle.ino, max([offset + len(data) for offset, data in pieces]), 0)
         self.profile.operations["write"].add_quick(count, sum([len(data) for _, data in pieces]))
 
     @handler

@@ -6,6 +6,7 @@ import errno
 import os
 import threading
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pyfuse3
@@ -13,9 +14,14 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from fusefs.client.space import KEEP_SIZE
+from fusefs.mount.errors import Complaints
 from fusefs.mount.operations import Operations
+from fusefs.mount.profile import Profile
+from fusefs.mount.requests import KernelRequests
 from tests.unit.mount.attrs import Opened, attr
 from tests.unit.mount.test_operations import CTX, FakeVolume, fields
+from tests.unit.mount.test_requests import FakeRequest
 
 INO = 5
 
@@ -284,6 +290,65 @@ async def test_a_short_read_waits_for_a_truncation_from_here(file: Followed) -> 
             await trio.sleep(0.02)
             assert not file.heard
     assert file.heard[-1] == 50
+
+
+@pytest.mark.parametrize(("name", "waits"), [("fallocate", True), ("copy_file_range", True), ("hole", False)])
+async def test_a_short_read_waits_for_what_makes_the_file_longer_here(name: str, waits: bool, file: Followed) -> None:
+    """Meanwhile the kernel takes no size from a read either."""
+    await file.open_for_writing()
+    file.becomes(50)
+    operations, done, number = file.operations, trio.Event(), file.writing
+    operations._crossings.idle = lambda: True
+
+    async def slowly(*_: object) -> int:
+        await done.wait()
+        return 10
+
+    async def read() -> None:
+        file.heard.append(len(await file.read()))
+
+    volume: Any = SimpleNamespace(allocate=slowly, copy=slowly)
+    request: Any = FakeRequest()
+    async with trio.open_nursery() as nursery:
+        requests = KernelRequests(volume, operations.files, Complaints(), nursery, Profile(), operations)
+        if name == "copy_file_range":
+            requests.handle(name, request, (file.number, 0, number, 50, 10, 0))
+        else:
+            requests.handle("fallocate", request, (INO, number, KEEP_SIZE if name == "hole" else 0, 50, 10))
+        assert operations.mappable.resizes(INO) == waits, "before its task has had a turn"
+        nursery.start_soon(read)
+        await trio.sleep(0.02)
+        assert (50 not in file.heard) == waits
+        done.set()
+    assert 50 in file.heard and request.answer in (("fail", 0), ("count", 10))
+
+
+@pytest.mark.parametrize("who", ["read", "reader"])
+async def test_a_size_counts_as_missed_that_was_given_just_before_the_file_is_made_longer(
+    who: str, file: Followed
+) -> None:
+    """The kernel stops taking sizes before it asks for that."""
+    sizes = file.operations.kernel.sizes(INO)
+    file.becomes(50)
+    if who == "reader":
+        await file.ask(who)
+    else:
+        await file.read()
+    assert sizes.shown == 50
+    file.heard.clear()
+    with file.operations.resizing(INO):
+        await file.ask("reader")
+    assert file.heard == ["dropped", ("reader", 50), "void"] and sizes.shown == 100
+
+
+async def test_a_short_read_lets_requests_come_first_that_wait_already(file: Followed) -> None:
+    """One of them may be about to make the file longer."""
+    await file.open_for_writing()
+    file.becomes(50)
+    file.operations._crossings.idle = lambda: False
+    with trio.move_on_after(0.02) as waiting:
+        await file.read()
+    assert waiting.cancelled_caught
 
 
 @pytest.mark.parametrize("how", ["setattr", "open"])

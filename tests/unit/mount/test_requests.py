@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -81,12 +82,20 @@ class FakeVolume:
         return method
 
 
-async def ask(volume: Any, name: str, *arguments: Any) -> FakeRequest:
+def kernel() -> Any:
+    """Notes calls."""
+    return mock.MagicMock(bring=mock.AsyncMock(), strip=mock.AsyncMock())
+
+
+def requests_of(volume: Any, nursery: trio.Nursery, told: Any = None, profile: Profile | None = None) -> Any:
+    files: Any = {5: SimpleNamespace(ino=9), 6: SimpleNamespace(ino=10)}
+    return KernelRequests(volume, files, Complaints(), nursery, profile or Profile(), told or kernel())
+
+
+async def ask(volume: Any, name: str, *arguments: Any, **parts: Any) -> FakeRequest:
     request = FakeRequest()
     async with trio.open_nursery() as nursery:
-        files: Any = {5: SimpleNamespace(ino=9), 6: SimpleNamespace(ino=10)}
-        requests = KernelRequests(volume, files, Complaints(), nursery, Profile())
-        requests.handle(name, request, arguments)  # type: ignore[arg-type]
+        requests_of(volume, nursery, **parts).handle(name, request, arguments)
     return request
 
 
@@ -135,17 +144,13 @@ async def test_offsets_and_counts_come_back() -> None:
 
 
 async def test_pages_are_brought_before_holes_are_looked_for() -> None:
-    volume, files = FakeVolume(12), {5: SimpleNamespace(ino=9)}
+    volume = FakeVolume(12)
 
     async def bring(ino: int) -> None:
         await trio.lowlevel.checkpoint()
         volume.calls.append(("bring", (ino,), {}))
 
-    async with trio.open_nursery() as nursery:
-        requests = KernelRequests(
-            volume, files, Complaints(), nursery, Profile(), bring=bring  # type: ignore[arg-type]
-        )
-        requests.handle("lseek", FakeRequest(), (9, 5, 3, os.SEEK_HOLE))  # type: ignore[arg-type]
+    await ask(volume, "lseek", 9, 5, 3, os.SEEK_HOLE, told=SimpleNamespace(bring=bring))
     assert [name for name, _, _ in volume.calls] == ["bring", "seek"]
 
 
@@ -177,10 +182,7 @@ async def test_an_interrupt_cancels_the_wait_only() -> None:
 
     request = FakeRequest()
     async with trio.open_nursery() as nursery:
-        files: Any = {5: None}
-        volume: Any = FakeVolume(forever)
-        requests = KernelRequests(volume, files, Complaints(), nursery, Profile())
-        requests.handle("flock", request, (9, 5, 77, fcntl.LOCK_EX))  # type: ignore[arg-type]
+        requests_of(FakeVolume(forever), nursery).handle("flock", request, (9, 5, 77, fcntl.LOCK_EX))
         await trio.testing.wait_all_tasks_blocked()
         assert request.answer is None
         request.interrupt()
@@ -193,32 +195,23 @@ async def test_who_waits_when_the_mount_ends_is_answered() -> None:
 
     request = FakeRequest()
     async with trio.open_nursery() as nursery:
-        files: Any = {5: None}
-        volume: Any = FakeVolume(forever)
-        requests = KernelRequests(volume, files, Complaints(), nursery, Profile())
-        requests.handle("flock", request, (9, 5, 77, fcntl.LOCK_EX))  # type: ignore[arg-type]
+        requests_of(FakeVolume(forever), nursery).handle("flock", request, (9, 5, 77, fcntl.LOCK_EX))
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
     assert request.answer == ("fail", errno.EINTR)
 
 
 async def test_they_are_in_the_profile_and_move_the_end_that_the_kernel_shows() -> None:
-    profile, grown = Profile(), []
-    files: Any = {5: SimpleNamespace(ino=9), 6: SimpleNamespace(ino=10)}
+    profile, told = Profile(), kernel()
 
     async def ask_for(answer: Any, name: str, *arguments: Any) -> None:
-        async with trio.open_nursery() as nursery:
-            volume: Any = FakeVolume(answer)
-            requests = KernelRequests(
-                volume, files, Complaints(), nursery, profile, lambda ino, end: grown.append((ino, end))
-            )
-            requests.handle(name, FakeRequest(), arguments)  # type: ignore[arg-type]
+        await ask(FakeVolume(answer), name, *arguments, told=told, profile=profile)
 
     await ask_for(70, "copy_file_range", 5, 0, 6, 30, 100, 0)
     await ask_for(None, "fallocate", 9, 5, 0, 10, 20)
     await ask_for(None, "fallocate", 9, 5, KEEP_SIZE, 10, 200)
     await ask_for(FsError(Code.BEYOND_END), "lseek", 9, 5, 70, os.SEEK_DATA)
     rows = profile.operations
-    assert grown == [(10, 100), (9, 30)]
+    assert told.grown.mock_calls == [mock.call(10, 100, FakeRequest.pid), mock.call(9, 30, FakeRequest.pid)]
     assert (rows["copy_file_range"].count, rows["copy_file_range"].bytes, rows["copy_file_range"].errors) == (1, 70, 0)
     assert rows["fallocate"].count == 2 and (rows["lseek"].count, rows["lseek"].errors) == (1, 1)
