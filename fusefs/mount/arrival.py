@@ -6,7 +6,10 @@ many milliseconds until it runs. What is done about the inode before is as if it
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+import itertools
+import os
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Optional
 
@@ -15,6 +18,7 @@ from node.host.identity import STATE, stat_fields
 ARRIVAL_S = 0.002  # for a reply to reach who asked, at least
 LOOK_S = 0.001
 LOOKS_MAX = 50
+THREADS_MAX = 64  # that are looked at in case they wait for something; each takes some 30 us
 
 
 def run_ns(thread: int) -> Optional[int]:
@@ -33,6 +37,17 @@ def blocked(thread: int) -> bool:
         return stat_fields(thread)[STATE] == "D"
     except (OSError, ValueError, IndexError):
         return False
+
+
+def with_siblings(threads: Iterable[int]) -> set[int]:
+    """These and, as far as they can be seen and are not too many, the other threads of their processes."""
+    found = set(itertools.islice(threads, THREADS_MAX))
+    seen: set[int] = set()
+    for thread in found:
+        with suppress(OSError):
+            if thread not in seen and len(seen) < THREADS_MAX:
+                seen.update(map(int, os.listdir(f"/proc/{thread}/task")[:THREADS_MAX]))
+    return found | seen
 
 
 def pauses(threads: Collection[int], running_ns: Callable[[int], Optional[int]] = run_ns) -> Iterator[float]:

@@ -190,7 +190,8 @@ class KernelView:
         known = self._inodes.get(attr.ino)
         if known is None or known.doubted or known.stale:
             return None
-        if known.since == since != 0 and known.mtime_ns != attr.mtime_ns and known.kept < KEPT_READS:
+        caught_up = known.least >= known.size  # else what others have appended before that time is still to be told
+        if caught_up and known.since == since != 0 and known.mtime_ns != attr.mtime_ns and known.kept < KEPT_READS:
             known.kept += 1
             return known.mtime_ns
         known.since = since

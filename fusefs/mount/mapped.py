@@ -77,7 +77,7 @@ class Mappable:
         self.device = ""  # of the mount, as in a process's list of mappings; "": not known
         self._open: dict[int, int] = {}  # inode -> handles for reading and writing
         self._readable: dict[int, dict[Handle, int]] = {}  # inode -> handles for reading, and who has opened them
-        self._written: dict[int, int] = {}  # inode -> handles for writing
+        self._written: dict[int, dict[Handle, int]] = {}  # inode -> handles for writing, and who has used them last
         self._refilled: dict[int, _Fills] = {}  # of those: what was filled since the last write to pages
         self._held: dict[int, list[Held]] = {}
         self._filled: set[int] = set()  # open inodes of which the kernel may have pages
@@ -93,7 +93,7 @@ class Mappable:
         if kept:
             self.fill(handle.ino)
         if mode != os.O_RDONLY:
-            self._written[handle.ino] = self._written.get(handle.ino, 0) + 1
+            self._written.setdefault(handle.ino, {})[handle] = thread
         if mode == os.O_RDWR:
             self._open[handle.ino] = self._open.get(handle.ino, 0) + 1
 
@@ -104,7 +104,7 @@ class Mappable:
             if not self._readable[handle.ino]:
                 del self._readable[handle.ino]
         if mode != os.O_RDONLY:
-            self._written[handle.ino] -= 1
+            del self._written[handle.ino][handle]
             if not self._written[handle.ino]:
                 del self._written[handle.ino]
                 self._refilled.pop(handle.ino, None)
@@ -148,6 +148,10 @@ class Mappable:
     def written(self, ino: int) -> bool:
         """Whether programs have it open for writing."""
         return ino in self._written
+
+    def writers(self, ino: int) -> set[int]:
+        """The threads that have opened it so, and those that have written last."""
+        return {one for handle, thread in self._written.get(ino, {}).items() for one in (handle.thread, thread) if one}
 
     def writable(self) -> list[int]:
         """All that they have."""
@@ -230,12 +234,15 @@ class Mappable:
             start, end, before = self._refilled.get(ino, (held.start, held.end, thread))
             self._refilled[ino] = _Fills(min(start, held.start), max(end, held.end), thread if thread == before else 0)
 
-    def wrote(self, ino: int, held: Held, thread: int) -> bool:
+    def wrote(self, handle: Handle, held: Held, thread: int) -> bool:
         """What this thread has written to these pages is taken. Return whether the kernel may have them without that.
 
         It puts the bytes into a page that it has, and lets go of it before we hear of them: meanwhile that page may be
         dropped, and filled for somebody else, as may those that it has dropped for direct I/O. What is still being
         filled is read anew."""
+        ino = handle.ino
+        if handle in self._written.get(ino, ()):
+            self._written[ino][handle] = thread
         for other in self._held.get(ino, ()):
             if other.fills and other.start < held.end and held.start < other.end:
                 other.overtaken = True

@@ -59,6 +59,9 @@ class Kernel(Protocol):
     def resizing(self, ino: int, /) -> AbstractContextManager[None]:
         """While a request is answered that may make a file longer."""
 
+    async def uncover(self, ino: int, end: int, /) -> None:
+        """It is about to be answered: pages go that end where the file did."""
+
     def grown(self, ino: int, end: int, thread: int, /) -> None:
         """It is answered now: the file reaches up to here at least."""
 
@@ -225,6 +228,7 @@ class KernelRequests:
         if mode & KEEP_SIZE:
             self._kernel.overtake(request.pid, ino)
         else:
+            await self._kernel.uncover(ino, offset + length)
             self._kernel.grown(ino, offset + length, request.pid)
 
     async def _lseek(self, request: Request, ino: int, fh: int, offset: int, whence: int) -> None:
@@ -246,6 +250,7 @@ class KernelRequests:
         copied = await self._volume.copy(source, offset, target, target_offset, length)
         self._kernel.doubt(target.ino)
         await self._kernel.strip(target, request.uid, request.pid)
+        await self._kernel.uncover(target.ino, target_offset + copied)
         self._kernel.grown(target.ino, target_offset + copied, request.pid)
         self._profile.operations["copy_file_range"].bytes += copied
         request.count(copied)

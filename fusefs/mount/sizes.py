@@ -25,6 +25,9 @@ class Sizes(Struct, eq=False, gc=False):
     lags: bool = False  # others may have moved the end since the kernel has heard of it
     mover: int = 0  # a thread that moves the end when it looks at its answer, and may not have yet
     cuts: int = 0  # how often it was found to be shorter than before
+    reached: int = 0  # the next change from here finds it so long at least: they take turns
+    fills: int = 0  # how often pages were begun to be filled behind ``least``
+    emptied: int = 0  # so many of these are known to be gone
 
     def told(self, size: int) -> None:
         """It is so long now, and a reply is going to say that."""
@@ -55,9 +58,13 @@ class Sizes(Struct, eq=False, gc=False):
     def grown(self, end: int) -> None:
         """A change was answered that lets the kernel believe that it reaches up to here. It does when that thread
         runs again; until then a reader may miss this change, but not what others have done before."""
-        self.shown = max(self.shown, end)
+        self.shown, self.reached = max(self.shown, end), max(self.reached, end)
         if not self.lags and self.least >= self.size:
             self.least = max(self.least, end)
+
+    def hole(self, offset: int) -> int:
+        """From where on the kernel may take for a hole what others have written, before a write that begins here."""
+        return min(offset, max(self.least, self.reached)) if self.lags else offset
 
     def crosses(self, thread: int, now_s: float) -> None:
         """A thread's write is answered. That makes short reads void, and leaves the end where the kernel believes it
@@ -80,7 +87,7 @@ class Sizes(Struct, eq=False, gc=False):
         return max(self.shown, self.sent) > end
 
     def _ends(self, end: int) -> None:
-        self.size, self.least = min(self.size, end), min(self.least, end)
+        self.size, self.least, self.reached = min(self.size, end), min(self.least, end), min(self.reached, end)
         self.cuts += 1
 
     def overtaken(self, end: int, now_s: float) -> bool:

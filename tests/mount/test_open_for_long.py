@@ -73,12 +73,14 @@ class Writer:
         old = history.contents[-1]
         length = rng.choice((1, 60, 700, 5000)) if len(old) < BYTES_MAX else 1
         data = bytes([len(history.contents) % 251 + 1]) * length
-        at = len(old) if kind in ("append", "beyond", "allocate") else rng.randrange(len(old))
-        put = {"allocate": bytes(length), "chmod": b"", "utime": b""}.get(kind, data)
+        at = len(old) if kind in ("append", "beyond", "allocate", "lengthen") else rng.randrange(len(old))
+        put = {"allocate": bytes(length), "lengthen": bytes(length), "chmod": b"", "utime": b""}.get(kind, data)
         os.pwrite(self._source, data, 0)
         history.contents.append(old[: at + 1] if kind == "cut" else old[:at] + put + old[at + len(put) :])
         if kind == "cut":
             os.ftruncate(self._plain, at + 1)
+        elif kind == "lengthen":
+            os.ftruncate(self._plain, at + length)
         elif kind == "append":
             os.write(self._appending, data)
         elif kind == "anew":
@@ -141,6 +143,22 @@ def test_what_is_read_was_there_meanwhile(work: Path, other: Path) -> None:
     time.sleep(CONTENDED_S)  # what is opened sooner bypasses the pages
     for number in range(FILES):
         live((work / str(number), other / str(number)), rng)
+
+
+def test_two_mounts_make_a_file_longer_in_turns(work: Path, other: Path) -> None:
+    """Neither asks for the size: what the one has written is a hole to the kernel of the other."""
+    rng = random.Random(seed("in turns"))
+    for number in range(TURNS // 25):
+        (work / str(number)).write_bytes(b"\xff" * 100)
+        history = History(b"\xff" * 100)
+        with ExitStack() as stack:
+            opened = partial(open_in, stack)
+            reading = opened(work / str(number), os.O_RDONLY)
+            here, there = [Writer(top / str(number), os.O_RDWR, opened) for top in (work, other)]
+            stack.enter_context(looking(partial(history.check, partial(os.pread, reading, MIB, 0))))
+            for _ in range(25):
+                there.change("beyond", history, rng)
+                here.change(rng.choice(("beyond", "beyond", "allocate", "lengthen")), history, rng)
 
 
 def test_a_copy_that_makes_a_file_longer_shows_no_zeros_behind_its_old_end(work: Path) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import stat
-from functools import partial
 
 import pyfuse3
 
@@ -56,9 +55,7 @@ class AttributeHandlers(Handlers):
                 if resizes:
                     self._void(inode)
                 break
-            await self._dropper.in_thread(partial(self.extend, inode, partial(sizes.extends, attr.size, cuts)))
-            self._crossings.look()
-            if sizes.extended(attr.size, cuts):
+            if await self._lengthening.extend(attr, sizes, cuts, self.extend, self.forget_pages):
                 break
         self._shortens(attr, ctx.pid)
         attr_s = 0.0 if cache is None else cache.attr_s(attr, ctx.pid)
@@ -93,6 +90,8 @@ class AttributeHandlers(Handlers):
                 drop_setgid=bool(hands_over) and await self._loses_setgid(inode, ctx),
                 handle=handle,
             )
+            if fields.update_size:
+                await self.uncover(inode, changed.size)
             unseen = self.kernel.told(changed, compared=False)
             if fields.update_size:
                 await self._cut(inode, changed.size, ctx.pid)

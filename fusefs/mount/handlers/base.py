@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import mmap
 import stat
+import threading
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -10,6 +12,7 @@ from typing import TYPE_CHECKING
 import pyfuse3
 import trio
 
+from fusefs.mount.arrival import LOOK_S, LOOKS_MAX
 from fusefs.mount.attributes import entry_of
 from fusefs.mount.clearing import Clearings
 from fusefs.mount.crossing import Crossings
@@ -18,7 +21,8 @@ from fusefs.mount.groups import is_member
 from fusefs.mount.handles import HandleTable
 from fusefs.mount.incapable import Incapable
 from fusefs.mount.kernel import KernelView
-from fusefs.mount.mapped import Dropper, Mappable
+from fusefs.mount.lengthening import Extend, ForgetPages, Lengthening
+from fusefs.mount.mapped import Dropper, Held, Mappable
 from fusefs.mount.misled import Misled
 from fusefs.mount.names import Busy
 from fusefs.mount.profile import Profile
@@ -54,6 +58,7 @@ class Handlers(pyfuse3.Operations):
         self._dropper = dropper
         self._going: dict[int, trio.Event] = {}  # pages that are being dropped, by the number of their being stale
         self.mappable = Mappable()
+        self._lengthening = Lengthening(dropper, self._crossings, self.mappable)
         self.busy = Busy()
         self.profile = Profile()
         self.cache: KernelCache | None = None
@@ -68,8 +73,8 @@ class Handlers(pyfuse3.Operations):
         self.quiet = 0  # marks the numbers of files whose closing we need not hear of
         self.quiet_answers: Callable[[], tuple[int, ...]] = lambda: ()
         self.store: Callable[[int, Buffer], bool] | None = None  # puts a file into pages of the kernel, which has none
-        self.extend: Callable[[int, Callable[[], int]], None] | None = None  # ``Notifier.extend``
-        self.forget_pages: Callable[[int, int, int], None] | None = None  # ``Notifier.forget_pages``
+        self.extend: Extend | None = None  # ``Notifier.extend``
+        self.forget_pages: ForgetPages | None = None  # ``Notifier.forget_pages``
         self.void: Callable[[Iterable[int]], object] = list  # makes void what is on its way about inodes
         self.incapable: Incapable | None = None  # set where something is made of it
         self.keep_listing: Callable[[bool], None] | None = None  # has the kernel keep the listing that is opened next
@@ -124,6 +129,53 @@ class Handlers(pyfuse3.Operations):
         finally:
             self._going.pop(stale, None)
             going.set()
+
+    async def uncover(self, ino: int, end: int) -> None:
+        """A change other than a write is about to be answered that lets a file reach up to here. After that the kernel
+        clears what is behind the end that it knows, where others may have appended: so it is given the size before."""
+        sizes = self.kernel.sizes(ino)
+        hole, cuts, extend = sizes.hole(end), sizes.cuts, self.extend
+        if hole == end or extend is None or not self.mappable.shows(ino):
+            return
+        await self._forget_written(ino, Held(hole, min(end, max(hole, sizes.shown) + 1), fills=False))
+        self.doubt(ino)  # to the kernel the answer then changes no size, and so it drops no pages for that
+        sizes.sends(end, self._crossings.now_s())
+        await self._until_held(ino, int, partial(extend, ino, partial(sizes.extends, end, cuts)))
+
+    async def _forget_written(self, ino: int, held: Held) -> None:
+        """Have these pages dropped before their write is answered. The last one may be locked for that very write, and
+        then shows nothing. After direct I/O the kernel drops them too, but takes the new size first: who has asked for
+        that before would read zeros behind the old end."""
+        forget, last = self.forget_pages, held.end - mmap.PAGESIZE
+        if forget is not None:
+            first = partial(forget, ino, held.start, last) if held.start < last else int
+            await self._until_held(ino, first, partial(forget, ino, last, held.end))
+
+    async def _until_held(self, ino: int, first: Callable[[], object], last: Callable[[], object]) -> None:
+        """Tell the kernel two things; return when that is done, or the last waits for a page. That may be locked for
+        the request that is being answered, or for a read that waits for it."""
+        at_last = 0
+
+        def tell() -> None:
+            nonlocal at_last
+            first()
+            at_last = threading.get_native_id()
+            last()
+
+        async with trio.open_nursery() as nursery:
+
+            async def told() -> None:
+                await self._dropper.in_thread(tell)
+                nursery.cancel_scope.cancel()
+
+            nursery.start_soon(told)
+            for _ in range(LOOKS_MAX):
+                await trio.sleep(LOOK_S)
+                if self._crossings.waits(at_last):
+                    break
+            else:
+                self.doubt(ino)
+            nursery.cancel_scope.cancel()
 
     def _void(self, ino: int) -> None:
         """The kernel takes no notice of what is on its way about this inode."""

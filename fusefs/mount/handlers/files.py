@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import mmap
 import os
-import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -134,6 +132,7 @@ class FileHandlers(Handlers):
         ino, sizes = handle.ino, self.kernel.sizes(handle.ino)
         least, deadline = sizes.least, trio.current_time() + self.timeout_s
         held = self.mappable.holds(ino, off, off + size, fills=True)
+        sizes.fills += off + size > least
         held.moves, came_s = lambda: handle.file.fetching, self._crossings.now_s()
         try:
             while trio.current_time() < deadline:
@@ -192,7 +191,10 @@ class FileHandlers(Handlers):
             misplaced = flags & os.O_APPEND and not self.volume.ends(handle, off + written)
             if not paged:
                 pages = held or Held(off, off + written, fills=False)
-                if self.mappable.wrote(handle.ino, pages, thread):
+                refilled, hole = self.mappable.wrote(handle, pages, thread), self.kernel.sizes(handle.ino).hole(off)
+                if hole < off and self.mappable.shows(handle.ino):  # this answer lets readers see what is there
+                    await self._forget_written(handle.ino, Held(hole, off + written, fills=False))
+                elif refilled:
                     await self._forget_written(handle.ino, pages)
             if misplaced and not handle.direct:
                 self.doubt(handle.ino)
@@ -213,36 +215,6 @@ class FileHandlers(Handlers):
             if not self._passes_stores(handle) and not self._clearings.impend(handle.ino):
                 self.follow(fh, uid, flags)
         return written
-
-    async def _forget_written(self, ino: int, held: Held) -> None:
-        """Have these pages dropped before their write is answered. The last one may be locked for that very write, and
-        then shows nothing. After direct I/O the kernel drops them too, but takes the new size first: who has asked for
-        that before would read zeros behind the old end."""
-        forget_pages, last, at_last = self.forget_pages, held.end - mmap.PAGESIZE, 0
-        if forget_pages is None:
-            return
-
-        def forget() -> None:
-            nonlocal at_last
-            if held.start < last:
-                forget_pages(ino, held.start, last)
-            at_last = threading.get_native_id()
-            forget_pages(ino, last, held.end)
-
-        async with trio.open_nursery() as nursery:
-
-            async def drop() -> None:
-                await self._dropper.in_thread(forget)
-                nursery.cancel_scope.cancel()
-
-            nursery.start_soon(drop)
-            for _ in range(LOOKS_MAX):
-                await trio.sleep(LOOK_S)
-                if self._crossings.waits(at_last):  # for that write, or for a read that has what was written
-                    break
-            else:
-                self.doubt(ino)
-            nursery.cancel_scope.cancel()
 
     def _passes_stores(self, handle: Handle) -> bool:
         """Whether the kernel reads and writes through this without looking for mapped pages that programs have changed,

@@ -9,7 +9,7 @@ import threading
 import time
 from typing import Optional
 
-from fusefs.mount.arrival import LOOK_S, LOOKS_MAX, blocked, pauses, run_ns
+from fusefs.mount.arrival import LOOK_S, LOOKS_MAX, blocked, pauses, run_ns, with_siblings
 from tests.harness import wait_for
 
 
@@ -34,6 +34,17 @@ def test_who_wants_to_run_is_waited_for_until_he_has() -> None:
 
 def test_nobody_is_waited_for_for_ever() -> None:
     assert len(list(pauses([1], lambda thread: 500))) == LOOKS_MAX
+
+
+def test_the_other_threads_of_a_process() -> None:
+    over = threading.Event()
+    other = threading.Thread(target=over.wait)
+    other.start()
+    try:
+        assert with_siblings([threading.get_native_id(), -1]) >= {threading.get_native_id(), other.native_id, -1}
+    finally:
+        over.set()
+        other.join()
 
 
 def test_threads_of_the_kernel() -> None:

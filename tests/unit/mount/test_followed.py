@@ -243,7 +243,7 @@ async def test_a_write_waits_for_its_own_pages_but_the_last_whoever_else_waits(
         file.heard.append("written")
 
     monkeypatch.setattr("fusefs.mount.crossing.blocked", lambda thread: True)
-    monkeypatch.setattr("fusefs.mount.handlers.files.LOOKS_MAX", 10_000)
+    monkeypatch.setattr("fusefs.mount.handlers.base.LOOKS_MAX", 10_000)
     monkeypatch.setattr(file, "in_thread", in_thread)
     await file.open_for_writing()
     file.operations.forget_pages = forget_pages

@@ -129,6 +129,16 @@ def test_readers_are_spared_the_mtime_that_their_own_kernel_has_caused() -> None
     assert view.kept_ns(attr(7, mtime_ns=5), since=6) is None, "what was written is not in the pages"
 
 
+def test_no_reader_is_spared_a_size_that_the_kernel_has_not_taken_yet() -> None:
+    view = KernelView()
+    view.looked_up(attr(7, mtime_ns=1, size=10))
+    assert view.kept_ns(attr(7, mtime_ns=2, size=20), since=5) is None
+    view.told(attr(7, mtime_ns=2, size=20))
+    assert view.kept_ns(attr(7, mtime_ns=3, size=20), since=5) is None, "who was told first still waits for that"
+    assert view.sizes(7).extended(20, 0)
+    assert view.kept_ns(attr(7, mtime_ns=3, size=20), since=5) == 2
+
+
 def test_no_change_of_others_hides_behind_one_from_here() -> None:
     """They write without making the file longer than it was made here, and set the time back to what the kernel has."""
     view = KernelView()

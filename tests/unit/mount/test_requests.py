@@ -84,7 +84,7 @@ class FakeVolume:
 
 def kernel() -> Any:
     """Notes calls."""
-    return mock.MagicMock(bring=mock.AsyncMock(), strip=mock.AsyncMock())
+    return mock.MagicMock(bring=mock.AsyncMock(), strip=mock.AsyncMock(), uncover=mock.AsyncMock())
 
 
 def requests_of(volume: Any, nursery: trio.Nursery, told: Any = None, profile: Profile | None = None) -> Any:
