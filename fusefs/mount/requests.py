@@ -60,7 +60,7 @@ class Kernel(Protocol):
         """While a request is answered that may make a file longer."""
 
     async def uncover(self, ino: int, end: int, /) -> None:
-        """It is about to be answered: pages go that end where the file did."""
+        """It is about to be answered: where others may have appended, the old last page goes and the size is given."""
 
     def grown(self, ino: int, end: int, thread: int, /) -> None:
         """It is answered now: the file reaches up to here at least."""

@@ -140,7 +140,7 @@ class Handlers(pyfuse3.Operations):
         await self._forget_written(ino, Held(hole, min(end, max(hole, sizes.shown) + 1), fills=False))
         self.doubt(ino)  # to the kernel the answer then changes no size, and so it drops no pages for that
         sizes.sends(end, self._crossings.now_s())
-        await self._until_held(ino, int, partial(extend, ino, partial(sizes.extends, end, cuts)))
+        await self._until_held(ino, partial(extend, ino, partial(sizes.extends, end, cuts)))
 
     async def _forget_written(self, ino: int, held: Held) -> None:
         """Have these pages dropped before their write is answered. The last one may be locked for that very write, and
@@ -148,17 +148,18 @@ class Handlers(pyfuse3.Operations):
         that before would read zeros behind the old end."""
         forget, last = self.forget_pages, held.end - mmap.PAGESIZE
         if forget is not None:
-            first = partial(forget, ino, held.start, last) if held.start < last else int
-            await self._until_held(ino, first, partial(forget, ino, last, held.end))
+            first = partial(forget, ino, held.start, last) if held.start < last else None
+            await self._until_held(ino, partial(forget, ino, last, held.end), first=first)
 
-    async def _until_held(self, ino: int, first: Callable[[], object], last: Callable[[], object]) -> None:
-        """Tell the kernel two things; return when that is done, or the last waits for a page. That may be locked for
-        the request that is being answered, or for a read that waits for it."""
+    async def _until_held(self, ino: int, last: Callable[[], None], *, first: Callable[[], None] | None = None) -> None:
+        """Tell the kernel something, maybe another thing ``first``; return when that is done, or the last waits for a
+        page. That may be locked for the request that is being answered, or for a read that waits for it."""
         at_last = 0
 
         def tell() -> None:
             nonlocal at_last
-            first()
+            if first is not None:
+                first()
             at_last = threading.get_native_id()
             last()
 
