@@ -5,12 +5,10 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 import trio
-from rich.console import Console
-from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 
 from fusefs.cli.leading import asking_leader
 from fusefs.cli.output import Failure, count
@@ -19,6 +17,9 @@ from node.host.cluster import ClusterConfig
 from node.host.exitcodes import Exit
 from node.rpc.security import CurveKeys
 from node.wire.errors import Code, FsError
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
 
 CALL_TIMEOUT_S = 10.0
 LOOK_S = 0.5
@@ -71,6 +72,9 @@ async def watch(
 
 
 def _bar() -> Progress:
+    from rich.console import Console  # commands that only list have nothing to watch
+    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
+
     times = TimeElapsedColumn(), TextColumn("ETA"), TimeRemainingColumn()
     columns = TextColumn("{task.description}"), BarColumn(), *times
     return Progress(*columns, console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty())

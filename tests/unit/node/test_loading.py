@@ -6,16 +6,21 @@ import sys
 
 import pytest
 
+from fusefs.cli.main import COMMANDS
 from tests.harness import run
+
+# Each in a Python of its own: most tests fork commands from one that has loaded them all.
+PROGRAMS = [
+    "metadata.server.main", "storage.server.main", "fusefs.mount.main",
+    *sorted({f"fusefs.cli.{module}" for module in COMMANDS.values()}),
+]  # fmt: skip
 
 
 def printed(script: str) -> str:
     return run(sys.executable, "-c", script).stdout.strip()
 
 
-@pytest.mark.parametrize(
-    "module", ["metadata.server.main", "storage.server.main", "fusefs.mount.main", "fusefs.cli.cmd_status"]
-)
+@pytest.mark.parametrize("module", PROGRAMS)
 def test_what_draws_on_terminals_is_loaded_only_to_draw(module: str) -> None:
     assert printed(f"import sys, {module}; print('rich' in sys.modules); import rich.table") == "False"
 
