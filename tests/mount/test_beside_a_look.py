@@ -8,11 +8,13 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from metadata import acl
+from tests.fallocate import KEEP_SIZE, PUNCH_HOLE, fallocate
 from tests.harness import LONG
 from tests.mount.looking import looking
 
@@ -38,6 +40,26 @@ def test_what_was_there_before_does_not_come_back(change: Callable[[Path, int], 
             *_, expected = [change(work, round_ * IN_A_ROW + step) for step in range(IN_A_ROW)]
             time.sleep(0.002)
             assert getattr(work.stat(), field) == expected
+
+
+def rename(work: Path, _descriptor: int, number: int) -> None:
+    (work / str(number)).rename(work / str(number + 1))
+
+
+def punch(_work: Path, descriptor: int, number: int) -> None:
+    assert not fallocate(descriptor, PUNCH_HOLE | KEEP_SIZE, number % 4000, 1)
+
+
+@pytest.mark.parametrize(("change", "field"), [(rename, "st_ctime_ns"), (punch, "st_mtime_ns")])
+def test_old_times_do_not_come_back(change: Callable[[Path, int, int], None], field: str, work: Path) -> None:
+    with open(work / "0", "wb", buffering=0) as file, looking(partial(os.fstat, file.fileno())):
+        file.write(b"x" * 5000)
+        for number in range(ROUNDS * IN_A_ROW):
+            before_ns = time.time_ns()
+            change(work, file.fileno(), number)
+            if not (number + 1) % IN_A_ROW:
+                time.sleep(0.002)
+                assert getattr(os.fstat(file.fileno()), field) >= before_ns
 
 
 @pytest.mark.parametrize("shared", [False, True])
