@@ -291,11 +291,22 @@ def _before_loss(disk: Disk, path: str, walk: _Walk, chain: list[Segment]) -> St
     return again.state if again.state.covers() else None
 
 
+def _tells_the_end(newest: Record) -> bool:
+    """Return whether the last legible record of a segment without a base tells how far the log has ever gone.
+
+    The base alone knew how the rest of what it was published with ended, and of an earlier loss. That was a loss of
+    entries of older terms, because it began a new one: so an entry of the present term has made it good.
+    """
+    return newest.stable <= newest.end and newest.last_term == newest.hard.term
+
+
 def _damaged(disk: Disk, path: str, walk: _Walk, chain: list[Segment]) -> Replay:
     """Keep what was there before the loss, with a mark of what may have been acknowledged; go on in a new term."""
     newest, newest_mark = walk.newest, walk.newest_mark
     if newest is None or newest_mark is None:
         raise Damaged(segment_path(path, chain[0].number), 0, 0)
+    if walk.published[0] != chain[-1].number and not _tells_the_end(newest):
+        raise Damaged(segment_path(path, chain[-1].number), 0, walk.whole.first_lost if walk.whole is not None else 0)
     state = _before_loss(disk, path, walk, chain)
     if state is not None and walk.whole is not None:
         assert state.mark is not None and state.index is not None

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from metadata.raft.messages import ConfState, Entry, HardState, SnapshotMeta
 from metadata.store.log import LogStore, reconcile
-from metadata.store.record import RecordKind, encode_file_header
+from metadata.store.record import FILE_HEADER_BYTES, RecordKind, encode_file_header
 from metadata.store.replay import Damaged, replay
-from metadata.store.scan import segment_numbers, segment_path
+from metadata.store.scan import read_base, segment_numbers, segment_path
 from node.wire.errors import Code, FsError
 from tests.sim.disk import FaultDisk
 
@@ -375,6 +375,55 @@ def test_no_flipped_bit_makes_a_member_forget_that_it_let_go_of_everything() -> 
         disk.flip(segment_path("/log", segment_numbers(disk, "/log")[-1]), offset)
         log = reopen(disk, sole_voter=False)
         assert max(log.lost, (log.term(log.last_index()), log.last_index())) == (2, 10), offset
+
+
+def lose_newest_base(disk: FaultDisk) -> None:
+    """Both copies, and nothing behind them."""
+    number = segment_numbers(disk, "/log")[-1]
+    path = segment_path("/log", number)
+    content = disk.read(path)
+    base = read_base(memoryview(content), number)
+    assert base is not None
+    disk.write(path, content[:FILE_HEADER_BYTES].ljust(base.end, b"\0") + content[base.end :])
+
+
+@pytest.mark.parametrize("fetched", [0, 2])
+def test_a_loss_is_not_forgotten_with_the_base_that_tells_of_it(fetched: int) -> None:
+    """What is left looks like a log that never went further, and the member would elect somebody who lacks the rest."""
+    disk = two_lives()
+    path = segment_path("/log", segment_numbers(disk, "/log")[-1])
+    disk.flip(path, disk.read(path).index(b"x" * 100))
+    log = reopen(disk, sole_voter=False)
+    assert (log.last_index(), log.lost) == (5, (2, 10))
+    log.append(HardState(3, 2), [Entry(6 + i, 2, 0, b"x" * 100) for i in range(fetched)])
+    log.close()
+    lose_newest_base(disk)
+    with pytest.raises(Damaged) as caught:
+        reopen(disk, sole_voter=False)
+    assert caught.value.last == (0, 0)
+
+
+def test_what_a_segment_was_published_with_is_not_forgotten_with_its_base() -> None:
+    disk = two_lives()
+    log = reopen(disk)
+    for index in (11, 12, 13):
+        log.append(None, [Entry(index, 2, 0, b"%d" % index * 50)])
+        if index == 11:
+            log.sync()
+    log.sync()
+    reopen(disk)  # nobody vouches for the last two, so the next segment repeats them
+    path = segment_path("/log", segment_numbers(disk, "/log")[-1])
+    disk.flip(path, disk.read(path).index(b"13" * 50))
+    lose_newest_base(disk)
+    with pytest.raises(Damaged) as caught:
+        reopen(disk, sole_voter=False)
+    assert caught.value.last == (0, 0)
+
+
+def test_a_log_with_an_entry_of_its_term_does_without_its_newest_base() -> None:
+    disk = two_lives()
+    lose_newest_base(disk)
+    assert reopen(disk, sole_voter=False).lost == (2, 10)
 
 
 def test_an_older_segment_that_was_cut_short_has_no_tail() -> None:

@@ -16,7 +16,7 @@ from metadata.store import record as rec
 from metadata.store.disk import FatalDiskError
 from metadata.store.log import LogStore
 from metadata.store.replay import Damaged
-from metadata.store.scan import read_base, segment_numbers, segment_path, stable_end
+from metadata.store.scan import segment_numbers, segment_path, stable_end
 from node.wire.errors import Code, FsError
 from node.wire.limits import LOG_RESERVE_BYTES
 from tests.harness import LONG, seed
@@ -161,11 +161,6 @@ class Life:
         vouched = legible if number != numbers[-1] else min(legible, stable_end(memoryview(content), number))
         at = rng.randrange(max(vouched, 1))
         way = rng.choice(("bit", "bit", "sector", "end", "file"))
-        base = read_base(memoryview(content), number)
-        if number == numbers[-1] and base and at < base.end and rec.base_decoder.decode(base.payload).mark.lost_index:
-            first, second = (rec.find_record(memoryview(content), start, number) for start in (0, base.offset + 8))
-            both = first and second and first.kind == second.kind == rec.RecordKind.BASE
-            way = "bit" if both else "none"  # with both copies of the base an earlier loss would be forgotten
         if way == "bit":
             disk.flip(path, at, rng.randrange(8))
         elif way == "sector":
