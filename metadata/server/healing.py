@@ -124,7 +124,7 @@ class Healing:
         return SetTable(volume.pg_epoch, items[:TABLE_ITEMS_MAX], keep=True) if items else None
 
     def _shares(self, volume: Volume, view: View, candidates: Sequence[Candidate]) -> Shares:
-        sizes, room = self.census.sizes(volume.groups), Room(volume.groups, view, self.census)
+        sizes, room = self.census.sizes(volume.groups), Room(volume.groups, view, self.census, self.orders)
         return Shares(volume.groups, volume.servers, volume.strategy, view, candidates, sizes, self._draws, room)
 
     def _welcome(self, volume: Volume, view: View, changed: dict[int, Group]) -> None:

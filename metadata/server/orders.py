@@ -139,6 +139,11 @@ class OrderBook:
         """The groups of which somebody cannot get, or cannot keep, all that he is to read."""
         return {group for (_, group), task in self.tasks.items() if task.stuck}
 
+    def is_stuck(self, server: int, group: int) -> bool:
+        """Whether this server has said so of this group."""
+        task = self.tasks.get((server, group))
+        return task is not None and task.stuck
+
     @property
     def scrub_order(self) -> int:
         """The number of the last Scrub, 0: none in this leadership."""

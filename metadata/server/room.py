@@ -6,16 +6,18 @@ from collections.abc import Sequence
 
 from metadata.rows import View
 from metadata.server.census import Census
+from metadata.server.orders import OrderBook
 from metadata.state.records import Group
 
 
 class Room:
     """Of all servers. What the census does not know of takes none."""
 
-    def __init__(self, groups: Sequence[Group], view: View, census: Census) -> None:
+    def __init__(self, groups: Sequence[Group], view: View, census: Census, orders: OrderBook) -> None:
         self._groups = groups
         self._full = view.full
         self._census = census
+        self._orders = orders
         self._spare_bytes = dict(view.spare_bytes)
         self._largest_bytes = max(census.sizes(groups) or (), default=0)
         for number, group in enumerate(groups):
@@ -40,4 +42,8 @@ class Room:
 
     def stalls(self, server: int, number: int) -> bool:
         """Whether it has run full without that."""
-        return server in self._full and self.lacking_bytes(server, number) > 0
+        if server not in self._full:
+            return False
+        # Sizes do not tell all: a substitute may store more than the others, of new writes or of what they have deleted
+        stuck = server in self._groups[number].filling and self._orders.is_stuck(server, number)
+        return stuck or self.lacking_bytes(server, number) > 0

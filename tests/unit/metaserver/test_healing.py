@@ -383,6 +383,25 @@ def test_a_substitute_that_runs_full_is_replaced(replicas: int, action: str) -> 
     assert world.state(1) == "out"
 
 
+@pytest.mark.parametrize(("replicas", "action"), [(1, "drain"), (3, "lost")])
+def test_a_full_substitute_is_replaced_although_it_stores_more_than_the_others(replicas: int, action: str) -> None:
+    """It has taken writes that they missed, or has kept what they have deleted: sizes do not tell that it lacks any."""
+    world = World(replicas + 2, replicas)
+    world.write(100)
+    world.settle()
+    if action == "lost":
+        del world.servers[1]
+        world.elect()
+    _ask_for(world, action, 1)
+    while not (filling := [number for number, group in enumerate(world.machine.groups) if 2 in group.filling]):
+        world.step(working=False)
+    world.servers[2].blocks |= {(number, block) for number in filling for block in range(10)}
+    world.servers[2].room = 0
+    world.settle()
+    world.check()
+    assert world.state(1) == "out"
+
+
 def test_groups_come_to_rest_where_a_server_has_less_room_than_its_share() -> None:
     world = World(3, 2)
     world.write(600)
