@@ -104,7 +104,7 @@ class LogStore:
         A torn tail is cut. Where something durable is lost: Damaged for a sole voter; a member of a larger group
         keeps what came before, and ``damaged`` holds until the rest was fetched again. Damaged for both where nobody
         can tell how far the log went. NOT_FOUND where there is no log, UNSUPPORTED_VERSION and FOREIGN_CLUSTER where
-        it is not for us.
+        it is not for us. IO where the disk does not read a part: that may pass, so nothing is given up for it.
         """
         if disk.exists(path):
             disk.sync_directory(path)  # a name may be there only until the next loss of power

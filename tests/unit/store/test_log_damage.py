@@ -14,7 +14,7 @@ from metadata.store.record import FILE_HEADER_BYTES, RecordKind, encode_file_hea
 from metadata.store.replay import Damaged, replay
 from metadata.store.scan import read_base, segment_numbers, segment_path
 from node.wire.errors import Code, FsError
-from tests.sim.disk import FaultDisk
+from tests.sim.disk import FaultDisk, FaultFile
 
 CLUSTER = bytes(range(16))
 CONF = ConfState(voters=(1, 2, 3))
@@ -207,6 +207,26 @@ def test_damage_that_appears_while_running_is_an_error_not_an_entry() -> None:
     with pytest.raises(Damaged) as caught:
         log.entries(1, log.last_index() + 1, 1 << 40)
     assert caught.value.file == path and caught.value.code == Code.STATE_DAMAGED
+
+
+@pytest.mark.parametrize("which", [-1, -2])
+def test_what_cannot_be_read_is_not_given_up(which: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is no torn tail, and perhaps no loss: a disk that several members share may fail them all, for a moment."""
+    disk = two_lives()
+    path = segment_path("/log", segment_numbers(disk, "/log")[which])
+    bad, operations, pread = disk.read(path).rindex(b"x" * 100), disk.operations, FaultFile.pread
+
+    def failing(file: FaultFile, length: int, offset: int) -> bytes:
+        if file._path == path and offset <= bad < offset + length:
+            raise FsError(Code.IO, f"{path}: injected")
+        return pread(file, length, offset)
+
+    with monkeypatch.context() as patch, pytest.raises(FsError) as caught:
+        patch.setattr(FaultFile, "pread", failing)
+        reopen(disk, sole_voter=False)
+    assert caught.value.code == Code.IO and disk.operations == operations + 1  # the sync of the directory
+    log = reopen(disk)
+    assert log.last_index() == 10 and not log.damaged
 
 
 def test_a_log_of_another_cluster_is_refused() -> None:
