@@ -131,7 +131,7 @@ class DeleteReply(msgspec.Struct, frozen=True, array_like=True):
 
 class ListUnconfirmed(msgspec.Struct, frozen=True, array_like=True):
     """List blocks that may be known to nobody (rule 17): put, touched or brought back since the last confirmed place,
-    and not touched after ``epoch``. ``store`` must be this one's identity, else STALE."""
+    in ``epoch`` or before; they may have been touched again. ``store`` must be this one's identity, else STALE."""
 
     store: bytes
     epoch: int

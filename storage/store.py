@@ -360,8 +360,8 @@ class BlockStore:
     def unconfirmed(self, epoch: int, limit: int) -> tuple[list[bytes], Place, bool]:
         """Return blocks that were put, touched or brought back since the last ``confirm``, oldest first (rule 17).
 
-        Only those that nobody touched after ``epoch``: at the first younger one the list ends. With it comes the place
-        to confirm, and whether there is more now. At most ``limit`` blocks, and a bounded stretch of the segments.
+        Only by records of ``epoch`` or before: at the first younger one the list ends. With it comes the place to
+        confirm, and whether there is more now. At most ``limit`` blocks, and a bounded stretch of the segments.
         """
         end = self.journal.end()
         place = settle(self._segments, self._at.confirmed, end)
@@ -371,10 +371,9 @@ class BlockStore:
                 return list(found), self._list(place), True
             entry = self._catalog.get(record.block) if record.kind in _BRINGS else None
             if entry is not None and entry.state != State.QUARANTINED:
-                if entry.epoch <= epoch:  # at any of its records: the newest may be damaged
-                    found[record.block] = None
-                elif record.epoch >= entry.epoch:
+                if record.epoch > epoch:
                     return list(found), self._list(place), False
+                found[record.block] = None  # also where it was touched since: that record may be damaged
             place = behind
         return list(found), self._list(end), False
 

@@ -419,14 +419,14 @@ def test_a_confirmation_of_what_was_listed_before_the_catalog_was_lost_is_not_ta
     assert again.unconfirmed(9, 10)[0] == [], "it was listed now"
 
 
-def test_a_block_that_is_always_touched_is_listed_once_it_rests() -> None:
+def test_a_block_that_is_always_touched_holds_up_no_other() -> None:
     store = open_store(FaultDisk())
     hot, cold = fill(store, 2)
+    listed = []
     for epoch in range(2, 6):
         commit(store, touch(hot, epoch))
-        names, place, _ = store.unconfirmed(epoch - 2, 10)
-        store.confirm(place)
-        assert hot not in names
+        listed.append(confirm_all(store, epoch - 2))
+    assert listed == [[], [hot, cold], [hot], [hot]]
     assert confirm_all(store, 5) == [hot]
     assert read(store, cold) == plain(2, SIZE)
 

@@ -554,15 +554,18 @@ def test_the_last_segment_without_its_headers_on_a_full_disk() -> None:
     assert read(open_store(disk), new) == plain(2), "it is where a scan finds it"
 
 
-def test_a_block_is_listed_although_its_last_touch_is_damaged() -> None:
+@pytest.mark.parametrize("first_sweep", [3, 5, 6])
+def test_a_block_is_listed_although_its_last_touch_is_damaged(first_sweep: int) -> None:
+    """Also where the sweep passes its older record while that touch is young."""
     disk = FaultDisk()
     store = open_store(disk)
     (name,) = store_all(store, [plain(1)], epoch=3)
     _, touch_at = store.journal.end()
     assert commit(store, touch(name, 6)) == [0]
     disk.flip(segment_name(1), 8 * (touch_at + 20))
-    assert store.unconfirmed(5, 10)[0] == []
-    assert store.unconfirmed(6, 10)[0] == [name]
+    names, place, _ = store.unconfirmed(first_sweep, 10)
+    store.confirm(place)
+    assert names + store.unconfirmed(6, 10)[0] == [name]
 
 
 def test_the_reserve_is_for_touches() -> None:
