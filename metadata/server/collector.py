@@ -11,6 +11,10 @@ A round has three steps, one after the other:
    left on one that was out is read by the others when it comes back, and listed by them; where all are out it waits.
 3. *Advance* the epoch, only where something waits for it.
 
+**When.** The leader takes a round when the epoch has lasted an interval, and then one in each. Every member counts that
+time, also while it follows and across its restarts (``epoch_age``): so a new leader neither begins to wait anew nor
+cuts short the epoch of the one before. Only rounds that somebody asks for come sooner.
+
 **Why a delete is safe, however late it arrives.** It is built from a state with epoch g in which the block has no
 reference, and carries g - 2. Whoever references the block in a later state has to have touched it in epoch g - 1 or
 later on a write quorum, else the commit is refused; then the condition does not hold there. This does not ask who leads
@@ -35,15 +39,19 @@ import trio
 from metadata.api import GarbageReply, ServerRecord
 from metadata.placement import group_of
 from metadata.server.duty import repeat
+from metadata.server.epoch_age import EpochAge
 from metadata.server.fleet import GONE, Fleet
 from metadata.server.node import Node
 from metadata.state.command import AdoptBlocks, AdvanceEpoch, CommandKind, ForgetBlocks
 from metadata.state.machine import Machine
+from metadata.store.disk import File
 from node.host.logging import get_logger
 from node.host.tasks import Tasks
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
-from node.wire.limits import GC_CALL_S, GC_COUNT_MAX, GC_PAGE_BLOCKS, GC_PAGES_PER_ROUND_MAX, PUT_BLOCKS_MAX
+from node.wire.limits import (
+    GC_CALL_S, GC_COUNT_MAX, GC_LOOK_S, GC_PAGE_BLOCKS, GC_PAGES_PER_ROUND_MAX, PUT_BLOCKS_MAX, SERVER_SILENT_S,
+)
 from storage.api import Delete, ListUnconfirmed, Unconfirmed
 
 log = get_logger(__name__)
@@ -100,19 +108,41 @@ class Collector:
         self._able: object = None  # under which circumstances they were
         self._again = False  # some are to be tried again in a later epoch
         self._left_bytes: dict[int, int] = {}  # unconfirmed on each server after the last sweep
+        self._next_s = 0.0  # no round of its own accord before then
+        self._not_led_s = 0.0  # when this member was last seen not to lead, or began
         self._turn = trio.Lock()
         self._tasks = Tasks()
         self._last = Round()
         self._totals = {"rounds": 0, "listed": 0, "adopted": 0, "deleted": 0, "kept": 0, "advanced": 0}
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Take a round every interval while this member leads, until cancelled."""
+    async def run(self, kept: Optional[File], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Take a round every interval while this member leads, until cancelled. ``kept``: the file in which the age of
+        the epoch outlives this process."""
+        self._not_led_s = trio.current_time()
+        age = EpochAge(kept, self._interval_s, trio.current_time())
         async with self._tasks.hosting():
             task_status.started()
-            await repeat("garbage collection", self._interval_s, self._due, self.round)
+            look_s = min(GC_LOOK_S, self._interval_s / 10)
+            await repeat("garbage collection", look_s, lambda: self._due(age), self._timed_round)
 
-    def _due(self) -> bool:
-        return self._group.leads and self._machine.formatted
+    def _due(self, age: EpochAge) -> bool:
+        now_s = trio.current_time()
+        ripe = self._machine.formatted and age.ripe(self._machine.gc_epoch, now_s)
+        if not self._group.leads:
+            self._not_led_s = now_s
+            return False
+        if not ripe or now_s < self._next_s:
+            return False
+        # A new leader has heard no chunk server yet, and its first round may be its only one.
+        beats = self._fleet().beats
+        heard = all(record.server in beats or record.state in GONE for record in self._machine.servers())
+        return heard or now_s - self._not_led_s >= min(SERVER_SILENT_S, self._interval_s)
+
+    async def _timed_round(self) -> None:
+        try:
+            await self.round()
+        finally:
+            self._next_s = trio.current_time() + self._interval_s
 
     def handle(self, call: Call) -> None:
         """Answer CollectGarbage, when the round that it asks for is done."""
@@ -133,9 +163,10 @@ class Collector:
     async def round(self) -> Round:
         """Sweep, delete, advance. Raises FsError where this member leads no more."""
         async with self._turn:
+            epoch = self._machine.gc_epoch
             listed, adopted = await self._sweep()
             deleted, kept = await self._delete()
-            advanced = await self._advance()
+            advanced = self._machine.gc_epoch == epoch and await self._advance()  # else another one led meanwhile
             self._last = done = Round(listed, adopted, deleted, kept, advanced)
         self._totals["rounds"] += 1
         for name in ("listed", "adopted", "deleted", "kept", "advanced"):

@@ -36,6 +36,7 @@ from metadata.raft.messages import ConfState
 from metadata.server import wire
 from metadata.server.audits import Audits
 from metadata.server.collector import Collector, NodeGroup
+from metadata.server.epoch_age import kept_in
 from metadata.server.healer import Healer
 from metadata.server.leader import Leader
 from metadata.server.leasing import Leasing
@@ -76,6 +77,7 @@ PERSONS_MIN = 1000  # numbers of users: below are those of services
 DYNAMIC_USERS = range(61184, 65535)  # services as well, by systemd's DynamicUser, and nobody
 INCARNATION = "INCARNATION"  # which life of the directory this is; made before the member introduces itself
 PEERS = "PEERS"
+EPOCH_AGE = "EPOCH_AGE"  # for how long this member has seen the epoch of garbage collection; may be lost
 DIFFERS = "DIFFERS"  # why this member may not serve any more: its state is not that of the others
 _LOOK_S = 0.01
 
@@ -200,7 +202,8 @@ class MetadataMember:
                 assert self.chunk_servers is not None and self.collector is not None and self.healer is not None
                 assert self.mover is not None
                 await nursery.start(self.chunk_servers.run)
-                await nursery.start(self.collector.run)
+                age_path = f"{self._data}/{EPOCH_AGE}"
+                await nursery.start(self.collector.run, opened.enter_context(kept_in(self._disk, age_path)))
                 await nursery.start(self.mover.run)
                 await nursery.start(self.healer.run)
                 await stopping.wait()

@@ -228,6 +228,7 @@ LEADER_DUTY_S = 0.5  # how often the leader looks at what is due
 LAST_ANSWERS_S = 2.0  # a member that stops waits this long for what runs, and for its successor
 RECLAIM_ROWS = 64  # one entry frees so many rows, and everybody waits for it
 GC_INTERVAL_S = 60.0  # between rounds of the garbage collector; blocks are deleted two to three rounds after their end
+GC_LOOK_S = 1.0  # how often a member notes how old the epoch is, and looks whether a round is due
 GC_PAGE_BLOCKS = 4096
 GC_PAGES_PER_ROUND_MAX = 256
 GC_CALL_S = 10.0
