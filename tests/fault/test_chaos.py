@@ -31,7 +31,7 @@ FAULTS = 15 if LONG else 5  # of each round
 CALM_S = (0.5, 3.0)
 MIB = 1 << 20
 DISK_BYTES = 1024 * MIB
-# A member begins to count when it starts, and hardly one lives for the usual minute here: garbage would fill the disks
+# Garbage is to be collected amid the faults, and must not fill the small disks
 SETTINGS = {"metadata": {"gc_interval": "10s"}}
 EXCUSED_S = 15.0  # after a mount is back, what was lost is told at the next fsync or close
 
