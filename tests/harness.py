@@ -23,6 +23,7 @@ from typing import Any
 import pytest
 
 from node.host.ports import free_ports
+from tests import forked
 
 FUSEFS = str(Path(sys.executable).parent / "fusefs")
 CI = os.environ.get("CI") == "true"
@@ -60,11 +61,14 @@ def write_synced(path: Path, text: str) -> None:
 def run(
     *command: str | Path, check: bool = True, timeout_s: float = 120, **kwargs: Any
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command, its output captured; a failure shows what it printed."""
-    kwargs.setdefault("stdin", subprocess.DEVNULL)
-    done = subprocess.run(
-        [str(c) for c in command], capture_output=True, text=True, errors="replace", timeout=timeout_s, **kwargs
-    )
+    """Run a command, its output captured; a failure shows what it printed. In a short run a plain ``fusefs`` command is
+    forked from one that is loaded already."""
+    words = [str(word) for word in command]
+    if words[0] == FUSEFS and not kwargs and not LONG:
+        done = forked.run(words, timeout_s)
+    else:
+        kwargs.setdefault("stdin", subprocess.DEVNULL)
+        done = subprocess.run(words, capture_output=True, text=True, errors="replace", timeout=timeout_s, **kwargs)
     if check and done.returncode:
         raise AssertionError(f"{command} exited with {done.returncode}\n{done.stdout[-4000:]}\n{done.stderr[-4000:]}")
     return done
@@ -82,8 +86,8 @@ def free_port() -> int:
 
 
 def wait_for(condition: Callable[[], Any], timeout_s: float, what: str) -> Any:
-    """Poll until ``condition`` returns something true. One that takes long, as a command does, is asked half the time
-    at most: what is waited for needs the CPU, too."""
+    """Poll until ``condition`` returns something true. One that takes long, as a command does, is asked less often:
+    what is waited for needs the CPU, too."""
     end = time.monotonic() + timeout_s
     while True:
         began = time.monotonic()
@@ -93,7 +97,7 @@ def wait_for(condition: Callable[[], Any], timeout_s: float, what: str) -> Any:
         now = time.monotonic()
         if now > end:
             raise AssertionError(f"not within {timeout_s} s: {what}")
-        time.sleep(min(max(0.02, now - began), 0.5))
+        time.sleep(min(max(0.02, 3 * (now - began)), 0.5))
 
 
 def rss_anon_bytes(pid: int) -> int:
