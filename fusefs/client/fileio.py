@@ -128,7 +128,15 @@ class FileIO:
         attr = leases.attr(handle.ino, now_s) or handle.file.known
         if attr is None or (uid and attr.mode & (stat.S_ISUID | stat.S_ISGID)):
             return True
-        return bool(attr.mode & 0o111) and leases.xattr(handle.ino, CAPABILITY, now_s) != (None,)
+        return self._capable(handle, attr, now_s)
+
+    def _capable(self, handle: Handle, attr: Attr, now_s: float) -> bool:
+        """Whether a file may have capabilities. They count also while nobody may execute it, for chmod(2) leaves them;
+        but about such a one the service is asked again only when more than its data has changed."""
+        known = self._session.leases.xattr(handle.ino, CAPABILITY, now_s)
+        if known is not None:
+            return known != (None,)
+        return bool(attr.mode & 0o111) or handle.file.incapable_at != attr.version - attr.data_version
 
     async def strip(self, handle: Handle, uid: int, is_member: Callable[[int], bool]) -> None:
         ino, now_s = handle.ino, self._session.now_s()
@@ -136,11 +144,12 @@ class FileIO:
         stranger = bool(uid and attr.mode & stat.S_ISGID) and not is_member(attr.gid)
         if stranger or (uid and is_setid(attr)):
             await self._namespace.setattr(SetAttr(ino, drop_setid=True, drop_setgid=stranger))
-        if attr.mode & 0o111 and self._session.leases.xattr(ino, CAPABILITY, now_s) != (None,):
+        if self._capable(handle, attr, now_s):
             try:
                 await self._namespace.getxattr(ino, CAPABILITY, held=True)
             except FsError as error:
                 if error.code is Code.NO_ATTRIBUTE:
+                    handle.file.incapable_at = attr.version - attr.data_version
                     return
                 raise
             await self._namespace.removexattr(ino, CAPABILITY)

@@ -54,6 +54,7 @@ class File(Struct, eq=False):
     ledger: Ledger = field(default_factory=Ledger)
     mtime_ns: int = 0  # of the last write
     known: Optional[Attr] = None  # newest attributes that a commit of ours returned
+    incapable_at: Optional[int] = None  # it had no capabilities after so many changes of other things than its data
     append_base: Optional[int] = None  # set: all that is dirty continues the end of the file, believed here
     end_known: bool = False  # not only believed: a lease has told, and nobody else can have moved it since
     moved: int = 0  # by how much the last append landed elsewhere than believed
