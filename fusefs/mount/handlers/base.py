@@ -104,6 +104,13 @@ class Handlers(pyfuse3.Operations):
         if self.mappable.shows(ino):
             self.kernel.doubt((ino,))
 
+    async def bring(self, ino: int) -> None:
+        """Return when nothing that programs have stored in mapped pages of this inode is known to the kernel only."""
+        if self.cache is not None:
+            await self.cache.bring(ino)
+        elif self.mappable.filled(self.mappable.among((ino,))):
+            await self._dropper.drop_now(ino)
+
     async def _drop(self, attr: Attr) -> None:
         """Return when the pages are gone that the kernel has now, and these attributes may be sent. Only for requests
         during which it holds none."""

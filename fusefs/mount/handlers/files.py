@@ -259,11 +259,6 @@ class FileHandlers(Handlers):
             self.complaints.gaps.failed(handle.thread, error)
             raise
 
-    async def bring(self, ino: int) -> None:
-        """Return when nothing that programs have stored in mapped pages of this inode is known to the kernel only."""
-        if self.cache is not None:
-            await self.cache.bring(ino)
-
     @handler
     async def fsync(self, fh: int, datasync: bool) -> None:
         handle = self.files[fh]
