@@ -72,6 +72,8 @@ class AttributeHandlers(Handlers):
         ctx: pyfuse3.RequestContext,
     ) -> pyfuse3.EntryAttributes:
         self._changes(ctx, inode)
+        if fields.update_mtime and not fields.update_size:  # while it truncates, the kernel holds back writes of pages
+            await self.bring(inode)  # else what was stored before would set the time again
         drop_setid = await self._drops_setid(inode, fields, ctx.uid)
         hands_over = not fields.update_mode and (drop_setid or fields.update_uid or fields.update_gid)
         handle = self.files[fh] if fields.update_size and fh is not None else None
