@@ -90,6 +90,8 @@ class Locking:
     ) -> api.LockState:
         """Say what is in the way of a lock. The pid is 0 where its owner is on another mount."""
         self._check(handle)
+        while handle.ino in self._left:  # close(2) returns before its locks have ended
+            await self._let_go(handle.ino)
         query = api.GetLock(self._session.id, handle.ino, owner, flock, low, high, exclusive)
         if self._decides(handle.ino):
             return self._tables.look(handle.ino, lockset.wanted(self._session.id, query))
