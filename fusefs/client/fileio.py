@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Optional
 
 import trio
@@ -22,6 +22,8 @@ from node.wire.errors import Code, FsError
 from node.wire.types import Buffer
 
 CAPABILITY = b"security.capability"
+
+Allows = Callable[[Attr], Awaitable[bool]]  # whether a file that was to be made, and is there, may be opened
 
 
 class FileIO:
@@ -46,7 +48,7 @@ class FileIO:
         self._reader = reader
 
     async def create(
-        self, parent: int, name: bytes, mode: int, flags: int, uid: int, gid: int, umask: int
+        self, parent: int, name: bytes, mode: int, flags: int, uid: int, gid: int, umask: int, allows: Allows | None
     ) -> tuple[Handle, Attr]:
         mode = stat.S_IFREG | stat.S_IMODE(mode)
         deadline = self._session.deadline()
@@ -54,6 +56,8 @@ class FileIO:
             exclusive = bool(flags & os.O_EXCL)
             watched = self._session.leases.watched(parent, self._session.now_s())  # before they are asked back
             made = await self._namespace.make(parent, name, mode, uid, gid, exclusive=exclusive, umask=umask)
+            if made.existed and allows is not None and not await allows(made.attr):
+                raise FsError(Code.STALE, f"{name!r} was made meanwhile")
             try:
                 file = await self._holds.enter(made.attr.ino)
             except FsError as error:

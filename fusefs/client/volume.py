@@ -25,7 +25,7 @@ from fusefs.client.commit import Committer
 from fusefs.client.compaction import Compactor
 from fusefs.client.crowding import Crowding
 from fusefs.client.directories import Directories, DirHandle
-from fusefs.client.fileio import FileIO
+from fusefs.client.fileio import Allows, FileIO
 from fusefs.client.files import Files
 from fusefs.client.flushing import Flushing
 from fusefs.client.handles import Handle
@@ -305,14 +305,14 @@ class Volume:
     # --- files --------------------------------------------------------------------------------------------------
 
     async def create(
-        self, parent: int, name: bytes, mode: int, flags: int, uid: int, gid: int, umask: int = 0
+        self, parent: int, name: bytes, mode: int, flags: int, uid: int, gid: int, umask: int = 0,
+        allows: Optional[Allows] = None,
     ) -> tuple[Handle, Attr]:
         """open(2) with O_CREAT: with O_EXCL in ``flags`` EXISTS, otherwise an existing file is opened (O_TRUNC obeyed).
 
         The name is visible everywhere when this returns, and durable after fsync of the file. A directory with a
-        default ACL ignores ``umask``.
-        """
-        return await self._fileio.create(parent, name, mode, flags, uid, gid, umask)
+        default ACL ignores ``umask``. STALE: there is a file, and ``allows`` says no."""
+        return await self._fileio.create(parent, name, mode, flags, uid, gid, umask, allows)
 
     async def open(self, ino: int, flags: int, uid: int = 0, *, drop_setgid: bool = False) -> Handle:
         """Open a regular file by open(2) flags: access mode, O_TRUNC, O_APPEND. STALE: the inode is gone.

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pyfuse3
 import trio
 
 from fusefs.mount.arrival import LOOK_S, LOOKS_MAX, pauses
+from fusefs.mount.attributes import permitted
 from fusefs.mount.errors import handler, locked
+from fusefs.mount.groups import is_member
 from fusefs.mount.handlers.base import Handlers
 from fusefs.mount.mapped import Held
+from metadata.api import ATTR_ACCESS_ACL, Attr
 from node.wire.errors import Code, FsError
 from node.wire.limits import STORED_BYTES_MAX
 from node.wire.types import Buffer
@@ -32,13 +37,27 @@ class FileHandlers(Handlers):
         self._changes(ctx, parent_inode)
         self.files.check_room()
         self._creating(parent_inode, name)
-        handle, attr = await self.volume.create(parent_inode, name, mode, flags, ctx.uid, ctx.gid, self._umask(ctx))
+        umask, allows = self._umask(ctx), partial(self._allows, parent_inode, flags, ctx)
+        handle, attr = await self.volume.create(parent_inode, name, mode, flags, ctx.uid, ctx.gid, umask, allows)
         handle.uid = ctx.uid
         self.complaints.gaps.made(ctx.pid, attr.ino)
         entry = await self._entry(parent_inode, name, attr, ctx.pid)
         if self.incapable is not None:
             self.incapable.look(attr.ino)
         return self._opened(handle, ctx.pid), entry
+
+    async def _allows(self, parent: int, flags: int, ctx: pyfuse3.RequestContext, attr: Attr) -> bool:
+        """Whether a user may plainly open what another mount has made since the kernel looked for it. The kernel takes
+        that for his new file, and checks nothing. Else it is told ESTALE: then it looks again, and decides itself."""
+        if not stat.S_ISREG(attr.mode):
+            return False
+        if attr.uid != ctx.uid:  # a list may say otherwise, and so may fs.protected_regular
+            if attr.flags & ATTR_ACCESS_ACL or (await self.volume.getattr(parent)).mode & stat.S_ISVTX:
+                return False
+        access = flags & os.O_ACCMODE
+        wanted = (0 if access == os.O_WRONLY else os.R_OK) | (os.W_OK if access or flags & os.O_TRUNC else 0)
+        member = attr.gid == ctx.gid or is_member(ctx.pid, attr.gid, unknown=False)
+        return permitted(attr, wanted, ctx.uid, {attr.gid} if member else set())
 
     @handler
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:

@@ -8,6 +8,7 @@ import stat
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import ANY
 
 import pyfuse3
 import pytest
@@ -298,7 +299,7 @@ async def test_new_inodes_belong_to_the_caller() -> None:
         ("mkdir", 1, b"d", 0o750, 1000, 100, 0),
         ("mknod", 1, b"n", stat.S_IFIFO | 0o600, 0, 1000, 100, 0),
         ("symlink", 1, b"s", b"target", 1000, 100),
-        ("create", 1, b"f", 0o600, os.O_WRONLY, 1000, 100, 0),
+        ("create", 1, b"f", 0o600, os.O_WRONLY, 1000, 100, 0, ANY),
     ]
     operations.unmasked = lambda: True  # the kernel leaves the umask to us
     await operations.mkdir(1, b"e", 0o777, CTX)

@@ -1,0 +1,50 @@
+"""What users may do where the kernel has decided by what another mount has changed since."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from types import SimpleNamespace
+
+import pyfuse3
+import pytest
+
+from fusefs.mount.operations import Operations
+from node.wire.types import ROOT_INO
+from tests.unit.client.world import World
+from tests.unit.mount.test_operations import FakeDropper
+
+USER = SimpleNamespace(uid=1000, gid=100, pid=os.getpid(), umask=0)
+FILE = stat.S_IFREG
+
+
+@pytest.mark.parametrize(
+    ("directory", "mode", "uid", "gid", "opens"),
+    [
+        (0o777, FILE | 0o600, 1000, 7, True),
+        (0o777, FILE | 0o660, 7, 100, True),
+        (0o777, FILE | 0o666, 7, 7, True),
+        (0o777, FILE | 0o400, 1000, 100, False),
+        (0o777, FILE | 0o664, 7, 7, False),
+        (0o1777, FILE | 0o666, 7, 7, False),
+        (0o777, stat.S_IFIFO | 0o666, 1000, 100, False),
+    ],
+)
+async def test_who_comes_second_to_make_a_file_gets_it_only_if_he_may(
+    directory: int, mode: int, uid: int, gid: int, opens: bool
+) -> None:
+    world = World()
+    async with world.mount() as first, world.mount() as second:
+        await first.setattr(ROOT_INO, mode=directory)
+        made = await first.mknod(ROOT_INO, b"f", mode, 0, uid, gid)
+        operations = Operations(second, FakeDropper())  # type: ignore[arg-type]
+        creating = operations.create(ROOT_INO, b"f", 0o600, os.O_RDWR | os.O_TRUNC, USER)
+        if opens:
+            info, entry = await creating
+            await operations.release(info.fh)
+            assert entry.st_ino == made.ino
+        else:
+            with pytest.raises(pyfuse3.FUSEError) as refused:
+                await creating
+            assert (refused.value.errno, await first.getattr(made.ino)) == (errno.ESTALE, made)
