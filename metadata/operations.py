@@ -136,7 +136,8 @@ class SetAttr(msgspec.Struct, frozen=True, array_like=True, tag=5):
     so does ``drop_setid`` (setgid only where the group may execute, or with ``drop_setgid``: who changes the file is
     not of its group), but not from a directory. With ``size`` mtime
     becomes max(mtime_ns or the entry's time, old mtime + 1). A given ctime never goes backwards. Times out of 64 bits
-    are clamped. BUSY: too many large truncates of this file are still being reclaimed, try again. Result: AttrResult.
+    are clamped. BUSY: too many large truncates of this file are still being reclaimed, try again. PERMISSION: ``owner``
+    is given, and the inode belongs to another user. Result: AttrResult.
     """
 
     ino: int
@@ -149,6 +150,7 @@ class SetAttr(msgspec.Struct, frozen=True, array_like=True, tag=5):
     ctime_ns: Optional[int] = None
     drop_setid: bool = False
     drop_setgid: bool = False
+    owner: Optional[int] = None
 
 
 class Commit(msgspec.Struct, frozen=True, array_like=True, tag=6):
@@ -193,6 +195,7 @@ class SetXattr(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
     ``system.posix_acl_access`` sets the permission bits of the mode too, and is not kept where they say it all;
     ``drop_setgid`` takes setgid with it. ``system.posix_acl_default`` is for directories (ACCESS). INVALID: no ACL.
+    ``owner`` as in SetAttr.
     """
 
     ino: int
@@ -200,13 +203,15 @@ class SetXattr(msgspec.Struct, frozen=True, array_like=True, tag=7):
     value: bytes
     flags: int = 0
     drop_setgid: bool = False
+    owner: Optional[int] = None
 
 
 class RemoveXattr(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """NO_ATTRIBUTE where it is not set. Result: AttrResult."""
+    """NO_ATTRIBUTE where it is not set. ``owner`` as in SetAttr. Result: AttrResult."""
 
     ino: int
     name: bytes
+    owner: Optional[int] = None
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, tag=9):

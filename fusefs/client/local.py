@@ -207,6 +207,7 @@ class Local:
         record = self.owned(op.ino)
         if record is None or record.attr is None:
             return None
+        _check_owned(record.attr, op.owner)
         if op == api.SetAttr(op.ino):
             return api.AttrResult(record.attr)
         attr, now = record.attr, self._now_ns()
@@ -269,6 +270,7 @@ class Local:
         record = self.owned(op.ino)
         if record is None or record.attr is None or not _plain_xattr(op.name) or len(op.value) > XATTR_BYTES_MAX:
             return None
+        _check_owned(record.attr, op.owner)
         if op.name in acl.FLAGS:
             return None if op.flags else self._set_acl(op, record, record.attr)
         if op.flags not in (0, api.XATTR_CREATE, api.XATTR_REPLACE) or not _has_room(record):
@@ -291,7 +293,10 @@ class Local:
     def remove_xattr(self, op: api.RemoveXattr) -> Optional[api.AttrResult]:
         """Take one away that is known to be there."""
         record = self.owned(op.ino)
-        return None if record is None or record.xattrs.get(op.name) is None else self._put_xattr(op, record, None)
+        if record is None or record.attr is None or record.xattrs.get(op.name) is None:
+            return None
+        _check_owned(record.attr, op.owner)
+        return self._put_xattr(op, record, None)
 
     def _put_xattr(self, op: api.SetXattr | api.RemoveXattr, record: Record, value: Optional[bytes]) -> api.AttrResult:
         assert record.attr is not None
@@ -512,6 +517,11 @@ def _check_replaced(op: api.Rename, is_directory: bool, victim: Attr) -> None:
         raise FsError(Code.IS_DIRECTORY, repr(op.new_name))
     if is_directory and victim.size:
         raise FsError(Code.NOT_EMPTY, repr(op.new_name))
+
+
+def _check_owned(attr: Attr, owner: Optional[int]) -> None:
+    if owner is not None and owner != attr.uid:
+        raise FsError(Code.PERMISSION, f"inode {attr.ino} belongs to another user")
 
 
 def _own(attr: Attr, op: api.SetAttr, changes: dict[str, int]) -> None:

@@ -365,8 +365,10 @@ class Namespace:
             raise FsError(Code.NO_ATTRIBUTE, name.decode(errors="replace"))
         return None if known is None else known[0]
 
-    async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, drop_setgid: bool) -> None:
-        op = api.SetXattr(ino, name, value, flags, drop_setgid)
+    async def setxattr(
+        self, ino: int, name: bytes, value: bytes, flags: int, drop_setgid: bool, owner: Optional[int]
+    ) -> None:
+        op = api.SetXattr(ino, name, value, flags, drop_setgid, owner)
         await self._change_xattr(op, lambda: self._local.set_xattr(op))
 
     async def _change_xattr(
@@ -383,9 +385,9 @@ class Namespace:
         known = [] if self._holds.last(ino) else self._session.leases.xattrs(ino, self._session.now_s())
         return list((await self._session.query(api.ListXattr(ino), api.Names)).names) if known is None else known
 
-    async def removexattr(self, ino: int, name: bytes) -> None:
+    async def removexattr(self, ino: int, name: bytes, owner: Optional[int] = None) -> None:
         self._xattr(ino, name)
-        op = api.RemoveXattr(ino, name)
+        op = api.RemoveXattr(ino, name, owner)
         await self._change_xattr(op, lambda: self._local.remove_xattr(op))
 
 

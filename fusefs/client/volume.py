@@ -242,6 +242,7 @@ class Volume:
         ctime_ns: Optional[int] = None,
         drop_setid: bool = False,
         drop_setgid: bool = False,
+        owner: Optional[int] = None,
         handle: Optional[Handle] = None,
     ) -> Attr:
         """Change attributes; None leaves one as it is, metadata.api.TIME_NOW means now. ``size`` truncates or extends.
@@ -249,9 +250,8 @@ class Volume:
         group may not execute. ``handle``: who asks has the file open, and loses it with the session.
 
         Data written before becomes visible in the same step (an append: just before), so that a time set after a write
-        stays set.
-        """
-        op = SetAttr(ino, mode, uid, gid, size, atime_ns, mtime_ns, ctime_ns, drop_setid, drop_setgid)
+        stays set. PERMISSION: ``owner`` is given, and the inode belongs to another user by now."""
+        op = SetAttr(ino, mode, uid, gid, size, atime_ns, mtime_ns, ctime_ns, drop_setid, drop_setgid, owner)
         return await self._namespace.setattr(op, None if handle is None else handle.file)
 
     async def mknod(
@@ -467,19 +467,20 @@ class Volume:
         return await self._namespace.getxattr(ino, name)
 
     async def setxattr(
-        self, ino: int, name: bytes, value: bytes, flags: int = 0, *, drop_setgid: bool = False
+        self, ino: int, name: bytes, value: bytes, flags: int = 0, *, drop_setgid: bool = False,
+        owner: Optional[int] = None,
     ) -> None:
         """With metadata.api.XATTR_CREATE EXISTS, with XATTR_REPLACE NO_ATTRIBUTE. An access ACL sets the mode's bits,
-        and with ``drop_setgid`` takes setgid."""
-        await self._namespace.setxattr(ino, name, value, flags, drop_setgid)
+        and with ``drop_setgid`` takes setgid. ``owner`` as in ``setattr``."""
+        await self._namespace.setxattr(ino, name, value, flags, drop_setgid, owner)
 
     async def listxattr(self, ino: int) -> list[bytes]:
         """Names of all extended attributes."""
         return await self._namespace.listxattr(ino)
 
-    async def removexattr(self, ino: int, name: bytes) -> None:
-        """NO_ATTRIBUTE where there is none."""
-        await self._namespace.removexattr(ino, name)
+    async def removexattr(self, ino: int, name: bytes, *, owner: Optional[int] = None) -> None:
+        """NO_ATTRIBUTE where there is none. ``owner`` as in ``setattr``."""
+        await self._namespace.removexattr(ino, name, owner)
 
     async def statfs(self) -> VolumeStat:
         """Capacity and use of the whole volume, with all that was changed here before, where there was room for it."""

@@ -1,8 +1,12 @@
-"""The groups that a thread acts for."""
+"""The groups and users that a thread acts for."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from node.host.identity import status_fields
+
+OVERRIDING = 1 << 0 | 1 << 3 | 1 << 4  # CAP_CHOWN, CAP_FOWNER and CAP_FSETID
 
 
 def is_member(thread: int, gid: int, *, unknown: bool = True) -> bool:
@@ -12,3 +16,19 @@ def is_member(thread: int, gid: int, *, unknown: bool = True) -> bool:
     except OSError:
         return unknown
     return str(gid) in found["Groups"].split() or str(gid) == found["Gid"].split()[-1]  # the last is for files
+
+
+def may_override(thread: int, uid: int, owner: int) -> bool:
+    """Whether the kernel may have had a reason to let a thread that asks as ``uid`` do more to a file of ``owner``
+    than that user may: a capability, or a user namespace that has the owner. So it is too where the thread is not
+    known, or is not that user itself, as below an overlayfs."""
+    try:
+        found = status_fields(thread)
+        its, ours = (Path(f"/proc/{who}/uid_map").read_text() for who in (thread, "self"))
+    except OSError:
+        return True
+    if found["Uid"].split()[-1] != str(uid):
+        return True
+    if its == ours:
+        return bool(int(found["CapEff"], 16) & OVERRIDING)
+    return any(0 <= owner - int(first) < int(count) for _, first, count in map(str.split, its.splitlines()))

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar
 
 import pyfuse3
 
 from fusefs.client.fileio import is_setid
 from fusefs.mount.attributes import entry_of, permitted, storable_time
 from fusefs.mount.errors import handler
+from fusefs.mount.groups import is_member, may_override
 from fusefs.mount.handlers.base import Handlers
 from fusefs.mount.xattrs import ACLS, TRUSTED, check_xattr
 from metadata import acl
@@ -17,6 +21,9 @@ from metadata.api import TIME_NOW
 from node.wire.errors import Code, FsError
 
 ASKED_MAX = 4  # times for one reader's size, while other reads find the file shorter: theirs may be the older word
+SETID = stat.S_ISUID | stat.S_ISGID
+
+R = TypeVar("R")
 
 
 class AttributeHandlers(Handlers):
@@ -77,10 +84,12 @@ class AttributeHandlers(Handlers):
         drop_setid = await self._drops_setid(inode, fields, ctx.uid)
         hands_over = not fields.update_mode and (drop_setid or fields.update_uid or fields.update_gid)
         handle = self.files[fh] if fields.update_size and fh is not None else None
+        mode = await self._mode(inode, attr.st_mode & 0o7777, ctx) if fields.update_mode else None
         with self.mappable.truncating(inode, fields.update_size):
-            changed = await self.volume.setattr(
+            change = partial(
+                self.volume.setattr,
                 inode,
-                mode=attr.st_mode & 0o7777 if fields.update_mode else None,
+                mode=mode,
                 uid=attr.st_uid if fields.update_uid else None,
                 gid=attr.st_gid if fields.update_gid else None,
                 size=attr.st_size if fields.update_size else None,
@@ -92,6 +101,10 @@ class AttributeHandlers(Handlers):
                 drop_setgid=bool(hands_over) and await self._loses_setgid(inode, ctx),
                 handle=handle,
             )
+            if fields.update_uid or fields.update_gid:
+                changed = await self._as_owner(inode, ctx, change)
+            else:
+                changed = await (change() if mode is None else self._as_owner(inode, ctx, change, mode))
             if fields.update_size:
                 await self.uncover(inode, changed.size)
             unseen = self.kernel.told(changed, compared=False)
@@ -102,6 +115,34 @@ class AttributeHandlers(Handlers):
             if handle is not None:
                 await self.strip(handle, ctx.uid, ctx.pid)
         return entry_of(changed)
+
+    async def _as_owner(
+        self, inode: int, ctx: pyfuse3.RequestContext, change: Callable[..., Awaitable[R]], mode: int | None = None
+    ) -> R:
+        """Make a change that only the owner may ask for. The kernel goes by the one that it was told last, and another
+        mount may have given the file away since. ``mode``: the change sets this, and no owners."""
+        if not ctx.uid:
+            return await change()
+        try:
+            return await change(owner=ctx.uid)
+        except FsError as error:
+            if error.code is not Code.PERMISSION:
+                raise
+        attr = await self.volume.getattr(inode)
+        differs = 0 if mode is None else mode ^ stat.S_IMODE(attr.mode)
+        strips = differs and not differs & ~(attr.mode & SETID)  # a kernel that does it itself asks as the writer
+        if not strips and not may_override(ctx.pid, ctx.uid, attr.uid):
+            raise FsError(Code.PERMISSION, f"inode {inode} belongs to another user")
+        return await change(owner=attr.uid)
+
+    async def _mode(self, inode: int, mode: int, ctx: pyfuse3.RequestContext) -> int:
+        """What becomes of a mode that is asked for. The kernel leaves setgid by the group that it was told last."""
+        if mode & stat.S_ISGID and ctx.uid:
+            attr = await self.volume.getattr(inode)
+            member = attr.gid == ctx.gid or is_member(ctx.pid, attr.gid)
+            if not member and not may_override(ctx.pid, ctx.uid, attr.uid):
+                return mode & ~stat.S_ISGID
+        return mode
 
     async def _drops_setid(self, inode: int, fields: pyfuse3.SetattrFields, uid: int) -> bool:
         """Whether setuid and setgid go with a change that does not name them: as the file is cut, or goes to no other
@@ -136,7 +177,8 @@ class AttributeHandlers(Handlers):
         if self.incapable is not None:
             self.incapable.forget((inode,))
         drop_setgid = name == acl.ACCESS and await self._loses_setgid(inode, ctx)
-        await self.volume.setxattr(inode, name, value, flags, drop_setgid=drop_setgid)
+        change = partial(self.volume.setxattr, inode, name, value, flags, drop_setgid=drop_setgid)
+        await (self._as_owner(inode, ctx, change) if name in ACLS else change())
         if self.incapable is not None:  # who looked meanwhile may have found none
             self.incapable.forget((inode,))
         self.overtake(ctx.pid, inode)
@@ -162,8 +204,9 @@ class AttributeHandlers(Handlers):
     async def removexattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         self._changes(ctx, inode)
         check_xattr(name)
+        change = partial(self.volume.removexattr, inode, name)
         try:
-            await self.volume.removexattr(inode, name)
+            await (self._as_owner(inode, ctx, change) if name in ACLS else change())
         except FsError as error:
             if error.code is not Code.NO_ATTRIBUTE or name not in ACLS:  # a list that is not there is removed
                 raise

@@ -267,7 +267,7 @@ async def test_setattr_passes_only_what_changes() -> None:
     changed = volume.calls[-1][-1]
     assert changed == dict(
         mode=0o4755, uid=None, gid=None, size=None, atime_ns=None, mtime_ns=-5, ctime_ns=TIME_NOW, drop_setid=False,
-        drop_setgid=False, handle=None,
+        drop_setgid=False, handle=None, owner=CTX.uid,
     )
     await operations.setattr(5, wanted, fields("size", "uid"), info.fh, CTX)
     changed = volume.calls[-2][-1]
