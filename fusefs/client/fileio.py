@@ -127,11 +127,15 @@ class FileIO:
             await self.flush(handle)
         return len(data)
 
-    def privileged(self, handle: Handle, uid: int) -> bool:
+    def privileged(self, handle: Handle, uid: int, before: bool) -> bool:
         leases, now_s = self._session.leases, self._session.now_s()
         attr = leases.attr(handle.ino, now_s) or handle.file.known
-        if attr is None or (uid and attr.mode & (stat.S_ISUID | stat.S_ISGID)):
+        if attr is None:
+            return handle.direct or not before  # else the kernel holds pages, and has told us of what it knows
+        if uid and attr.mode & (stat.S_ISUID | stat.S_ISGID):
             return True
+        if before and handle.file.incapable_at == attr.version - attr.data_version:
+            return False  # to ask once for each change is enough
         return self._capable(handle, attr, now_s)
 
     def _capable(self, handle: Handle, attr: Attr, now_s: float) -> bool:

@@ -346,9 +346,9 @@ class Volume:
         session = self._session
         await session.recalls.lapsed(session.now_s(), session.deadline())
 
-    def privileged(self, handle: Handle, uid: int) -> bool:
-        """Whether a file may have what ``strip`` takes away, as far as that is known here."""
-        return self._fileio.privileged(handle, uid)
+    def privileged(self, handle: Handle, uid: int, before: bool = False) -> bool:
+        """Whether a file may have what ``strip`` takes away, as far as is known here after a change, or ``before``."""
+        return self._fileio.privileged(handle, uid, before)
 
     async def strip(self, handle: Handle, uid: int, is_member: Callable[[int], bool]) -> None:
         """Take setuid, setgid and capabilities from a file that this user has changed; root leaves the first two, and a

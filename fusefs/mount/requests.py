@@ -47,8 +47,8 @@ class Kernel(Protocol):
     async def bring(self, ino: int, /) -> None:
         """Have it write back what programs have changed in mapped pages."""
 
-    async def strip(self, handle: Handle, uid: int, thread: int, /) -> None:
-        """Take privileges from a file that a user has changed."""
+    async def strip(self, handle: Handle, uid: int, thread: int, /, *, before: bool = False) -> None:
+        """Take privileges from a file that a user has changed, or ``before`` he does."""
 
     def doubt(self, ino: int, /) -> None:
         """A file is changed past its pages."""
@@ -223,6 +223,7 @@ class KernelRequests:
     async def _fallocate(self, request: Request, ino: int, fh: int, mode: int, offset: int, length: int) -> None:
         handle = self._files[fh]
         self._complaints.endured.again(ino)
+        await self._kernel.strip(handle, request.uid, request.pid, before=True)
         await self._volume.allocate(handle, mode, offset, length)
         await self._kernel.strip(handle, request.uid, request.pid)
         if mode & KEEP_SIZE:
@@ -245,6 +246,7 @@ class KernelRequests:
         length = min(length, COPY_BYTES_MAX)
         source, target = self._files[fh], self._files[target_fh]
         self._complaints.endured.again(target.ino)
+        await self._kernel.strip(target, request.uid, request.pid, before=True)
         # The kernel drops pages only when the copier runs again: who is told the new size before would read zeros
         self._kernel.doubt(target.ino)
         copied = await self._volume.copy(source, offset, target, target_offset, length)

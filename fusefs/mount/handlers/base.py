@@ -258,8 +258,9 @@ class Handlers(pyfuse3.Operations):
         gid = attr.gid if attr is not None and attr.mode & stat.S_ISGID else ctx.gid
         return gid != ctx.gid and not is_member(ctx.pid, gid)
 
-    async def strip(self, handle: Handle, uid: int, thread: int) -> None:
+    async def strip(self, handle: Handle, uid: int, thread: int, *, before: bool = False) -> None:
         """This user has changed the file: who executes it becomes nobody else by that. The kernel leaves it to us, or
-        does not know yet what another mount has made of the file."""
-        if self.volume.privileged(handle, uid):
+        does not know yet what another mount has made of the file. ``before``: he is about to. What is known
+        goes then, or another mount could run his bytes with it; of the rest we hear by the change."""
+        if self.volume.privileged(handle, uid, before):
             await self.volume.strip(handle, uid, partial(is_member, thread))

@@ -201,6 +201,9 @@ class FileHandlers(Handlers):
             raise FsError(Code.INTERRUPTED, "the file was given another size meanwhile")
         held = None if handle.direct or paged else self.mappable.holds(handle.ino, off, off + len(buf), fills=False)
         try:
+            strips = not paged and (handle.direct or self.paged is not None)  # else it may hold up a recall
+            if strips:
+                await self.strip(handle, uid, thread, before=True)
             told = None if self.paged is None else paged
             if not paged and self._passes_stores(handle):
                 await self.bring(handle.ino)
@@ -218,7 +221,7 @@ class FileHandlers(Handlers):
             if misplaced and not handle.direct:
                 self.doubt(handle.ino)
                 self._dropper.drop(handle.ino)  # the kernel has it in its pages where the file ended before
-            if not paged and (handle.direct or self.paged is not None):  # a recall would wait for what waits for this
+            if strips:
                 await self.strip(handle, uid, thread)
             self.kernel.grown(handle.ino, off + written, paged=not handle.direct)  # nothing is awaited from here on
             if not paged and ((sizes := self.kernel.sizes(handle.ino)).lags or misplaced):

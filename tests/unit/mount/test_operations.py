@@ -40,8 +40,8 @@ class FakeVolume:
     def forgotten(self, ino: int) -> None:
         self.calls.append(("forgotten", ino))
 
-    def privileged(self, handle: Any, uid: int) -> bool:
-        return True
+    def privileged(self, handle: Any, uid: int, before: bool) -> bool:
+        return not before
 
     def opendir(self, ino: int) -> Any:
         self.calls.append(("opendir", ino))

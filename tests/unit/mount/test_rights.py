@@ -6,6 +6,7 @@ import errno
 import os
 import stat
 from types import SimpleNamespace
+from typing import Any
 
 import pyfuse3
 import pytest
@@ -13,7 +14,7 @@ import pytest
 from fusefs.mount.operations import Operations
 from node.wire.types import ROOT_INO
 from tests.unit.client.world import World
-from tests.unit.mount.test_operations import FakeDropper
+from tests.unit.mount.test_operations import FakeDropper, fields
 
 USER = SimpleNamespace(uid=1000, gid=100, pid=os.getpid(), umask=0)
 FILE = stat.S_IFREG
@@ -48,3 +49,26 @@ async def test_who_comes_second_to_make_a_file_gets_it_only_if_he_may(
             with pytest.raises(pyfuse3.FUSEError) as refused:
                 await creating
             assert (refused.value.errno, await first.getattr(made.ino)) == (errno.ESTALE, made)
+
+
+@pytest.mark.parametrize("flags", [0, os.O_APPEND], ids=["buffered", "append"])
+async def test_setuid_goes_before_anything_is_written(flags: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+    async with world.mount() as first, world.mount(leases=False) as second:
+        ino = (await first.mknod(ROOT_INO, b"f", FILE | 0o4777, 0, 0, 0)).ino
+        operations = Operations(second, FakeDropper())  # type: ignore[arg-type]
+        operations.paged = lambda: False
+        await operations.lookup(ROOT_INO, b"f", USER)
+        info = await operations.open(ino, os.O_RDWR | flags, USER)
+        if not flags:  # as the kernel does before a write to its pages
+            await operations.setattr(ino, pyfuse3.EntryAttributes(), fields(), None, USER)
+        write, modes = second.write, []
+
+        async def watched(*arguments: Any, **more: Any) -> int:
+            modes.append((await first.getattr(ino)).mode)
+            return await write(*arguments, **more)
+
+        monkeypatch.setattr(second, "write", watched)
+        await operations.write(info.fh, 0, b"x")
+        await operations.release(info.fh)
+        assert modes == [FILE | 0o777]
