@@ -79,3 +79,16 @@ def test_nobody_is_told_of_the_lock_of_a_closed_file(fd: int, path: Path) -> Non
         with path.open("r+b") as file:
             fcntl.fcntl(file, fcntl.F_OFD_SETLKW, WHOLE)
         assert struct.unpack_from("h", fcntl.fcntl(fd, fcntl.F_OFD_GETLK, WHOLE)) == (fcntl.F_UNLCK,)
+
+
+@pytest.mark.parametrize("by_open", [False, True], ids=["truncate", "O_TRUNC"])
+def test_cutting_takes_capabilities_given_elsewhere(
+    by_open: bool, fd: int, path: Path, mount: Path, second_mount: Path
+) -> None:
+    os.write(fd, b"xx")  # the kernel finds that there are none
+    os.setxattr(second_mount / path.relative_to(mount), CAPABILITY, CAPABLE)
+    if by_open:
+        os.close(os.open(path, os.O_WRONLY | os.O_TRUNC))
+    else:
+        os.truncate(path, 1)
+    assert os.listxattr(path) == []

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import pyfuse3
 
-from fusefs.client.fileio import is_setid
+from fusefs.client.fileio import CAPABILITY, is_setid
 from fusefs.mount.attributes import entry_of, permitted, storable_time
 from fusefs.mount.errors import handler
 from fusefs.mount.groups import is_member, may_override
@@ -114,7 +114,18 @@ class AttributeHandlers(Handlers):
                 self._drop_soon(changed)  # while it truncates, the kernel holds back writes of pages
             if handle is not None:
                 await self.strip(handle, ctx.uid, ctx.pid)
+        if fields.update_size and handle is None:
+            await self._drop_capabilities(inode)
         return entry_of(changed)
+
+    async def _drop_capabilities(self, inode: int) -> None:
+        """A file was cut by name. The kernel does not ask again for what it has once found missing."""
+        try:
+            await self.volume.getxattr(inode, CAPABILITY)
+            await self.volume.removexattr(inode, CAPABILITY)
+        except FsError as error:
+            if error.code not in (Code.NO_ATTRIBUTE, Code.STALE):
+                raise
 
     async def _as_owner(
         self, inode: int, ctx: pyfuse3.RequestContext, change: Callable[..., Awaitable[R]], mode: int | None = None

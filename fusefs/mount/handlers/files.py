@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -80,6 +80,10 @@ class FileHandlers(Handlers):
             handle.uid = ctx.uid
             if truncates:
                 await self._cut(inode, 0, ctx.pid)
+                async with AsyncExitStack() as failing:
+                    failing.push_async_callback(self.volume.release, handle)
+                    await self.strip(handle, ctx.uid, ctx.pid)
+                    failing.pop_all()
         return self._opened(handle, ctx.pid)
 
     def _opened(self, handle: Handle, thread: int) -> pyfuse3.FileInfo:
