@@ -70,6 +70,7 @@ class Cloner:
         self._ops_bytes = 0
         self._inos: deque[int] = deque()
         self._linked: dict[int, int] = {}  # inodes with several names -> their clones
+        self._handing: set[int] = set()  # directories that clones are made in, and that hand down a list
         self._finishing: list[api.SetAttr] = []  # times of directories, once nothing is made in them any more
 
     async def clone(self, source: int, parent: int, name: bytes) -> Cloned:
@@ -80,6 +81,8 @@ class Cloner:
         """
         attr = (await self._session.query(api.GetAttr(source), api.AttrResult)).attr
         (entry,) = await self._details([api.DirEntry(name, source, attr.mode, attr)])
+        if (await self._session.query(api.GetAttr(parent), api.AttrResult)).attr.flags & api.ATTR_DEFAULT_ACL:
+            self._handing.add(parent)
         self._cloned.ino = await self._make(parent, entry)
         await self._submit()  # whether the name is free shows now
         if stat.S_ISDIR(attr.mode):
@@ -153,6 +156,10 @@ class Cloner:
         else:
             owned = attr.mode & ~(stat.S_ISUID | stat.S_ISGID), user.uid, user.gid
         await self._add(api.Make(parent, entry.name, *owned, attr.rdev, target=entry.target, ino=ino))
+        if parent in self._handing and not stat.S_ISLNK(attr.mode):
+            await self._disinherit(ino, owned[0])
+        if attr.flags & api.ATTR_DEFAULT_ACL:
+            self._handing.add(ino)
         if stat.S_ISREG(attr.mode):
             parts = max(-(-attr.stored // RANGE_BYTES), 1)  # holes cost nothing, however large
             step = -(-attr.size // (parts * RANGE_BYTES)) * RANGE_BYTES
@@ -176,6 +183,13 @@ class Cloner:
         if attr.nlink > 1:
             self._linked[attr.ino] = ino
         return ino
+
+    async def _disinherit(self, ino: int, mode: int) -> None:
+        """Undo what a directory has handed down to a clone: it might let in somebody whom the original keeps out."""
+        await self._add(api.SetXattr(ino, api.acl.ACCESS, b""))
+        if stat.S_ISDIR(mode):
+            await self._add(api.SetXattr(ino, api.acl.DEFAULT, b""))
+        await self._add(api.SetAttr(ino, mode=mode))
 
     async def _ino(self) -> int:
         if not self._inos:

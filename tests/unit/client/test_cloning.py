@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+import struct
 
 import msgspec
 import pytest
@@ -167,4 +168,19 @@ async def test_a_user_makes_nothing_that_belongs_to_others() -> None:
         with pytest.raises(FsError) as refused:
             await volume.clone(top, ROOT_INO, b"again", user=user)
         assert refused.value.code is Code.PERMISSION
+    world.check()
+
+
+async def test_a_clone_has_the_lists_of_its_original_and_no_others() -> None:
+    entries = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 7, 1000, 4, 0, -1, 16, 7, -1, 32, 0, -1)  # u:1000:rwx
+    world = World()
+    async with world.mount() as volume:
+        top = (await volume.mkdir(ROOT_INO, b"top", 0o755, 5, 6)).ino
+        below = (await volume.mkdir(top, b"below", 0o755, 5, 6)).ino
+        await write(volume, below, b"older than the list", (0, b"data"))
+        for ino in (ROOT_INO, below):
+            await volume.setxattr(ino, api.acl.DEFAULT, entries)
+        await write(volume, below, b"newer", (0, b"data"))
+        cloned = await volume.clone(top, ROOT_INO, b"copy")
+        assert await tree_of(volume, cloned.ino) == await tree_of(volume, top)
     world.check()
