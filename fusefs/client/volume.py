@@ -30,6 +30,7 @@ from fusefs.client.files import Files
 from fusefs.client.flushing import Flushing
 from fusefs.client.handles import Handle
 from fusefs.client.holds import Holds
+from fusefs.client.leased import Leased
 from fusefs.client.locking import Locking
 from fusefs.client.local import Local
 from fusefs.client.logdata import LogData
@@ -93,6 +94,7 @@ class Volume:
             awake_s=awake_s,
             gone=gone,
         )
+        self.leased = Leased(self._session, self._files)
         self._placement = Placement(self._session, dial)
         codec = Codec()
         self._logdata = logdata = LogData(self._session, options.log_data_bytes)
@@ -250,7 +252,8 @@ class Volume:
         group may not execute. ``handle``: who asks has the file open, and loses it with the session.
 
         Data written before becomes visible in the same step (an append: just before), so that a time set after a write
-        stays set. PERMISSION: ``owner`` is given, and the inode belongs to another user by now."""
+        stays set. PERMISSION: ``owner`` is given, and the inode belongs to another user by now.
+        """
         op = SetAttr(ino, mode, uid, gid, size, atime_ns, mtime_ns, ctime_ns, drop_setid, drop_setgid, owner)
         return await self._namespace.setattr(op, None if handle is None else handle.file)
 
@@ -311,7 +314,8 @@ class Volume:
         """open(2) with O_CREAT: with O_EXCL in ``flags`` EXISTS, otherwise an existing file is opened (O_TRUNC obeyed).
 
         The name is visible everywhere when this returns, and durable after fsync of the file. A directory with a
-        default ACL ignores ``umask``. STALE: there is a file, and ``allows`` says no."""
+        default ACL ignores ``umask``. STALE: there is a file, and ``allows`` says no.
+        """
         return await self._fileio.create(parent, name, mode, flags, uid, gid, umask, allows)
 
     async def open(self, ino: int, flags: int, uid: int = 0, *, drop_setgid: bool = False) -> Handle:
@@ -506,7 +510,7 @@ class Volume:
         return self._options.leases
 
     def caches(self, kernel: Kernel) -> None:
-        """From now on ``kernel`` caches what ``attr_left_s`` and ``name_left_s`` allow, and forgets when told."""
+        """From now on ``kernel`` caches what ``leased`` allows, and forgets when told."""
         self._session.recalls.kernel = kernel
 
     def changes(self, tell: Callable[[Sequence[int]], None]) -> None:
@@ -530,44 +534,6 @@ class Volume:
             self._session.elected(member, message.term)
         else:
             self._session.recalls.pushed(member, message)
-
-    def directory(self, ino: int) -> tuple[Optional[Attr], Optional[dict[bytes, int]]]:
-        """Attributes of a directory, where a lease says that they are true; and all its names, as they are as long as
-        ``changes`` and recalls tell nothing. None: that is not known. As attr_left_s."""
-        return self._session.leases.directory(ino, self._session.now_s())
-
-    def attr_left_s(self, attr: Attr) -> float:
-        """How long attributes that were just returned stay true; 0: ask each time. Valid until the next await."""
-        file = self._files.get(attr.ino)
-        if file is not None and not file.idle_data:
-            return 0.0
-        return self._session.leases.attr_left_s(attr.ino, attr.version, self._session.now_s())
-
-    def name_left_s(self, parent: int, name: bytes, ino: int) -> float:
-        """How long a name means this inode; 0 as ``ino``: nothing. As attr_left_s."""
-        return self._session.leases.name_left_s(parent, name, ino, self._session.now_s())
-
-    def lacks_s(self, ino: int, name: bytes = b"") -> float:
-        """For how long it is certain that an inode lacks an extended attribute (all of them); 0: it is not."""
-        leases, now_s = self._session.leases, self._session.now_s()
-        lacks = leases.xattr(ino, name, now_s) == (None,) if name else leases.xattrs(ino, now_s) == []
-        return leases.left_s(now_s) if lacks else 0.0
-
-    def alone(self, ino: int) -> bool:
-        """Whether nobody else sees this inode before this mount was asked back."""
-        return self._session.leases.alone(ino, self._session.now_s())
-
-    def owned_since(self, attr: Attr) -> int:
-        """Names the time since when nobody else could change the inode that these attributes were just returned of; 0:
-        somebody may have. Valid until the next await."""
-        record = self._session.leases.facts.peek(attr.ino) if self.alone(attr.ino) else None
-        if record is None or record.attr is None or record.attr.version != attr.version:
-            return 0
-        return record.owned_at or -1  # it was made here
-
-    def name_known(self, parent: int, name: bytes) -> bool:
-        """Whether it is known under a lease what a name means, or that it means nothing."""
-        return self._session.leases.name(parent, name, self._session.now_s()) is not None
 
     def held(self, ino: int) -> bool:
         """Whether a handle keeps this inode, removed or not."""

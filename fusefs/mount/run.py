@@ -308,7 +308,7 @@ class _Kernel:
         operations.maps_direct = extension.maps_direct
         operations.keep_listing = extension.keep_listing
         operations.quiet, operations.quiet_answers = extension.QUIET, extension.quiet
-        operations.incapable = Incapable(extension, self._volume.lacks_s)
+        operations.incapable = Incapable(extension, self._volume.leased.lacks_s)
         if self._loop_of_ours is not None:  # which knows when something else is about to run
             extension.set_taker(operations.take)
             operations.follow = extension.follow
@@ -346,7 +346,7 @@ class _Kernel:
         nursery.start_soon(self._pruner.run)
         if leasing:
             cache = KernelCache(
-                self._volume,
+                self._volume.leased,
                 operations.kernel,
                 self._notifier,
                 SystemClock().monotonic_s,

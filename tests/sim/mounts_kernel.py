@@ -181,7 +181,7 @@ class Kernel:
 
     def told(self, attr: api.Attr, *, new: bool = True) -> None:
         """The mount answers with attributes now; in answers about what the kernel knew they are given no time."""
-        left_s = self._volume.attr_left_s(attr)
+        left_s = self._volume.leased.attr_left_s(attr)
         self._attrs[attr.ino] = attr.atime_ns, trio.current_time() + (left_s if new else 0.0)
         self._sizes[attr.ino] = attr.size if stat.S_ISREG(attr.mode) else 0
         self._versions[attr.ino] = attr.data_version
@@ -190,7 +190,7 @@ class Kernel:
 
     def named(self, parent: int, name: bytes, ino: int) -> None:
         """It answers what a name means."""
-        self._names[parent, name] = ino, trio.current_time() + self._volume.name_left_s(parent, name, ino)
+        self._names[parent, name] = ino, trio.current_time() + self._volume.leased.name_left_s(parent, name, ino)
 
     @contextmanager
     def changing(self, ino: int) -> Iterator[None]:

@@ -283,7 +283,7 @@ class Mount:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
         handle, attr = await self.volume.create(parent, name, 0o600, flags, 0, 0)
         self.kernel.renames(key)  # also where another program was told meanwhile that there is none
-        if self.volume.alone(parent):
+        if self.volume.leased.alone(parent):
             self.kernel.told(attr)
             self.kernel.named(*key, attr.ino)
         self.sea.history.saw(key, floor, attr.ino, self._at("copying"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -60,11 +61,8 @@ def test_a_schedule_is_its_seeds() -> None:
 async def test_a_kernel_that_believes_a_name_to_be_missing_shows_that() -> None:
     """As long as the name is being made, so who looks next has it recalled."""
 
-    class Leased:
-        def name_left_s(self, *_: object) -> float:
-            return 0.1
-
-    kernel = Kernel(None, Leased())  # type: ignore[arg-type]
+    volume = SimpleNamespace(leased=SimpleNamespace(name_left_s=lambda *_: 0.1))
+    kernel = Kernel(None, volume)  # type: ignore[arg-type]
     assert kernel.expire((), [(1, b"n")])
     kernel.named(1, b"n", 0)
     assert not kernel.expire((), [(1, b"n")])

@@ -230,14 +230,14 @@ def test_who_closes_a_file_that_others_will_look_at_gives_it_back(shown: bool) -
         table._cool_s = 1000.0
         first.caches(Shown(shown))
         handle, attr = await written_where_another_looks(first, second)
-        assert first.alone(attr.ino)
+        assert first.leased.alone(attr.ino)
         await first.flush(handle)
         await first.release(handle)
         await trio.sleep(1.0)
-        assert table.counts["given"] == (not shown) and first.alone(attr.ino) == shown
+        assert table.counts["given"] == (not shown) and first.leased.alone(attr.ino) == shown
         recalls = table.counts["recalls"]
         if not shown:
-            assert (await first.getattr(attr.ino)).size == 7 and first.alone(attr.ino), "it comes back to it"
+            assert (await first.getattr(attr.ino)).size == 7 and first.leased.alone(attr.ino), "it comes back to it"
             await first.setattr(attr.ino, mode=0o600)
             assert first._session.journal and table.counts["recalls"] == recalls
         assert (await second.getattr(attr.ino)).mode & 0o777 == (0o644 if shown else 0o600)

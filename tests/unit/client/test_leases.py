@@ -741,7 +741,7 @@ def test_files_that_others_have_seen_are_changed_here_after_one_question(kind: s
             await volume.getattr(parent)
             listed = await volume.readdir(volume.opendir(parent), 0)
         await trio.sleep(10.0)
-        assert len(listed) == files and not any(first.alone(attr.ino) for _, attr, _ in listed)
+        assert len(listed) == files and not any(first.leased.alone(attr.ino) for _, attr, _ in listed)
         before = first._session.statistics()["leader"]["calls"]
         for name, attr, _ in listed:
             await change(first, parent, name, attr.ino)
@@ -932,9 +932,9 @@ async def test_a_listing_says_who_has_no_extended_attributes() -> None:
         with pytest.raises(FsError) as error:
             await volume.getxattr(bare, b"security.selinux")
         assert error.value.code is Code.NO_ATTRIBUTE and await volume.listxattr(bare) == []
-        assert volume.lacks_s(bare) > 0 and not world.member.requests
+        assert volume.leased.lacks_s(bare) > 0 and not world.member.requests
         assert await volume.getxattr(marked, b"user.x") == b"1" and await volume.listxattr(marked) == [b"user.x"]
-        assert not volume.lacks_s(marked) and not world.member.requests
+        assert not volume.leased.lacks_s(marked) and not world.member.requests
         await volume.setxattr(bare, b"user.y", b"2")
-        assert not volume.lacks_s(bare) and await volume.listxattr(bare) == [b"user.y"]
+        assert not volume.leased.lacks_s(bare) and await volume.listxattr(bare) == [b"user.y"]
     world.check()

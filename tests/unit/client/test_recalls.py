@@ -321,7 +321,8 @@ def test_an_answer_that_has_waited_grants_no_lease_on_what_was_changed_meanwhile
         await second.mknod(ROOT_INO, b"other", 0o100644, 0, 0, 0)
         await trio.sleep(1.0)
         await second.getattr(ROOT_INO)
-        assert first.directory(own.ino)[0] and not first.directory(ROOT_INO)[0] and second.directory(ROOT_INO)[0]
+        assert first.leased.directory(own.ino)[0] and not first.leased.directory(ROOT_INO)[0]
+        assert second.leased.directory(ROOT_INO)[0]
         table._turns._contended[ROOT_INO] = trio.current_time() + 1000.0
         truth.lose_recall = lambda: True  # what the first one does has to wait for the second
         async with trio.open_nursery() as nursery:

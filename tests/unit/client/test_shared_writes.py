@@ -279,7 +279,7 @@ def test_who_has_a_removed_file_open_reads_what_another_mount_wrote_last(removed
         theirs = await second.open(attr.ino, os.O_RDONLY)
         await first.mknod(ROOT_INO, b"g", 0o100600, 0, 0, 0)
         await first.lookup(ROOT_INO, b"f")
-        assert first.alone(ROOT_INO) and first.alone(attr.ino)
+        assert first.leased.alone(ROOT_INO) and first.leased.alone(attr.ino)
         if removed == "before":
             await first.unlink(ROOT_INO, b"f")
         await first.write(handle, 0, b"x" * size)

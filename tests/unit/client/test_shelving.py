@@ -94,7 +94,7 @@ def test_who_makes_a_file_in_a_directory_that_nobody_has_a_lease_on_has_the_file
         truth.leasing.table._contend_s = truth.leasing.table._cool_s = 1000.0
         for number, volume in enumerate([first, second] * 4):
             made = await make(volume, b"%d" % number)
-        assert second.directory(ROOT_INO)[0] is None and second.alone(made.ino)
+        assert second.leased.directory(ROOT_INO)[0] is None and second.leased.alone(made.ino)
 
     with_two_mounts(scene)
 

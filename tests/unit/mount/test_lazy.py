@@ -29,7 +29,7 @@ async def mounted(world: World) -> AsyncIterator[tuple[Operations, KernelCache, 
         attr = await volume.mknod(ROOT_INO, b"f", 0o100644, 0, 0, 0)
         operations = Operations(volume, FakeDropper())
         await operations.lookup(ROOT_INO, b"f", CTX)
-        cache = KernelCache(volume, operations.kernel, Notifier(None), trio.current_time, operations.busy)
+        cache = KernelCache(volume.leased, operations.kernel, Notifier(None), trio.current_time, operations.busy)
         operations.cache = cache
         yield operations, cache, attr.ino
 

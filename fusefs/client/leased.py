@@ -1,0 +1,55 @@
+"""What is certain under leases, and for how long: all that the kernel may be told to believe."""
+
+from __future__ import annotations
+
+from typing import Optional
+
+from fusefs.client.files import Files
+from fusefs.client.session import Session
+from metadata.api import Attr
+
+
+class Leased:
+    """Of one volume. Nothing here waits or asks, and each answer is valid until the next await."""
+
+    def __init__(self, session: Session, files: Files) -> None:
+        self._session = session
+        self._files = files
+
+    def directory(self, ino: int) -> tuple[Optional[Attr], Optional[dict[bytes, int]]]:
+        """Attributes of a directory, where a lease says that they are true; and all its names, as they are as long as
+        ``Volume.changes`` and recalls tell nothing. None: that is not known."""
+        return self._session.leases.directory(ino, self._session.now_s())
+
+    def attr_left_s(self, attr: Attr) -> float:
+        """How long attributes that were just returned stay true; 0: ask each time."""
+        file = self._files.get(attr.ino)
+        if file is not None and not file.idle_data:
+            return 0.0
+        return self._session.leases.attr_left_s(attr.ino, attr.version, self._session.now_s())
+
+    def name_left_s(self, parent: int, name: bytes, ino: int) -> float:
+        """How long a name means this inode; 0 as ``ino``: nothing."""
+        return self._session.leases.name_left_s(parent, name, ino, self._session.now_s())
+
+    def lacks_s(self, ino: int, name: bytes = b"") -> float:
+        """For how long it is certain that an inode lacks an extended attribute (all of them); 0: it is not."""
+        leases, now_s = self._session.leases, self._session.now_s()
+        lacks = leases.xattr(ino, name, now_s) == (None,) if name else leases.xattrs(ino, now_s) == []
+        return leases.left_s(now_s) if lacks else 0.0
+
+    def alone(self, ino: int) -> bool:
+        """Whether nobody else sees this inode before this mount was asked back."""
+        return self._session.leases.alone(ino, self._session.now_s())
+
+    def owned_since(self, attr: Attr) -> int:
+        """Names the time since when nobody else could change the inode that these attributes were just returned of; 0:
+        somebody may have."""
+        record = self._session.leases.facts.peek(attr.ino) if self.alone(attr.ino) else None
+        if record is None or record.attr is None or record.attr.version != attr.version:
+            return 0
+        return record.owned_at or -1  # it was made here
+
+    def name_known(self, parent: int, name: bytes) -> bool:
+        """Whether it is known under a lease what a name means, or that it means nothing."""
+        return self._session.leases.name(parent, name, self._session.now_s()) is not None
