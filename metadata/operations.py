@@ -104,13 +104,15 @@ class Remove(msgspec.Struct, frozen=True, array_like=True, tag=3):
     When the last name goes, the inode stays for each session that may have it open, except that this session
     vouches with ``not_held`` for inodes it does not hold. Directories likewise. Result: Removed.
 
-    Failed: NOT_FOUND, NOT_EMPTY; IS_DIRECTORY without ``directory``, NOT_DIRECTORY with it.
+    Failed: NOT_FOUND, NOT_EMPTY; IS_DIRECTORY without ``directory``, NOT_DIRECTORY with it. PERMISSION: ``owners``
+    are given, the parent is sticky, and neither it nor the inode belongs to one of them.
     """
 
     parent: int
     name: bytes
     directory: bool = False
     not_held: tuple[int, ...] = ()
+    owners: tuple[int, ...] = ()
 
 
 class Rename(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -118,7 +120,7 @@ class Rename(msgspec.Struct, frozen=True, array_like=True, tag=4):
     inode that is replaced. Two names of one inode: nothing happens. Result: Renamed.
 
     Failed: INVALID for a directory into itself or below, and for other flags; EXISTS, NOT_FOUND, NOT_EMPTY,
-    IS_DIRECTORY, NOT_DIRECTORY as rename(2).
+    IS_DIRECTORY, NOT_DIRECTORY as rename(2). ``owners`` as in Remove, for both names.
     """
 
     parent: int
@@ -127,6 +129,7 @@ class Rename(msgspec.Struct, frozen=True, array_like=True, tag=4):
     new_name: bytes
     flags: int = 0
     not_held: tuple[int, ...] = ()
+    owners: tuple[int, ...] = ()
 
 
 class SetAttr(msgspec.Struct, frozen=True, array_like=True, tag=5):

@@ -141,6 +141,7 @@ class Local:
         record = self._settled(known)
         if record is None or record.attr is None:
             return None
+        _check_sticky(parent, record.attr, op.owners)
         is_directory = stat.S_ISDIR(record.attr.mode)
         if op.directory and not is_directory:
             raise FsError(Code.NOT_DIRECTORY, repr(op.name))
@@ -176,7 +177,9 @@ class Local:
         is_directory = stat.S_ISDIR(moved.attr.mode)
         if is_directory and op.parent != op.new_parent:
             return None  # whether it would move below itself the service must say
+        _check_sticky(source, moved.attr, op.owners)
         if victim is not None and victim.attr is not None:
+            _check_sticky(target, victim.attr, op.owners)
             _check_replaced(op, is_directory, victim.attr)
         now = self._now_ns()
         replaced = int(victim is not None)
@@ -517,6 +520,12 @@ def _check_replaced(op: api.Rename, is_directory: bool, victim: Attr) -> None:
         raise FsError(Code.IS_DIRECTORY, repr(op.new_name))
     if is_directory and victim.size:
         raise FsError(Code.NOT_EMPTY, repr(op.new_name))
+
+
+def _check_sticky(parent: Record, attr: Attr, owners: tuple[int, ...]) -> None:
+    assert parent.attr is not None
+    if owners and parent.attr.mode & stat.S_ISVTX and parent.attr.uid not in owners and attr.uid not in owners:
+        raise FsError(Code.PERMISSION, f"inode {attr.ino} belongs to another user")
 
 
 def _check_owned(attr: Attr, owner: Optional[int]) -> None:

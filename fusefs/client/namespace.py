@@ -169,37 +169,34 @@ class Namespace:
         self._holds.hint(parent, name, ino)
         return self._files.overlay(result.attr)
 
-    async def remove(self, parent: int, name: bytes, *, directory: bool) -> None:
-        if self._remove_here(parent, name, directory):
+    async def remove(self, op: api.Remove) -> None:
+        parent, name = op.parent, op.name
+        if self._remove_here(op):
             return
         under = self._session.standing
-        if await self._claims.name(parent, name) and self._remove_here(parent, name, directory):
+        if await self._claims.name(parent, name) and self._remove_here(op):
             return
         ino = self._meant(parent, name)
         await self._changed(ino)
         last = self._last(ino)
         with self._holds.unnaming((parent, name)), self._holds.removing(ino) as not_held:
-            removed = await self._session.change(
-                api.Remove(parent, name, directory, not_held), api.Removed, under=under
-            )
+            removed = await self._session.change(replace(op, not_held=not_held), api.Removed, under=under)
             self._holds.removed(removed.ino, removed.nlink, removed.held, last(removed.ino))
 
-    async def rename(
-        self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int,
-        whiteout: Optional[tuple[int, int]],
-    ) -> None:
+    async def rename(self, op: api.Rename, whiteout: Optional[tuple[int, int]]) -> None:
+        parent, name, new_parent, new_name = op.parent, op.name, op.new_parent, op.new_name
         under = self._session.standing
         if self._writeback.losses:
             self._writeback.losses.tell_renamer(await self._source(parent, name))
         if whiteout is None:
-            if self._rename_here(parent, name, new_parent, new_name, flags):
+            if self._rename_here(op):
                 return
             # Who replaces files by new ones, as sed -i does, goes through the names that are replaced
             place = (new_parent, new_name) if self._claims.replaces(new_parent, new_name) else (parent, name)
-            if await self._claims.name(*place) and self._rename_here(parent, name, new_parent, new_name, flags):
+            if await self._claims.name(*place) and self._rename_here(op):
                 return
         await self._flush_source(parent, name)
-        if flags & api.RENAME_EXCHANGE:
+        if op.flags & api.RENAME_EXCHANGE:
             await self._flush_source(new_parent, new_name)
         victim = self._meant(new_parent, new_name)
         moved = self._meant(parent, name)
@@ -207,7 +204,7 @@ class Namespace:
         last = self._last(victim)
         names = (parent, name), (new_parent, new_name)
         with self._holds.unnaming(*names), self._holds.removing(victim if victim != moved else 0) as not_held:
-            op = api.Rename(parent, name, new_parent, new_name, flags, not_held)
+            op = replace(op, not_held=not_held)
             ops = [op] if whiteout is None else [op, api.Make(parent, name, stat.S_IFCHR, *whiteout)]  # device 0, 0
             results = await self._session.submit(*ops, stop_on_error=True, under=under)
             renamed = expect(results[0], api.Renamed)
@@ -278,21 +275,23 @@ class Namespace:
             return None
         return () if self._holds.held(ino) else (ino,)
 
-    def _remove_here(self, parent: int, name: bytes, directory: bool) -> bool:
+    def _remove_here(self, op: api.Remove) -> bool:
+        parent, name = op.parent, op.name
         leases, now_s = self._session.leases, self._session.now_s()
         ino = leases.name(parent, name, now_s)
         not_held = self._vouched(ino) if ino else ()
         if ino is None or not_held is None:
             return False
         last, unseen = leases.attr(ino, now_s), leases.unseen(ino)
-        removed = self._local.remove(api.Remove(parent, name, directory, not_held))
+        removed = self._local.remove(replace(op, not_held=not_held))
         if removed is None:
             return False
         self._holds.drop_hint(parent, name)
         self._holds.removed(removed.ino, removed.nlink, removed.held, last, unseen=unseen)
         return True
 
-    def _rename_here(self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int) -> bool:
+    def _rename_here(self, op: api.Rename) -> bool:
+        parent, name, new_parent, new_name = op.parent, op.name, op.new_parent, op.new_name
         leases, now_s = self._session.leases, self._session.now_s()
         ino, other = leases.name(parent, name, now_s), leases.name(new_parent, new_name, now_s)
         if not ino or other is None or not self._sealed(self._files.get(ino)):
@@ -301,7 +300,7 @@ class Namespace:
         if not_held is None:
             return False
         last, unseen = leases.attr(other, now_s) if other else None, leases.unseen(other)
-        renamed = self._local.rename(api.Rename(parent, name, new_parent, new_name, flags, not_held))
+        renamed = self._local.rename(replace(op, not_held=not_held))
         if renamed is None:
             return False
         self._holds.drop_hint(parent, name)

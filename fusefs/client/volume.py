@@ -51,7 +51,7 @@ from fusefs.client.turns import Turns
 from fusefs.client.unwritten import Unwritten
 from fusefs.client.writeback import WriteBack
 from fusefs.client.writer import Writer
-from metadata.api import Attr, Elected, LocksGranted, ServerRecord, SetAttr, VolumeStat
+from metadata.api import Attr, Elected, LocksGranted, Remove, Rename, ServerRecord, SetAttr, VolumeStat
 from node.wire.errors import Code, FsError
 from node.wire.types import Buffer
 
@@ -279,24 +279,24 @@ class Volume:
         """The target of a symbolic link."""
         return await self._namespace.readlink(ino)
 
-    async def unlink(self, parent: int, name: bytes) -> None:
+    async def unlink(self, parent: int, name: bytes, *, owners: tuple[int, ...] = ()) -> None:
         """Remove a name. An inode that is open on any mount stays readable and writable until the last close."""
-        await self._namespace.remove(parent, name, directory=False)
+        await self._namespace.remove(Remove(parent, name, owners=owners))
 
-    async def rmdir(self, parent: int, name: bytes) -> None:
+    async def rmdir(self, parent: int, name: bytes, *, owners: tuple[int, ...] = ()) -> None:
         """Remove an empty directory. NOT_EMPTY, NOT_DIRECTORY."""
-        await self._namespace.remove(parent, name, directory=True)
+        await self._namespace.remove(Remove(parent, name, directory=True, owners=owners))
 
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0,
-        whiteout: Optional[tuple[int, int]] = None,
+        whiteout: Optional[tuple[int, int]] = None, *, owners: tuple[int, ...] = (),
     ) -> None:
         """rename(2) with metadata.api.RENAME_NOREPLACE or RENAME_EXCHANGE. ``whiteout``: the owner of what the same
         step leaves under the old name, for overlayfs to hide what is below it.
 
-        Data of the source that was written here is committed first (rule 11).
+        Data of the source that was written here is committed first (rule 11). ``owners``: see metadata.api.Remove.
         """
-        await self._namespace.rename(parent, name, new_parent, new_name, flags, whiteout)
+        await self._namespace.rename(Rename(parent, name, new_parent, new_name, flags, owners=owners), whiteout)
 
     async def clone(
         self, source: int, parent: int, name: bytes, told: Callable[[Cloned], None] = lambda _: None,

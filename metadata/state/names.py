@@ -177,6 +177,7 @@ class Names:
         check_not_held(op.not_held)
         parent = self._changeable(op.parent)
         ino, kind = self._existing(op.parent, op.name)
+        self._check_sticky(parent, ino, op.owners)
         if op.directory and kind != _DIRECTORY:
             raise FsError(Code.NOT_DIRECTORY, repr(op.name))
         if not op.directory and kind == _DIRECTORY:
@@ -189,6 +190,11 @@ class Names:
         self._touch(parent, turn, op.name)
         held = self._unname(inode, parent.ino, op.name, turn, ino in op.not_held)
         return Removed(ino, inode.nlink, held, attr_of(parent))
+
+    def _check_sticky(self, parent: Inode, ino: int, owners: tuple[int, ...]) -> None:
+        if owners and parent.mode & stat.S_ISVTX and parent.uid not in owners:
+            if self._inodes.load(ino).uid not in owners:
+                raise FsError(Code.PERMISSION, f"inode {ino} belongs to another user")
 
     def _unname(self, inode: Inode, parent: int, name: bytes, turn: Turn, vouched: bool) -> bool:
         """Take one name from an inode; returns whether the session of this entry still holds it afterwards."""
@@ -225,6 +231,9 @@ class Names:
             raise FsError(Code.NOT_FOUND, repr(op.new_name))
         if other is not None and other[0] == ino:
             return Renamed(ino)
+        self._check_sticky(source, ino, op.owners)
+        if other is not None:
+            self._check_sticky(target, other[0], op.owners)
         if kind == _DIRECTORY and source is not target:
             self._check_outside(ino, target, turn)
         if op.flags & RENAME_EXCHANGE:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 import pyfuse3
 
 from fusefs.mount.attributes import entry_of, missing_entry
 from fusefs.mount.errors import handler, locked
+from fusefs.mount.groups import may_override
 from fusefs.mount.handlers.base import Handlers
 from metadata.api import RENAME_EXCHANGE, RENAME_NOREPLACE
 from node.wire.errors import Code, FsError
@@ -86,14 +88,37 @@ class NameHandlers(Handlers):
     @locked
     async def unlink(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         self._changes(ctx, parent_inode)
-        await self.volume.unlink(parent_inode, name)
+        await self._as_user(ctx, partial(self.volume.unlink, parent_inode, name), (parent_inode, name))
         self._show(ctx.pid, parent_inode)
 
     @locked
     async def rmdir(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         self._changes(ctx, parent_inode)
-        await self.volume.rmdir(parent_inode, name)
+        await self._as_user(ctx, partial(self.volume.rmdir, parent_inode, name), (parent_inode, name))
         self._show(ctx.pid, parent_inode)
+
+    async def _as_user(
+        self, ctx: pyfuse3.RequestContext, change: Callable[..., Awaitable[None]], *names: tuple[int, bytes]
+    ) -> None:
+        """Take names away, which in a sticky directory not everybody may. The kernel goes by what they meant when it
+        looked, and another mount may have put somebody else's file there since."""
+        if not ctx.uid:
+            return await change()
+        try:
+            return await change(owners=(ctx.uid,))
+        except FsError as error:
+            if error.code is not Code.PERMISSION:
+                raise
+        owners = set()
+        for parent, name in names:
+            try:
+                owners.add((await self.volume.getattr(parent)).uid)
+                owners.add((await self.volume.lookup(parent, name)).uid)
+            except FsError as error:
+                if error.code not in (Code.NOT_FOUND, Code.STALE):
+                    raise
+        others = [owner for owner in owners - {ctx.uid} if may_override(ctx.pid, ctx.uid, owner)]
+        await change(owners=(ctx.uid, *others))
 
     @locked
     async def symlink(
@@ -129,7 +154,8 @@ class NameHandlers(Handlers):
         moved = () if cache is None else cache.names.renaming(parent_inode_old, name_old, parent_inode_new, name_new)
         self.busy.enter(parent_inode_new)
         try:
-            await self.volume.rename(parent_inode_old, name_old, parent_inode_new, name_new, wanted, whiteout)
+            old, new = (parent_inode_old, name_old), (parent_inode_new, name_new)
+            await self._as_user(ctx, partial(self.volume.rename, *old, *new, wanted, whiteout), old, new)
             self._show(ctx.pid, *{parent_inode_old, parent_inode_new})
             self.overtake(ctx.pid, *moved)
         finally:

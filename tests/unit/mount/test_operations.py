@@ -312,7 +312,7 @@ async def test_rename_flags() -> None:
     await operations.rename(1, b"a", 2, b"b", pyfuse3.RENAME_NOREPLACE, CTX)
     await operations.rename(1, b"a", 2, b"b", pyfuse3.RENAME_EXCHANGE, CTX)
     await operations.rename(1, b"a", 2, b"b", RENAME_WHITEOUT, CTX)
-    assert [call[-2:] for call in volume.calls] == [(RENAME_NOREPLACE, None), (RENAME_EXCHANGE, None), (0, (1000, 100))]
+    assert [call[5:7] for call in volume.calls] == [(RENAME_NOREPLACE, None), (RENAME_EXCHANGE, None), (0, (1000, 100))]
     for flags in (8, RENAME_WHITEOUT | pyfuse3.RENAME_EXCHANGE):
         with pytest.raises(pyfuse3.FUSEError) as caught:
             await operations.rename(1, b"a", 2, b"b", flags, CTX)

@@ -72,3 +72,32 @@ async def test_setuid_goes_before_anything_is_written(flags: int, monkeypatch: p
         await operations.write(info.fh, 0, b"x")
         await operations.release(info.fh)
         assert modes == [FILE | 0o777]
+
+
+@pytest.mark.parametrize("here", [False, True], ids=["by the service", "under a lease"])
+@pytest.mark.parametrize("call", ["unlink", "rmdir", "move", "replace"])
+@pytest.mark.parametrize("right", [None, "file", "directory", "capability", "not sticky"])
+async def test_a_sticky_directory_keeps_what_the_kernel_has_not_seen(
+    here: bool, call: str, right: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fusefs.mount.handlers.names.may_override", lambda *_: right == "capability")
+    world = World()
+    async with world.mount(leases=here) as volume:
+        mode = 0o777 if right == "not sticky" else 0o1777
+        top = (await volume.mkdir(ROOT_INO, b"top", mode, USER.uid if right == "directory" else 0, 0)).ino
+        kind = stat.S_IFDIR if call == "rmdir" else FILE
+        theirs = await volume.mknod(top, b"x", kind | 0o700, 0, USER.uid if right == "file" else 7, 7)
+        await volume.mknod(top, b"mine", FILE | 0o600, 0, USER.uid, USER.gid)
+        operations = Operations(volume, FakeDropper())  # type: ignore[arg-type]
+        if call in ("unlink", "rmdir"):
+            calling = getattr(operations, call)(top, b"x", USER)
+        else:
+            old, new = (b"x", b"y") if call == "move" else (b"mine", b"x")
+            calling = operations.rename(top, old, top, new, 0, USER)
+        if right:
+            await calling
+        else:
+            with pytest.raises(pyfuse3.FUSEError) as refused:
+                await calling
+            assert (refused.value.errno, (await volume.lookup(top, b"x")).ino) == (errno.EPERM, theirs.ino)
+    world.check()
