@@ -105,7 +105,8 @@ class Remove(msgspec.Struct, frozen=True, array_like=True, tag=3):
     vouches with ``not_held`` for inodes it does not hold. Directories likewise. Result: Removed.
 
     Failed: NOT_FOUND, NOT_EMPTY; IS_DIRECTORY without ``directory``, NOT_DIRECTORY with it. PERMISSION: ``owners``
-    are given, the parent is sticky, and neither it nor the inode belongs to one of them.
+    are given, the parent is sticky, and neither it nor the inode belongs to one of them. STALE: the directory
+    that is ``meant`` to go has another name by now.
     """
 
     parent: int
@@ -113,6 +114,7 @@ class Remove(msgspec.Struct, frozen=True, array_like=True, tag=3):
     directory: bool = False
     not_held: tuple[int, ...] = ()
     owners: tuple[int, ...] = ()
+    meant: int = 0
 
 
 class Rename(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -120,7 +122,7 @@ class Rename(msgspec.Struct, frozen=True, array_like=True, tag=4):
     inode that is replaced. Two names of one inode: nothing happens. Result: Renamed.
 
     Failed: INVALID for a directory into itself or below, and for other flags; EXISTS, NOT_FOUND, NOT_EMPTY,
-    IS_DIRECTORY, NOT_DIRECTORY as rename(2). ``owners`` as in Remove, for both names.
+    IS_DIRECTORY, NOT_DIRECTORY as rename(2). ``owners`` as in Remove, for both names; ``meant`` too, for the new one.
     """
 
     parent: int
@@ -130,6 +132,7 @@ class Rename(msgspec.Struct, frozen=True, array_like=True, tag=4):
     flags: int = 0
     not_held: tuple[int, ...] = ()
     owners: tuple[int, ...] = ()
+    meant: int = 0
 
 
 class SetAttr(msgspec.Struct, frozen=True, array_like=True, tag=5):

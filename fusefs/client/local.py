@@ -134,7 +134,7 @@ class Local:
         like."""
         parent = self._directory(op.parent)
         known = None if parent is None else self._child(parent, op.name)
-        if parent is None or known is None or not _plain(op.name):
+        if parent is None or known is None or not _plain(op.name) or op.meant not in (0, known):
             return None
         if known == ABSENT:
             raise FsError(Code.NOT_FOUND, repr(op.name))
@@ -162,7 +162,7 @@ class Local:
         if source is None or target is None or op.flags not in (0, api.RENAME_NOREPLACE):
             return None
         ino, other = self._child(source, op.name), self._child(target, op.new_name)
-        if ino is None or other is None or not _plain(op.name) or not _plain(op.new_name):
+        if ino is None or other is None or not _plain(op.name) or not _plain(op.new_name) or op.meant not in (0, other):
             return None
         if ino == ABSENT:
             raise FsError(Code.NOT_FOUND, repr(op.name))

@@ -283,20 +283,20 @@ class Volume:
         """Remove a name. An inode that is open on any mount stays readable and writable until the last close."""
         await self._namespace.remove(Remove(parent, name, owners=owners))
 
-    async def rmdir(self, parent: int, name: bytes, *, owners: tuple[int, ...] = ()) -> None:
+    async def rmdir(self, parent: int, name: bytes, *, owners: tuple[int, ...] = (), meant: int = 0) -> None:
         """Remove an empty directory. NOT_EMPTY, NOT_DIRECTORY."""
-        await self._namespace.remove(Remove(parent, name, directory=True, owners=owners))
+        await self._namespace.remove(Remove(parent, name, directory=True, owners=owners, meant=meant))
 
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0,
-        whiteout: Optional[tuple[int, int]] = None, *, owners: tuple[int, ...] = (),
+        whiteout: Optional[tuple[int, int]] = None, *, owners: tuple[int, ...] = (), meant: int = 0,
     ) -> None:
         """rename(2) with metadata.api.RENAME_NOREPLACE or RENAME_EXCHANGE. ``whiteout``: the owner of what the same
         step leaves under the old name, for overlayfs to hide what is below it.
 
-        Data of the source that was written here is committed first (rule 11). ``owners``: see metadata.api.Remove.
+        Data of the source that was written here is committed first (rule 11). ``owners``, ``meant``: see api.Remove.
         """
-        await self._namespace.rename(Rename(parent, name, new_parent, new_name, flags, owners=owners), whiteout)
+        await self._namespace.rename(Rename(parent, name, new_parent, new_name, flags, (), owners, meant), whiteout)
 
     async def clone(
         self, source: int, parent: int, name: bytes, told: Callable[[Cloned], None] = lambda _: None,

@@ -185,6 +185,7 @@ class Names:
         inode = self._inodes.load(ino)
         if op.directory and inode.size:
             raise FsError(Code.NOT_EMPTY, repr(op.name))
+        self._check_meant(op.meant, ino)
         self._leave(parent, op.name)
         parent.nlink -= op.directory
         self._touch(parent, turn, op.name)
@@ -195,6 +196,11 @@ class Names:
         if owners and parent.mode & stat.S_ISVTX and parent.uid not in owners:
             if self._inodes.load(ino).uid not in owners:
                 raise FsError(Code.PERMISSION, f"inode {ino} belongs to another user")
+
+    def _check_meant(self, meant: int, ino: int) -> None:
+        """Another than the one that was meant may go where that is removed already."""
+        if meant and meant != ino and (inode := self._inodes.find(meant)) is not None and inode.nlink:
+            raise FsError(Code.STALE, f"directory {meant} has another name")
 
     def _unname(self, inode: Inode, parent: int, name: bytes, turn: Turn, vouched: bool) -> bool:
         """Take one name from an inode; returns whether the session of this entry still holds it afterwards."""
@@ -229,6 +235,7 @@ class Names:
             raise FsError(Code.EXISTS, repr(op.new_name))
         if other is None and op.flags & RENAME_EXCHANGE:
             raise FsError(Code.NOT_FOUND, repr(op.new_name))
+        self._check_meant(op.meant, 0 if other is None else other[0])
         if other is not None and other[0] == ino:
             return Renamed(ino)
         self._check_sticky(source, ino, op.owners)

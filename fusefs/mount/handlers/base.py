@@ -27,6 +27,7 @@ from fusefs.mount.misled import Misled
 from fusefs.mount.names import Busy
 from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
+from fusefs.mount.whereabouts import Whereabouts
 from metadata.api import Attr
 from node.wire.limits import REQUEST_TIMEOUT_S
 from node.wire.types import Buffer
@@ -82,6 +83,7 @@ class Handlers(pyfuse3.Operations):
         self.cache_pages = True  # else every file is opened for direct I/O
         self.timeout_s = REQUEST_TIMEOUT_S
         self.misled = Misled()
+        self.whereabouts = Whereabouts()
         self.reopening = Reopening(volume, self._crossings.now_s)
 
     async def _entry(self, parent: int, name: bytes, attr: Attr, thread: int) -> pyfuse3.EntryAttributes:
@@ -89,6 +91,7 @@ class Handlers(pyfuse3.Operations):
 
         Attributes of an inode that it knew before it would not compare with what was recalled since it asked."""
         new = not self.kernel.knows(attr.ino)
+        self.whereabouts.told(parent, name, attr)
         cache = self.cache
         if cache is None:
             self.doubt(attr.ino)

@@ -91,6 +91,7 @@ class DirectoryHandlers(Handlers):
                 position |= END
             if not pyfuse3.readdir_reply(token, name, entry_of(attr, attr_s, name_s), position):
                 return
+            self.whereabouts.told(parent, name, attr)
             counted = self.kernel.counts_down(attr)
             if self.kernel.looked_up(attr):
                 self._drop_soon(attr)

@@ -35,11 +35,13 @@ class NameHandlers(Handlers):
                 attr = await self.volume.lookup(parent_inode, name)
         except FsError as error:
             missing_s = 0.0
+            self.whereabouts.told(parent_inode, name, None)
             if error.code is Code.NOT_FOUND and cache is not None:
                 missing_s = cache.names.missing_s(parent_inode, name)
             if not missing_s:
                 raise
             return missing_entry(missing_s)
+        self.whereabouts.told(parent_inode, name, attr)
         known, counted = self.kernel.knows(attr.ino), self.kernel.counts_down(attr)
         if cache is None:
             self.doubt(attr.ino)
@@ -60,6 +62,7 @@ class NameHandlers(Handlers):
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
         # Not wrapped, because nobody waits for an answer; it neither waits nor raises.
         for ino in self.kernel.forget(inode_list):
+            self.whereabouts.forget(ino)
             self.volume.forgotten(ino)
 
     @handler
@@ -94,7 +97,9 @@ class NameHandlers(Handlers):
     @locked
     async def rmdir(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         self._changes(ctx, parent_inode)
-        await self._as_user(ctx, partial(self.volume.rmdir, parent_inode, name), (parent_inode, name))
+        with self.whereabouts.removing((parent_inode, name)) as meant:
+            await self._as_user(ctx, partial(self.volume.rmdir, parent_inode, name, meant=meant), (parent_inode, name))
+        self.whereabouts.told(parent_inode, name, None)
         self._show(ctx.pid, parent_inode)
 
     async def _as_user(
@@ -155,7 +160,10 @@ class NameHandlers(Handlers):
         self.busy.enter(parent_inode_new)
         try:
             old, new = (parent_inode_old, name_old), (parent_inode_new, name_new)
-            await self._as_user(ctx, partial(self.volume.rename, *old, *new, wanted, whiteout), old, new)
+            with self.whereabouts.removing(new) as meant:  # with flags the kernel expects nothing to be replaced
+                change = partial(self.volume.rename, *old, *new, wanted, whiteout, meant=0 if wanted else meant)
+                await self._as_user(ctx, change, old, new)
+            self.whereabouts.renamed(old, new, exchanged=bool(wanted & RENAME_EXCHANGE))
             self._show(ctx.pid, *{parent_inode_old, parent_inode_new})
             self.overtake(ctx.pid, *moved)
         finally:

@@ -101,3 +101,24 @@ async def test_a_sticky_directory_keeps_what_the_kernel_has_not_seen(
                 await calling
             assert (refused.value.errno, (await volume.lookup(top, b"x")).ino) == (errno.EPERM, theirs.ino)
     world.check()
+
+
+@pytest.mark.parametrize("call", ["rmdir", "rename"])
+@pytest.mark.parametrize("moved", [True, False], ids=["moved", "removed"])
+async def test_the_kernel_takes_no_directory_for_dead_that_has_only_moved(call: str, moved: bool) -> None:
+    world = World()
+    async with world.mount() as first, world.mount() as second:
+        operations = Operations(second, FakeDropper())  # type: ignore[arg-type]
+        await operations.mkdir(ROOT_INO, b"made", 0o777, USER)
+        await operations.mkdir(ROOT_INO, b"new", 0o777, USER)
+        await operations.rename(ROOT_INO, b"made", ROOT_INO, b"d", 0, USER)
+        await (first.rename(ROOT_INO, b"d", ROOT_INO, b"old") if moved else first.rmdir(ROOT_INO, b"d"))
+        await first.mkdir(ROOT_INO, b"d", 0o777, 0, 0)
+        arguments = (ROOT_INO, b"d", USER) if call == "rmdir" else (ROOT_INO, b"new", ROOT_INO, b"d", 0, USER)
+        if moved:
+            with pytest.raises(pyfuse3.FUSEError) as refused:
+                await getattr(operations, call)(*arguments)
+            assert refused.value.errno == errno.ESTALE
+            await operations.lookup(ROOT_INO, b"d", USER)  # as the kernel does then
+        await getattr(operations, call)(*arguments)
+    world.check()

@@ -1,0 +1,64 @@
+"""Under which names the kernel has directories. Pure.
+
+When a directory is removed or replaced, the kernel takes the one for dead that it has found under that name: it lists
+nothing and finds nothing there as long as anybody here holds it. Another mount may have given that one another name
+since, so such a change says which one it means.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from metadata.api import Attr
+from node.wire.errors import Code, FsError
+
+Name = tuple[int, bytes]
+
+
+class Whereabouts:
+    """As in the kernel, a directory has one name at most."""
+
+    def __init__(self) -> None:
+        self._inos: dict[Name, int] = {}
+        self._names: dict[int, Name] = {}
+
+    def told(self, parent: int, name: bytes, attr: Attr | None) -> None:
+        """The kernel is told what a name means; None: nothing."""
+        if attr is not None and stat.S_ISDIR(attr.mode) and name not in (b".", b".."):
+            self._put((parent, name), attr.ino)
+        else:
+            self._take((parent, name))
+
+    def renamed(self, old: Name, new: Name, *, exchanged: bool) -> None:
+        moved, other = self._take(old), self._take(new)
+        if moved:
+            self._put(new, moved)
+        if other and exchanged:
+            self._put(old, other)
+
+    @contextmanager
+    def removing(self, name: Name) -> Iterator[int]:
+        """Yields the directory that the kernel has under a name; 0: none. After ESTALE it looks again."""
+        try:
+            yield self._inos.get(name, 0)
+        except FsError as error:
+            if error.code is Code.STALE:
+                self._take(name)
+            raise
+
+    def forget(self, ino: int) -> None:
+        if (name := self._names.pop(ino, None)) is not None:
+            del self._inos[name]
+
+    def _put(self, name: Name, ino: int) -> None:
+        self._take(name)
+        self.forget(ino)
+        self._inos[name], self._names[ino] = ino, name
+
+    def _take(self, name: Name) -> int:
+        ino = self._inos.pop(name, 0)
+        if ino:
+            del self._names[ino]
+        return ino
