@@ -18,17 +18,22 @@ def is_member(thread: int, gid: int, *, unknown: bool = True) -> bool:
     return str(gid) in found["Groups"].split() or str(gid) == found["Gid"].split()[-1]  # the last is for files
 
 
-def may_override(thread: int, uid: int, owner: int) -> bool:
+def may_override(thread: int, uid: int, owner: int, group: int | None = None) -> bool:
     """Whether the kernel may have had a reason to let a thread that asks as ``uid`` do more to a file of ``owner``
-    than that user may: a capability, or a user namespace that has the owner. So it is too where the thread is not
-    known, or is not that user itself, as below an overlayfs."""
+    than that user may: a capability, or a user namespace that has the owner, and the ``group`` where that counts. So
+    it is too where the thread is not known, or is not that user itself, as below an overlayfs."""
     try:
         found = status_fields(thread)
         its, ours = (Path(f"/proc/{who}/uid_map").read_text() for who in (thread, "self"))
+        groups = Path(f"/proc/{thread}/gid_map").read_text()
     except OSError:
         return True
     if found["Uid"].split()[-1] != str(uid):
         return True
     if its == ours:
         return bool(int(found["CapEff"], 16) & OVERRIDING)
-    return any(0 <= owner - int(first) < int(count) for _, first, count in map(str.split, its.splitlines()))
+    return _maps(its, owner) and (group is None or _maps(groups, group))
+
+
+def _maps(table: str, number: int) -> bool:
+    return any(0 <= number - int(first) < int(count) for _, first, count in map(str.split, table.splitlines()))

@@ -66,3 +66,13 @@ def test_a_user_with_the_capability_changes_what_is_not_his(fd: int, here: Path)
     capable = ("setpriv", "--reuid=7", "--regid=7", "--clear-groups", "--inh-caps=+fowner", "--ambient-caps=+fowner")
     subprocess.run([*capable, "chmod", "640", "f"], cwd=here, check=True)
     assert os.fstat(fd).st_mode & 0o7777 == 0o640
+
+
+def test_a_user_namespace_gives_no_right_to_a_group_that_it_has_not(fd: int, here: Path, there: Path) -> None:
+    inside = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups", "unshare", "--map-root-user")
+    if subprocess.run([*inside, "true"], cwd=here, check=False).returncode:
+        pytest.skip("users cannot make namespaces")
+    os.chown(there / "f", -1, 0)
+    # By the descriptor, and without the look that chmod(1) takes first
+    subprocess.run([*inside, "perl", "-e", "chmod 02755, *STDIN or die"], stdin=fd, cwd=here, check=True)
+    assert (there / "f").stat().st_mode & 0o7777 == 0o755

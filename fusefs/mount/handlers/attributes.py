@@ -151,7 +151,7 @@ class AttributeHandlers(Handlers):
         if mode & stat.S_ISGID and ctx.uid:
             attr = await self.volume.getattr(inode)
             member = attr.gid == ctx.gid or is_member(ctx.pid, attr.gid)
-            if not member and not may_override(ctx.pid, ctx.uid, attr.uid):
+            if not member and not may_override(ctx.pid, ctx.uid, attr.uid, attr.gid):
                 return mode & ~stat.S_ISGID
         return mode
 
