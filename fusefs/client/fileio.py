@@ -155,12 +155,11 @@ class FileIO:
         if self._capable(handle, attr, now_s):
             try:
                 await self._namespace.getxattr(ino, CAPABILITY, held=True)
+                await self._namespace.removexattr(ino, CAPABILITY)  # another writer may be quicker
             except FsError as error:
-                if error.code is Code.NO_ATTRIBUTE:
-                    handle.file.incapable_at = attr.version - attr.data_version
-                    return
-                raise
-            await self._namespace.removexattr(ino, CAPABILITY)
+                if error.code is not Code.NO_ATTRIBUTE:
+                    raise
+                handle.file.incapable_at = attr.version - attr.data_version
 
     async def close(self, handle: Handle) -> None:
         """Where nobody else can see the file before it has arrived, closing does not wait for that. What is in a file

@@ -10,7 +10,9 @@ from typing import Any
 
 import pyfuse3
 import pytest
+import trio
 
+from fusefs.client.fileio import CAPABILITY
 from fusefs.mount.operations import Operations
 from node.wire.types import ROOT_INO
 from tests.unit.client.world import World
@@ -122,3 +124,17 @@ async def test_the_kernel_takes_no_directory_for_dead_that_has_only_moved(call: 
             await operations.lookup(ROOT_INO, b"d", USER)  # as the kernel does then
         await getattr(operations, call)(*arguments)
     world.check()
+
+
+async def test_two_may_take_capabilities_at_once() -> None:
+    world = World()
+    async with world.mount(leases=False) as first, world.mount(leases=False) as second:
+        ino = (await first.mknod(ROOT_INO, b"f", FILE | 0o777, 0, 0, 0)).ino
+        await first.setxattr(ino, CAPABILITY, b"some")
+        handles = [(volume, await volume.open(ino, os.O_WRONLY)) for volume in (first, second)]
+        async with trio.open_nursery() as nursery:
+            for volume, handle in handles:
+                nursery.start_soon(volume.strip, handle, 0, bool)
+        for volume, handle in handles:
+            await volume.release(handle)
+        assert await first.listxattr(ino) == []
