@@ -114,8 +114,8 @@ class AttributeHandlers(Handlers):
                 self._drop_soon(changed)  # while it truncates, the kernel holds back writes of pages
             if handle is not None:
                 await self.strip(handle, ctx.uid, ctx.pid)
-        if fields.update_size and handle is None:
-            await self._drop_capabilities(inode)
+            elif fields.update_size:
+                await self._drop_capabilities(inode)
         return entry_of(changed)
 
     async def _drop_capabilities(self, inode: int) -> None:

@@ -138,3 +138,18 @@ async def test_two_may_take_capabilities_at_once() -> None:
         for volume, handle in handles:
             await volume.release(handle)
         assert await first.listxattr(ino) == []
+
+
+async def test_a_truncation_is_under_way_until_capabilities_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World().mount() as volume:
+        operations = Operations(volume, FakeDropper())  # type: ignore[arg-type]
+        ino = (await operations.mknod(ROOT_INO, b"f", FILE | 0o644, 0, USER)).st_ino
+        getxattr, cutting = volume.getxattr, []
+
+        async def watched(ino: int, name: bytes) -> bytes:
+            cutting.append(operations.mappable.cutting(ino))
+            return await getxattr(ino, name)
+
+        monkeypatch.setattr(volume, "getxattr", watched)
+        await operations.setattr(ino, pyfuse3.EntryAttributes(), fields("size"), None, USER)
+        assert cutting == [True]
