@@ -284,7 +284,7 @@ class Volume:
         await self._namespace.remove(Remove(parent, name, owners=owners))
 
     async def rmdir(self, parent: int, name: bytes, *, owners: tuple[int, ...] = (), meant: int = 0) -> None:
-        """Remove an empty directory. NOT_EMPTY, NOT_DIRECTORY."""
+        """Remove an empty directory. NOT_EMPTY, NOT_DIRECTORY. ``owners`` and ``meant`` as in metadata.api.Remove."""
         await self._namespace.remove(Remove(parent, name, directory=True, owners=owners, meant=meant))
 
     async def rename(

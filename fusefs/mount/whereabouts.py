@@ -2,7 +2,8 @@
 
 When a directory is removed or replaced, the kernel takes the one for dead that it has found under that name: it lists
 nothing and finds nothing there as long as anybody here holds it. Another mount may have given that one another name
-since, so such a change says which one it means.
+since, so such a change says which one it means, and ends with ESTALE where that has moved: then the kernel looks again.
+It does so only once. A second ESTALE would reach the program, so the second try is made whatever has moved.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from node.wire.errors import Code, FsError
 
 Name = tuple[int, bytes]
 
+REFUSED_MAX = 1024  # threads; those that find nothing when they look again do not come back
+
 
 class Whereabouts:
     """As in the kernel, a directory has one name at most."""
@@ -23,6 +26,7 @@ class Whereabouts:
     def __init__(self) -> None:
         self._inos: dict[Name, int] = {}
         self._names: dict[int, Name] = {}
+        self._refused: dict[int, Name] = {}  # by thread
 
     def told(self, parent: int, name: bytes, attr: Attr | None) -> None:
         """The kernel is told what a name means; None: nothing."""
@@ -39,13 +43,17 @@ class Whereabouts:
             self._put(old, other)
 
     @contextmanager
-    def removing(self, name: Name) -> Iterator[int]:
-        """Yields the directory that the kernel has under a name; 0: none. After ESTALE it looks again."""
+    def removing(self, name: Name, thread: int) -> Iterator[int]:
+        """Yields the directory that the kernel has under a name; 0: none, or this is the thread's second try."""
+        again = self._refused.pop(thread, None) == name
         try:
-            yield self._inos.get(name, 0)
+            yield 0 if again else self._inos.get(name, 0)
         except FsError as error:
-            if error.code is Code.STALE:
+            if error.code is Code.STALE and not again:
                 self._take(name)
+                self._refused[thread] = name
+                if len(self._refused) > REFUSED_MAX:
+                    del self._refused[next(iter(self._refused))]
             raise
 
     def forget(self, ino: int) -> None:

@@ -97,7 +97,7 @@ class NameHandlers(Handlers):
     @locked
     async def rmdir(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         self._changes(ctx, parent_inode)
-        with self.whereabouts.removing((parent_inode, name)) as meant:
+        with self.whereabouts.removing((parent_inode, name), ctx.pid) as meant:
             await self._as_user(ctx, partial(self.volume.rmdir, parent_inode, name, meant=meant), (parent_inode, name))
         self.whereabouts.told(parent_inode, name, None)
         self._show(ctx.pid, parent_inode)
@@ -160,7 +160,7 @@ class NameHandlers(Handlers):
         self.busy.enter(parent_inode_new)
         try:
             old, new = (parent_inode_old, name_old), (parent_inode_new, name_new)
-            with self.whereabouts.removing(new) as meant:  # with flags the kernel expects nothing to be replaced
+            with self.whereabouts.removing(new, ctx.pid) as meant:  # with flags nothing is to be replaced
                 change = partial(self.volume.rename, *old, *new, wanted, whiteout, meant=0 if wanted else meant)
                 await self._as_user(ctx, change, old, new)
             self.whereabouts.renamed(old, new, exchanged=bool(wanted & RENAME_EXCHANGE))

@@ -106,8 +106,8 @@ async def test_a_sticky_directory_keeps_what_the_kernel_has_not_seen(
 
 
 @pytest.mark.parametrize("call", ["rmdir", "rename"])
-@pytest.mark.parametrize("moved", [True, False], ids=["moved", "removed"])
-async def test_the_kernel_takes_no_directory_for_dead_that_has_only_moved(call: str, moved: bool) -> None:
+@pytest.mark.parametrize("moved", [0, 1, 2], ids=["removed", "moved", "moved twice"])
+async def test_the_kernel_takes_no_directory_for_dead_that_has_only_moved(call: str, moved: int) -> None:
     world = World()
     async with world.mount() as first, world.mount() as second:
         operations = Operations(second, FakeDropper())  # type: ignore[arg-type]
@@ -122,6 +122,9 @@ async def test_the_kernel_takes_no_directory_for_dead_that_has_only_moved(call: 
                 await getattr(operations, call)(*arguments)
             assert refused.value.errno == errno.ESTALE
             await operations.lookup(ROOT_INO, b"d", USER)  # as the kernel does then
+        if moved > 1:  # it would hand another ESTALE to the program
+            await first.rename(ROOT_INO, b"d", ROOT_INO, b"older")
+            await first.mkdir(ROOT_INO, b"d", 0o777, 0, 0)
         await getattr(operations, call)(*arguments)
     world.check()
 
