@@ -12,6 +12,7 @@ from typing import Optional
 
 import pytest
 import trio
+import trio.testing
 
 from node.host import diskreads
 from node.host.disk import SystemFile
@@ -129,7 +130,7 @@ async def test_a_reader_that_outlives_the_loop() -> None:
                 answers.append(await disk.read(pipe, [(3, 0)], TIMEOUT_S))  # type: ignore[arg-type]
 
             nursery.start_soon(read)
-            await trio.sleep(0.02)
+            await trio.testing.wait_all_tasks_blocked()
     assert answers == [None]
     os.write(pipe.writing, b"abc")
     os.close(pipe.reading)
