@@ -33,6 +33,8 @@ LONG = bool(os.environ.get("LONG"))
 SETTLED_S, SETTLE_TIMEOUT_S = 3.0, 90.0  # what is stored stays the same for so long, and what that may take
 AUDIT_AT_END = False  # clusters made from now on are audited when they are cleaned up
 
+_given_ports: set[int] = set()
+
 
 def seed(name: str) -> int:
     """Return the seed of this run, given by SEED or fresh, and print it so that a failure can be replayed."""
@@ -81,8 +83,10 @@ def profile(mount: Path) -> dict[str, Any]:
 
 
 def free_port() -> int:
-    """Return a loopback port that nobody uses, nor any outgoing connection will."""
-    return next(free_ports())
+    """Return a loopback port that nobody uses, nor any outgoing connection will; never the same one twice."""
+    port = next(port for port in free_ports() if port not in _given_ports)
+    _given_ports.add(port)
+    return port
 
 
 def wait_for(condition: Callable[[], Any], timeout_s: float, what: str) -> Any:
