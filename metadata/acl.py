@@ -123,3 +123,9 @@ def handed_down(default: bytes, mode: int) -> tuple[int, dict[bytes, bytes]]:
     if stat.S_ISDIR(mode):
         lists[DEFAULT] = default
     return mode & ~0o777 | bits_of(access), lists
+
+
+def check_owned(ino: int, uid: int, owner: int | None) -> None:
+    """PERMISSION where a change relies on an ``owner``, and the inode is of another ``uid``."""
+    if owner is not None and owner != uid:
+        raise FsError(Code.PERMISSION, f"inode {ino} belongs to another user")

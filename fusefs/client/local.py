@@ -210,7 +210,7 @@ class Local:
         record = self.owned(op.ino)
         if record is None or record.attr is None:
             return None
-        _check_owned(record.attr, op.owner)
+        acl.check_owned(op.ino, record.attr.uid, op.owner)
         if op == api.SetAttr(op.ino):
             return api.AttrResult(record.attr)
         attr, now = record.attr, self._now_ns()
@@ -273,7 +273,7 @@ class Local:
         record = self.owned(op.ino)
         if record is None or record.attr is None or not _plain_xattr(op.name) or len(op.value) > XATTR_BYTES_MAX:
             return None
-        _check_owned(record.attr, op.owner)
+        acl.check_owned(op.ino, record.attr.uid, op.owner)
         if op.name in acl.FLAGS:
             return None if op.flags else self._set_acl(op, record, record.attr)
         if op.flags not in (0, api.XATTR_CREATE, api.XATTR_REPLACE) or not _has_room(record):
@@ -298,7 +298,7 @@ class Local:
         record = self.owned(op.ino)
         if record is None or record.attr is None or record.xattrs.get(op.name) is None:
             return None
-        _check_owned(record.attr, op.owner)
+        acl.check_owned(op.ino, record.attr.uid, op.owner)
         return self._put_xattr(op, record, None)
 
     def _put_xattr(self, op: api.SetXattr | api.RemoveXattr, record: Record, value: Optional[bytes]) -> api.AttrResult:
@@ -525,11 +525,6 @@ def _check_replaced(op: api.Rename, is_directory: bool, victim: Attr) -> None:
 def _check_sticky(parent: Record, attr: Attr, owners: tuple[int, ...]) -> None:
     assert parent.attr is not None
     if owners and parent.attr.mode & stat.S_ISVTX and parent.attr.uid not in owners and attr.uid not in owners:
-        raise FsError(Code.PERMISSION, f"inode {attr.ino} belongs to another user")
-
-
-def _check_owned(attr: Attr, owner: Optional[int]) -> None:
-    if owner is not None and owner != attr.uid:
         raise FsError(Code.PERMISSION, f"inode {attr.ino} belongs to another user")
 
 

@@ -27,7 +27,7 @@ class Attributes:
 
     def set_attr(self, op: SetAttr, turn: Turn) -> AttrResult:
         inode = self._inodes.load(op.ino)
-        _check_owned(inode, op.owner)
+        acl.check_owned(op.ino, inode.uid, op.owner)
         self._check(op)
         if op.size is not None:
             wanted = turn.time_ns if op.mtime_ns is None else _time(op.mtime_ns, turn)
@@ -77,7 +77,7 @@ class Attributes:
 
     def set_xattr(self, op: SetXattr, turn: Turn) -> AttrResult:
         inode = self._inodes.load(op.ino)
-        _check_owned(inode, op.owner)
+        acl.check_owned(op.ino, inode.uid, op.owner)
         _check_xattr_name(op.name)
         if len(op.value) > XATTR_VALUE_BYTES_MAX:
             raise FsError(Code.TOO_BIG, f"a value of {len(op.value)} bytes")
@@ -119,7 +119,7 @@ class Attributes:
 
     def remove_xattr(self, op: RemoveXattr, turn: Turn) -> AttrResult:
         inode = self._inodes.load(op.ino)
-        _check_owned(inode, op.owner)
+        acl.check_owned(op.ino, inode.uid, op.owner)
         _check_xattr_name(op.name)
         self._drop_xattr(inode, op.name, turn)
         return AttrResult(attr_of(inode))
@@ -172,11 +172,6 @@ class Attributes:
 
 def _time(asked_ns: int, turn: Turn) -> int:
     return turn.time_ns if asked_ns == TIME_NOW else clamp_time(asked_ns)
-
-
-def _check_owned(inode: Inode, owner: int | None) -> None:
-    if owner is not None and owner != inode.uid:
-        raise FsError(Code.PERMISSION, f"inode {inode.ino} belongs to another user")
 
 
 def _check_xattr_name(name: bytes) -> None:
