@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from fusefs.client.fileio import CAPABILITY
+from node.wire.limits import MIB
 from tests.harness import Cluster
 
-MIB = 1 << 20
-CAPABILITY = "security.capability"
 CAPABLE = struct.pack("<5I", 0x02000001, 1 << 13, 0, 0, 0)  # cap_net_raw, as in linux/capability.h
 WHOLE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import stat
-import struct
 
 import msgspec
 import pytest
 
 from fusefs.client import cloning
 from fusefs.client.volume import Volume
-from metadata import api
+from metadata import acl, api
 from node.wire.errors import Code, FsError
 from node.wire.limits import BODY_BYTES_MAX, KIB
 from node.wire.types import ROOT_INO
@@ -172,14 +171,15 @@ async def test_a_user_makes_nothing_that_belongs_to_others() -> None:
 
 
 async def test_a_clone_has_the_lists_of_its_original_and_no_others() -> None:
-    entries = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 7, 1000, 4, 0, -1, 16, 7, -1, 32, 0, -1)  # u:1000:rwx
+    perms = {acl.USER_OBJ: 7, acl.USER: 7, acl.GROUP_OBJ: 0, acl.MASK: 7, acl.OTHER: 0}
+    entries = acl.encode([acl.Entry(tag, perm, 1000 if tag == acl.USER else 0) for tag, perm in perms.items()])
     world = World()
     async with world.mount() as volume:
         top = (await volume.mkdir(ROOT_INO, b"top", 0o755, 5, 6)).ino
         below = (await volume.mkdir(top, b"below", 0o755, 5, 6)).ino
         await write(volume, below, b"older than the list", (0, b"data"))
         for ino in (ROOT_INO, below):
-            await volume.setxattr(ino, api.acl.DEFAULT, entries)
+            await volume.setxattr(ino, acl.DEFAULT, entries)
         await write(volume, below, b"newer", (0, b"data"))
         cloned = await volume.clone(top, ROOT_INO, b"copy")
         assert await tree_of(volume, cloned.ino) == await tree_of(volume, top)
