@@ -1,8 +1,8 @@
 """For how long a member has seen the present epoch of garbage collection, over all its processes.
 
 Writers need an epoch to last: a commit is refused where two have begun since its touch. So only time counts that this
-member has measured itself while the epoch was this one, never a wall clock, and never while it was down. Whatever goes
-wrong with the file in which the count is kept makes an epoch longer, so it is not synced.
+member has measured itself while the epoch was this one, never a wall clock, and never while it was down. A count that
+is lost or damaged makes an epoch longer, so its file is not synced.
 """
 
 from __future__ import annotations
