@@ -18,17 +18,20 @@ def is_member(thread: int, gid: int, *, unknown: bool = True) -> bool:
     return str(gid) in found["Groups"].split() or str(gid) == found["Gid"].split()[-1]  # the last is for files
 
 
-def may_override(thread: int, uid: int, owner: int, group: int | None = None) -> bool:
-    """Whether the kernel may have had a reason to let a thread that asks as ``uid`` do more to a file of ``owner``
-    than that user may: a capability, or a user namespace that has the owner, and the ``group`` where that counts. So
-    it is too where the thread is not known, or is not that user itself, as below an overlayfs."""
+def may_override(thread: int, owner: int, group: int | None = None) -> bool:
+    """Whether the kernel may have had a reason to let a thread do more to a file of ``owner`` than the user may
+    as whom it asks: a capability, or a user namespace that has the owner, and the ``group`` where that counts. So it is
+    too where the thread is not known.
+
+    Below an overlayfs it asks as who has mounted that, and may be the owner itself. Being somebody else is no reason:
+    any user can mount one for the further users of his namespace."""
     try:
         found = status_fields(thread)
         its, ours = (Path(f"/proc/{who}/uid_map").read_text() for who in (thread, "self"))
         groups = Path(f"/proc/{thread}/gid_map").read_text()
     except OSError:
         return True
-    if found["Uid"].split()[-1] != str(uid):
+    if group is None and found["Uid"].split()[-1] == str(owner):
         return True
     if its == ours:
         return bool(int(found["CapEff"], 16) & OVERRIDING)

@@ -53,11 +53,41 @@ def test_a_user_with_the_capability_changes_what_is_not_his(fd: int, work: Path)
     assert os.fstat(fd).st_mode & 0o7777 == 0o640
 
 
-def test_a_user_namespace_gives_no_right_to_a_group_that_it_has_not(fd: int, work: Path, other: Path) -> None:
-    inside = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups", "unshare", "--map-root-user")
+def user_namespace(work: Path) -> tuple[str, ...]:
+    """How the user runs a command in a namespace of his own."""
+    inside = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups", "unshare", "--user")
     if subprocess.run([*inside, "true"], cwd=work, check=False).returncode:
         pytest.skip("users cannot make namespaces")
+    return inside
+
+
+def test_a_user_namespace_gives_no_right_to_a_group_that_it_has_not(fd: int, work: Path, other: Path) -> None:
+    inside = (*user_namespace(work), "--map-root-user")
     os.chown(other / "f", -1, 0)
     # By the descriptor, and without the look that chmod(1) takes first
     subprocess.run([*inside, "perl", "-e", "chmod 02755, *STDIN or die"], stdin=fd, cwd=work, check=True)
     assert (other / "f").stat().st_mode & 0o7777 == 0o755
+
+
+def test_an_overlayfs_of_his_own_gives_no_right_to_what_was_given_away(work: Path, other: Path) -> None:
+    """Below it the kernel asks as who has mounted it, also for the further users that a rootless container has."""
+    inside = user_namespace(work)
+    for name in ("lower", "upper", "scratch", "merged"):
+        (work / name).mkdir()
+        os.chown(work / name, USER, USER)
+    script = """
+        mount --no-canonicalize -t overlay -o userxattr,lowerdir=lower,upperdir=upper,workdir=scratch overlay merged
+        touch merged/f; chown 1:1 merged/f
+        exec setpriv --reuid=1 --regid=1 --clear-groups perl -e '
+            $| = 1; open F, "<merged/f" or die; print chmod(oct, *F) ? "done\\n" : "$!\\n" while <STDIN>'
+    """
+    command = [*inside, "--mount", "sh", "-c", 'echo; read mapped; exec sh -ec "$0"', script]
+    with subprocess.Popen(command, cwd=work, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as container:
+        container.stdout.readline()
+        for table in ("uid_map", "gid_map"):
+            Path(f"/proc/{container.pid}/{table}").write_text(f"0 {USER} 1\n1 100000 65536\n")
+        print("mapped\n700", file=container.stdin, flush=True)
+        assert container.stdout.readline() == "done\n"
+        os.chown(other / "upper/f", 0, 0)
+        assert container.communicate("4755\n")[0] == "Operation not permitted\n"
+    assert (other / "upper/f").stat().st_mode & 0o7777 == 0o700

@@ -142,7 +142,7 @@ class AttributeHandlers(Handlers):
         attr = await self.volume.getattr(inode)
         differs = 0 if mode is None else mode ^ stat.S_IMODE(attr.mode)
         strips = differs and not differs & ~(attr.mode & SETID)  # a kernel that does it itself asks as the writer
-        if not strips and not may_override(ctx.pid, ctx.uid, attr.uid):
+        if not strips and not may_override(ctx.pid, attr.uid):
             raise FsError(Code.PERMISSION, f"inode {inode} belongs to another user")
         return await change(owner=attr.uid)
 
@@ -151,7 +151,7 @@ class AttributeHandlers(Handlers):
         if mode & stat.S_ISGID and ctx.uid:
             attr = await self.volume.getattr(inode)
             member = attr.gid == ctx.gid or is_member(ctx.pid, attr.gid)
-            if not member and not may_override(ctx.pid, ctx.uid, attr.uid, attr.gid):
+            if not member and not may_override(ctx.pid, attr.uid, attr.gid):
                 return mode & ~stat.S_ISGID
         return mode
 

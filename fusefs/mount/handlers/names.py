@@ -122,7 +122,7 @@ class NameHandlers(Handlers):
             except FsError as error:
                 if error.code not in (Code.NOT_FOUND, Code.STALE):
                     raise
-        others = [owner for owner in owners - {ctx.uid} if may_override(ctx.pid, ctx.uid, owner)]
+        others = [owner for owner in owners - {ctx.uid} if may_override(ctx.pid, owner)]
         await change(owners=(ctx.uid, *others))
 
     @locked
