@@ -15,10 +15,10 @@ from fusefs.cli.layout import MEMBER_PREFIX, Layout, config_path_of, layout_of
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Output
 from fusefs.cli.query import Answers, ask_all, change_members
-from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, relative, stop
+from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, relative, stop
 from fusefs.cli.rows import member_rows
 from metadata.api import ChangeMembers
-from node.host.cluster import ClusterConfig, Member, load_cluster, save_cluster, split_address
+from node.host.cluster import ClusterConfig, Member, load_cluster, save_cluster
 from node.host.exitcodes import Exit, UsageError
 from node.host.keys import create_keys, key_path, load_keys
 from node.host.paths import ipc_address
@@ -167,19 +167,19 @@ def _place(layout: Layout, config: ClusterConfig, name: str, address: str | None
         return Member(id=1, name=name, address=endpoints[0], peer_address=endpoints[1])
     if not address:
         raise UsageError("--address HOST:PORT is needed: where the new member will serve")
-    for given in (address, peer_address):
-        try:
-            split_address(given) if given else None
-        except ValueError as error:
-            raise UsageError(f"--address: {error}") from None
-    taken = [entry.address.removeprefix("tcp://") for entry in config.processes if entry.name != name]
+    taken = listeners(entry for entry in config.processes if entry.name != name)
+    check_address("--address", address, taken)
+    if peer_address == address:
+        raise UsageError(f"--peer-address {peer_address}: a member needs another port for its peers than for clients")
+    peer_address = peer_address or peer_of(address, taken)
+    check_address("--peer-address", peer_address, taken)
     path = key_path(layout.config_path, name)
     keys = load_keys(path) if path.exists() else create_keys(path)
     return Member(
         id=1,
         name=name,
         address=f"tcp://{address}",
-        peer_address=f"tcp://{peer_address or peer_of(address, taken)}",
+        peer_address=f"tcp://{peer_address}",
         public_key=keys.public.decode(),
     )
 

@@ -14,10 +14,10 @@ from fusefs.cli.layout import SERVER_PREFIX, Layout, config_path_of, layout_of
 from fusefs.cli.leading import asking_leader
 from fusefs.cli.options import as_size, client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Failure, Output, missing_copies
-from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, relative, stop
+from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, relative, stop
 from fusefs.cli.watching import CALL_TIMEOUT_S, Step, stuck_text, watch
 from metadata.api import ChangeServer, GetHealing, HealingReply, ServerHealing
-from node.host.cluster import ChunkServer, ClusterConfig, load_cluster, save_cluster, split_address
+from node.host.cluster import ChunkServer, ClusterConfig, load_cluster, save_cluster
 from node.host.exitcodes import UsageError
 from node.host.keys import create_keys, key_path, load_keys
 from node.host.paths import ipc_address
@@ -237,10 +237,7 @@ def _place(layout: Layout, config: ClusterConfig, name: str, address: str | None
         return ChunkServer(name=name, address=ipc_address(layout.directory, name))
     if not address:
         raise UsageError("--address HOST:PORT is needed: where the new chunk server will serve")
-    try:
-        split_address(address)
-    except ValueError as error:
-        raise UsageError(f"--address: {error}") from None
+    check_address("--address", address, listeners(config.members))  # it may take the place of a dead chunk server
     path = key_path(layout.config_path, name)
     keys = load_keys(path) if path.exists() else create_keys(path)
     return ChunkServer(name=name, address=f"tcp://{address}", public_key=keys.public.decode())

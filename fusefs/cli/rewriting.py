@@ -4,17 +4,39 @@ what commands that change it do to processes."""
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
 from fusefs.cli.layout import Layout
 from fusefs.cli.output import Failure
 from fusefs.cli.processes import Ending
-from node.host.cluster import ClusterConfig
+from node.host.cluster import ChunkServer, ClusterConfig, Member, split_address
+from node.host.exitcodes import UsageError
+from node.wire.errors import Code, FsError
 from node.wire.limits import STOP_FLUSH_S
 
 NAME_CHARACTERS = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.")
 NAME_LENGTH_MAX = 60
+
+
+def listeners(processes: Iterable[Member | ChunkServer]) -> dict[str, str]:
+    """The names of these by each HOST:PORT where they listen."""
+    return {
+        address.removeprefix("tcp://"): entry.name
+        for entry in processes
+        for address in ((entry.address, entry.peer_address) if isinstance(entry, Member) else (entry.address,))
+    }
+
+
+def check_address(flag: str, address: str, taken: Mapping[str, str]) -> None:
+    """Raise UsageError where what a flag gives is not HOST:PORT, and EXISTS where it is among these ``listeners``."""
+    try:
+        split_address(address)
+    except ValueError as error:
+        raise UsageError(f"{flag}: {error}") from None
+    if address in taken:
+        raise FsError(Code.EXISTS, f"{flag} {address}: {taken[address]} listens there")
 
 
 def relative(layout: Layout, config: ClusterConfig) -> ClusterConfig:

@@ -1,0 +1,47 @@
+"""Where a process that is added to a cluster may listen."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from fusefs.cli.create import Flags, create_cluster
+from fusefs.cli.layout import layout_of
+from fusefs.cli.main import main
+from node.host.cluster import load_cluster
+from node.host.exitcodes import Exit
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Path:
+    addresses = {"metadata-1": "localhost:7000", "metadata-1-peer": "localhost:8001", "storage-1": "localhost:7100"}
+    create_cluster(layout_of(tmp_path / "d"), Flags(addresses=addresses))
+    return tmp_path / "d"
+
+
+@pytest.mark.parametrize(
+    ("kind", "ports", "code", "line"),
+    [
+        ("member", (7002, 7002), Exit.USAGE, "another port for its peers"),
+        ("member", (7002, 0), Exit.USAGE, "--peer-address: 'localhost:0' is not HOST:PORT"),
+        ("member", (7100,), Exit.FAILED, "--address localhost:7100: storage-1 listens there"),
+        ("member", (8001,), Exit.FAILED, "--address localhost:8001: metadata-1 listens there"),
+        ("member", (7002, 7000), Exit.FAILED, "--peer-address localhost:7000: metadata-1 listens there"),
+        ("server", (8001,), Exit.FAILED, "--address localhost:8001: metadata-1 listens there"),
+    ],
+)
+def test_where_it_could_not_start_nothing_is_made(
+    kind: str, ports: tuple[int, ...], code: Exit, line: str, cluster: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    name = "metadata-2" if kind == "member" else "storage-2"
+    flags = [f"{flag}=localhost:{port}" for flag, port in zip(("--address", "--peer-address"), ports)]
+    assert main([kind, "add", str(cluster), name, *flags]) == code
+    assert line in capsys.readouterr().err
+    assert name not in (cluster / "cluster.toml").read_text() and not list(cluster.glob(f"keys/{name}*"))
+
+
+def test_the_port_for_peers_that_is_chosen_is_no_other_members(cluster: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fusefs.cli.cmd_member._ask", lambda *_: 2)
+    assert main(["member", "add", str(cluster), "metadata-2", "--address", "localhost:7001"]) == Exit.OK
+    assert load_cluster(cluster / "cluster.toml").member(2).peer_address == "tcp://localhost:8002"
