@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import itertools
 import os
+import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Optional
+
+import trio
 
 from node.host.identity import STATE, stat_fields
 
@@ -19,6 +22,23 @@ ARRIVAL_S = 0.002  # for a reply to reach who asked, at least
 LOOK_S = 0.001
 LOOKS_MAX = 50
 THREADS_MAX = 64  # that are looked at in case they wait for something; each takes some 30 us
+
+
+class Replies:
+    """Those of the loop in which this is made. A handler's reply is sent before anything else runs there; but the loop
+    may lose its CPU in between, and who has asked sleeps meanwhile as if he had looked at it."""
+
+    def __init__(self) -> None:
+        self._loop = trio.lowlevel.current_trio_token()
+        self._thread = threading.get_ident()
+
+    def wait_sent(self, timeout_s: float) -> None:
+        """Return when those are sent for which nothing is awaited any more, or the time is over. From any thread."""
+        if threading.get_ident() != self._thread:
+            turned = threading.Event()
+            with suppress(trio.RunFinishedError):
+                self._loop.run_sync_soon(turned.set)
+                turned.wait(timeout_s)
 
 
 def run_ns(thread: int) -> Optional[int]:

@@ -8,7 +8,7 @@ pages, it asks for again page by page when somebody needs them, and the second a
 Nothing must cross that one, so the two exclude each other. A short answer waits for invalidations that are under way to
 have had their effect. An invalidation waits for the second question, and then for the thread that asked: the kernel
 looks at the answer only when that runs again, which on a busy machine takes milliseconds. None of these waits is longer
-than some 50 ms.
+than some 50 ms, but that for our own loop to send the answer: ``QUEUE_S``.
 
 Should the kernel ask for a page without having read it in advance, the program gets EINTR, and most then read again
 by themselves.
@@ -40,6 +40,7 @@ class Crossings:
         self._clock_s = clock_s
         self.idle_s: Callable[[], float] = float  # when no request was there for us last, by the same clock
         self.idle: Callable[[], bool] = bool  # whether none is there now
+        self.wait_sent: Callable[[float], None] = lambda timeout_s: None  # ``Replies.wait_sent``
         self._idle_s = 0.0  # when that was so last
         self._lock = threading.Lock()
         self._invalidated: OrderedDict[int, float] = OrderedDict()  # inode -> when it was last
@@ -106,7 +107,8 @@ class Crossings:
             if in_thread:
                 self._awaited.pop(ino, None)
         if given:
-            time.sleep(max(0.0, max(given.values()) + ARRIVAL_S - self._clock_s()))  # it may not even be sent yet
+            self.wait_sent(QUEUE_S)
+            time.sleep(max(0.0, max(given.values()) + ARRIVAL_S - self._clock_s()))  # for those that cannot be seen
             for pause_s in pauses(given):
                 time.sleep(pause_s)
             since_s = self._clock_s() - QUEUE_S

@@ -25,6 +25,7 @@ from fusefs.client.connect import open_volume
 from fusefs.client.options import ClientOptions, Cluster, Peer
 from fusefs.client.volume import Volume
 from fusefs.mount import table, utab
+from fusefs.mount.arrival import Replies
 from fusefs.mount.caching import KernelCache
 from fusefs.mount.calls import KernelCalls
 from fusefs.mount.entries import KernelNames
@@ -194,6 +195,7 @@ class _Kernel:
         self._volume = volume
         self._plan = plan
         self._crossings = Crossings()
+        self._crossings.wait_sent = Replies().wait_sent
         self._calls = KernelCalls()
         self._dropper = PageDropper(self._crossings, self._calls)
         self._operations = Operations(volume, self._dropper, self._crossings)

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from fusefs.mount import crossing
-from fusefs.mount.arrival import LOOK_S, LOOKS_MAX
+from fusefs.mount.arrival import LOOK_S, LOOKS_MAX, Replies
 from fusefs.mount.crossing import AGAIN_S, QUEUE_S, Crossings
 from fusefs.mount.kernel import KernelView
 from tests.unit.mount.attrs import attr
@@ -180,6 +180,29 @@ def test_an_invalidation_waits_until_a_short_answer_has_been_looked_at(
     clock.now_s += 2 * QUEUE_S
     with crossings.invalidating(5):
         assert awaited == [77]
+
+
+@pytest.mark.parametrize("in_thread", [True, False])
+async def test_an_invalidation_waits_until_a_short_answer_is_sent(
+    in_thread: bool, crossings: Crossings, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The loop has decided on it, and loses its CPU. Who has asked sleeps, as he does when he has looked at it."""
+    monkeypatch.setattr(crossing, "QUEUE_S", 600.0)
+    crossings.wait_sent, told = Replies().wait_sent, threading.Event()
+
+    def invalidate() -> None:
+        with crossings.invalidating(5, in_thread=in_thread):
+            told.set()
+
+    assert not crossings.refuses(5, 0, 4096, clock())
+    caller = threading.Thread(target=invalidate)
+    caller.start()
+    overtaken = told.wait(0.1)
+    await trio.to_thread.run_sync(caller.join)
+    assert told.is_set() and not overtaken
+    assert not crossings.refuses(6, 0, 4096, clock())
+    with crossings.invalidating(6):  # the loop does not wait for itself
+        pass
 
 
 def test_an_invalidation_waits_for_what_was_refused_to_come_again(
