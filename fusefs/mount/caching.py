@@ -22,11 +22,11 @@ long, they stay in doubt (``KernelView.doubt``), and go before anybody is told o
 new size first, and who reads meanwhile would see zeros behind the old end.
 
 Void means also that who had asked goes on with the attributes that were there before. So those that were sent a moment
-ago are given time to arrive before they are recalled, and those whose time is over are not recalled at all. A reader
-does not depend on that. Of a longer file the kernel is told before he is answered (``Notifier.extend``); what he
-reads in a shorter one, and ends before the file that he sees does, is refused once (``fusefs.mount.crossing``). Both
-cost time, so what was recalled lately is opened for direct I/O (``contended``), which asks us for bytes and size
-together.
+ago are given time to arrive before they are recalled, and those whose time is over, with the margin, are not recalled
+at all: the kernel counts it in ticks, and from when the thread that asked runs again. A reader does not depend on that.
+Of a longer file the kernel is told before he is answered (``Notifier.extend``); what he reads in a shorter one, and
+ends before the file that he sees does, is refused once (``fusefs.mount.crossing``). Both cost time, so what was
+recalled lately is opened for direct I/O (``contended``), which asks us for bytes and size together.
 
 A directory's own attributes the kernel forgets with each change by name, and asks for them before the next one, because
 it checks permissions. They are answered by the extension, where a lease says that they are true (``show``); and so is,
@@ -97,7 +97,7 @@ class Shown(Protocol):
 
 
 class _Told(Struct, frozen=True, gc=False):
-    """When the kernel was sent attributes, and until when it believes them. ``thread``: the only one that was
+    """When the kernel was sent attributes, and until when it may believe them. ``thread``: the only one that was
     answered so since the last change; 0: not known."""
 
     at_s: float
@@ -150,9 +150,11 @@ class KernelCache:
         if left_s <= 0 or self._wanted(attr.ino, now_s):
             left_s = 0.0
         older = self._attrs.pop(attr.ino, None)
-        if older is not None and older.thread != thread:
-            thread = 0
-        self._attrs[attr.ino] = _Told(now_s, now_s + left_s + ARRIVAL_S if left_s else now_s, thread)
+        until_s = now_s + left_s + MARGIN_S if left_s else now_s
+        if older is not None:
+            until_s = max(until_s, older.until_s)  # the kernel may take no notice of this answer, or not yet
+            thread = thread if thread == older.thread else 0
+        self._attrs[attr.ino] = _Told(now_s, until_s, thread)
         if now_s >= self._tidy_at_s:
             self._tidy(now_s)
         return left_s
@@ -189,13 +191,13 @@ class KernelCache:
         now_s, older = self._clock_s(), self._attrs.get(ino)
         if self._wanted(ino, now_s):
             return
-        if older is None or older.until_s < now_s + SHOWN_S:
+        if older is None or older.until_s - MARGIN_S < now_s + SHOWN_S:
             left_s = self._leased.attr_left_s(attr) - MARGIN_S
             if left_s <= 0:
                 return
             self._attrs.pop(ino, None)  # what may be told must be known, or it would not be taken back
-            older = self._attrs[ino] = replace(older or _Told(0.0, 0.0, thread), until_s=now_s + left_s + ARRIVAL_S)
-        shown.show(attr, IO_BYTES, older.until_s - ARRIVAL_S - now_s, names)
+            older = self._attrs[ino] = replace(older or _Told(0.0, 0.0, thread), until_s=now_s + left_s + MARGIN_S)
+        shown.show(attr, IO_BYTES, older.until_s - MARGIN_S - now_s, names)
 
     def changed(self, inos: Iterable[int]) -> None:
         """These were changed from here: they are told anew."""

@@ -137,6 +137,19 @@ async def test_only_what_is_believed_is_recalled(leased: Leased, kernel: Kernel,
     assert kernel.forgot == [5], "what the kernel does not believe any more is not recalled"
 
 
+@pytest.mark.parametrize("told_again", [False, True])
+async def test_what_is_only_just_over_is_recalled(
+    told_again: bool, leased: Leased, kernel: Kernel, autojump_clock: object
+) -> None:
+    """The kernel rounds up to its ticks, and begins to count when the thread that asked has its turn."""
+    cache, _ = made(leased)
+    leased.now_s = cache.attr_s(attr_of(5)) + 0.02
+    if told_again:
+        assert not cache.attr_s(attr_of(5))
+    await cache.forget([5])
+    assert kernel.forgot == [5]
+
+
 async def test_an_inode_on_its_way_is_recalled_until_it_is_known(
     leased: Leased, kernel: Kernel, autojump_clock: object
 ) -> None:
