@@ -28,6 +28,10 @@ Of a longer file the kernel is told before he is answered (``Notifier.extend``);
 ends before the file that he sees does, is refused once (``fusefs.mount.crossing``). Both cost time, so what was
 recalled lately is opened for direct I/O (``contended``), which asks us for bytes and size together.
 
+Access control lists have no time-out. The kernel forgets them with a recall, and before it asks for attributes; but not
+when those come with a name that is new to it. So where lists may have changed while nothing was believed, and so
+nothing recalled, attributes get no time until it has asked for them by themselves.
+
 A directory's own attributes the kernel forgets with each change by name, and asks for them before the next one, because
 it checks permissions. They are answered by the extension, where a lease says that they are true (``show``); and so is,
 where all names are known, that the one which is about to be made is not there. The kernel does not keep that.
@@ -147,9 +151,9 @@ class KernelCache:
         """How long the kernel may believe attributes that are sent to it now, before anything else is awaited."""
         left_s = self._leased.attr_left_s(attr) - MARGIN_S
         now_s = self._clock_s()
-        if left_s <= 0 or self._wanted(attr.ino, now_s):
-            left_s = 0.0
         older = self._attrs.pop(attr.ino, None)
+        if left_s <= 0 or self._wanted(attr.ino, now_s) or self._acls_lag(attr, older, now_s):
+            left_s = 0.0
         until_s = now_s + left_s + MARGIN_S if left_s else now_s
         if older is not None:
             until_s = max(until_s, older.until_s)  # the kernel may take no notice of this answer, or not yet
@@ -158,6 +162,14 @@ class KernelCache:
         if now_s >= self._tidy_at_s:
             self._tidy(now_s)
         return left_s
+
+    def _acls_lag(self, attr: Attr, older: _Told | None, now_s: float) -> bool:
+        """Whether the kernel may have lists that others have changed since."""
+        lag = self._view.acls_lag(attr)
+        if lag and older is not None and older.until_s > now_s:  # nothing was recalled: the changes are its own
+            self._view.acls_hold(attr)
+            return False
+        return lag
 
     def _tidy(self, now_s: float) -> None:
         """Let go of the oldest of what was told, as far as it is over; the newest is not."""
@@ -193,7 +205,7 @@ class KernelCache:
             return
         if older is None or older.until_s - MARGIN_S < now_s + SHOWN_S:
             left_s = self._leased.attr_left_s(attr) - MARGIN_S
-            if left_s <= 0:
+            if left_s <= 0 or self._acls_lag(attr, older, now_s):
                 return
             self._attrs.pop(ino, None)  # what may be told must be known, or it would not be taken back
             older = self._attrs[ino] = replace(older or _Told(0.0, 0.0, thread), until_s=now_s + left_s + MARGIN_S)

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from fusefs.mount.arrival import LOOK_S, LOOKS_MAX
 from fusefs.mount.crossing import Crossings
 from fusefs.mount.sizes import Sizes
-from metadata.api import Attr
+from metadata.api import ATTR_ACCESS_ACL, ATTR_DEFAULT_ACL, Attr
 from node.wire.types import ROOT_INO
 
 MARGIN_S = 0.5  # between the end of what the kernel believes and the end of our leases
@@ -28,6 +28,7 @@ class _Known(Sizes):
     pages: int = 0
     mtime_ns: int = 0  # told last; with size all that the kernel compares to drop pages by itself
     access: int = 0  # stands for the mode and the owners that it was told when it asked for attributes alone
+    acls: int = 0  # stands for the access control lists that it may have, at oldest; -1: for none that are known
     doubted: bool = False
     stale: int = 0
     opened: bool = False
@@ -38,6 +39,10 @@ class _Known(Sizes):
 
 def _access(attr: Attr) -> int:
     return hash((attr.mode, attr.uid, attr.gid))
+
+
+def _acls(attr: Attr) -> int:
+    return attr.version if attr.flags & (ATTR_ACCESS_ACL | ATTR_DEFAULT_ACL) else 0
 
 
 def _notices(known: _Known, attr: Attr) -> bool:
@@ -57,6 +62,7 @@ class KernelView:
         self._inodes: dict[int, _Known] = {}
         self._crossings = crossings or Crossings()
         self._findings = itertools.count(1)
+        self.acls_told = 0  # answers so far about access control lists
 
     def __len__(self) -> int:
         return len(self._inodes)
@@ -75,7 +81,7 @@ class KernelView:
             size = attr.size
             self._inodes[attr.ino] = _Known(
                 count=1, version=attr.data_version, mtime_ns=attr.mtime_ns, size=size, least=size, shown=size,
-                access=_access(attr),
+                access=_access(attr), acls=_acls(attr),
             )  # fmt: skip
             return False
         known.count += 1
@@ -243,6 +249,24 @@ class KernelView:
             return False
         same = known.version == attr.data_version and known.access == _access(attr)
         return same and known.shown <= attr.size <= known.least
+
+    def acl_told(self, ino: int, *, found: bool) -> None:
+        """It is told an access control list, or that there is none. It keeps that without a time-out."""
+        self.acls_told += 1
+        known = self._inodes.get(ino)
+        if known is not None and found and not known.acls:
+            known.acls = -1
+
+    def acls_hold(self, attr: Attr) -> None:
+        """It has no lists that are older than these attributes."""
+        known = self._inodes.get(attr.ino)
+        if known is not None:
+            known.acls = _acls(attr)
+
+    def acls_lag(self, attr: Attr) -> bool:
+        """Whether it may have."""
+        known = self._inodes.get(attr.ino)
+        return known is not None and known.acls != _acls(attr)
 
     def untouched(self, ino: int) -> tuple[int, int] | None:
         """Data version and size that the kernel was told of a file that it never opened since it knows it: so it has no

@@ -6,12 +6,15 @@ import os
 import random
 import shutil
 import subprocess
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from fusefs.mount.caching import WANTED_S
+from node.wire.limits import SESSION_LEASE_S
 from tests.harness import LONG, run, seed
 
 USERS = (0, 4001, 4002)
@@ -156,6 +159,30 @@ def test_a_list_changed_on_one_mount_is_obeyed_on_the_other(work: Path, second_m
         assert as_user(4001, 5001, (), other.parent, read) == "'secret'"
         assert as_user(4002, 5001, (), other.parent, read) == "Permission denied"
         assert setfacl(file, "-x", "u:4001") == "ok"
+
+
+def test_a_list_that_has_changed_after_a_long_pause_counts_under_a_new_name(work: Path, other: Path) -> None:
+    """The kernel's attributes have timed out by then, but not its lists."""
+
+    def read(path: Path) -> str:
+        return as_user(4001, 5001, (), work, lambda top: (top / path.relative_to(other)).read_text())
+
+    changes = {"taken": ("-x", "u:4001"), "all taken": ("-b",), "first": ("-m", "u:4001:-")}
+    paths = [other / f"{way}-{what}" / what for way in ("renamed", "linked", "listed") for what in changes]
+    for path in paths:
+        path.parent.mkdir()
+        path.write_text("secret")
+        if path.name != "first":
+            assert setfacl(path, "-m", "u:4001:r,u:4002:r,o::-") == "ok"
+    time.sleep(WANTED_S)
+    assert {read(path) for path in paths} == {"'secret'"}
+    time.sleep(SESSION_LEASE_S)
+    for path in paths:
+        assert setfacl(path, *changes[path.name]) == "ok"
+        (os.link if path.match("linked-*/*") else os.rename)(path, path.with_name("new"))
+    time.sleep(WANTED_S)
+    assert len(list(work.glob("listed-*/*"))) == len(changes)
+    assert [path.parent.name for path in paths if read(path.with_name("new")) != "Permission denied"] == []
 
 
 def test_who_owns_a_file_counts_on_the_other_mount_at_once(work: Path, second_mount: Path) -> None:

@@ -33,7 +33,7 @@ class AttributeHandlers(Handlers):
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         of_reader, asked_s = self.of_reader(), self._crossings.asked_s()  # before anything is awaited
         self._heard(ctx)
-        cache = self.cache
+        cache, acls_told = self.cache, self.kernel.acls_told
         for _ in range(ASKED_MAX):
             attr = await self.volume.getattr(inode)
             if cache is None:
@@ -65,6 +65,8 @@ class AttributeHandlers(Handlers):
             if await self._lengthening.extend(attr, sizes, cuts, self.extend, self.forget_pages):
                 break
         self._shortens(attr, ctx.pid)
+        if acls_told == self.kernel.acls_told:  # it has forgotten them before it asked
+            self.kernel.acls_hold(attr)
         attr_s = 0.0 if cache is None else cache.attr_s(attr, ctx.pid)
         sizes.lags = not attr_s
         return entry_of(attr, attr_s)
@@ -198,12 +200,17 @@ class AttributeHandlers(Handlers):
     async def getxattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> bytes:
         self._heard(ctx)
         check_xattr(name)
+        value = None
         try:
-            return await self.volume.getxattr(inode, name)
+            value = await self.volume.getxattr(inode, name)
+            return value
         except FsError as error:
             if error.code is Code.NO_ATTRIBUTE and self.incapable is not None:
                 self.incapable.look(inode)
             raise
+        finally:
+            if name in ACLS:
+                self.kernel.acl_told(inode, found=value is not None)
 
     @handler
     async def listxattr(self, inode: int, ctx: pyfuse3.RequestContext) -> list[bytes]:

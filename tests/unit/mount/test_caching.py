@@ -22,7 +22,7 @@ from fusefs.mount.mapped import Mappable
 from fusefs.mount.names import Busy
 from fusefs.mount.notify import Notifier
 from fusefs.mount.options import parse_options
-from metadata.api import Attr
+from metadata.api import ATTR_ACCESS_ACL, Attr
 from node.host.exitcodes import UsageError
 
 from .attrs import Opened
@@ -148,6 +148,25 @@ async def test_what_is_only_just_over_is_recalled(
         assert not cache.attr_s(attr_of(5))
     await cache.forget([5])
     assert kernel.forgot == [5]
+
+
+def test_attributes_get_no_time_while_the_kernel_may_have_old_lists(leased: Leased, kernel: Kernel) -> None:
+    cache, view = made(leased)
+    first, own, others = [attr_of(5, version=version, flags=ATTR_ACCESS_ACL) for version in (1, 2, 3)]
+    view.looked_up(first)
+    assert cache.attr_s(first) and cache.attr_s(own), "what others change meanwhile is recalled"
+    leased.now_s, leased.until_s = 20.0, 30.0
+    assert not cache.attr_s(others) and not cache.attr_s(others) and not cache.attr_s(attr_of(5, version=4))
+    view.acls_hold(others)
+    assert cache.attr_s(others)
+
+
+@pytest.mark.parametrize("found", [False, True])
+def test_a_list_that_came_and_went_between_two_looks_counts(found: bool, leased: Leased, kernel: Kernel) -> None:
+    cache, view = made(leased)
+    view.looked_up(attr_of(5))
+    view.acl_told(5, found=found)
+    assert bool(cache.attr_s(attr_of(5, version=3))) != found
 
 
 async def test_an_inode_on_its_way_is_recalled_until_it_is_known(
