@@ -27,7 +27,8 @@ class _Known(Sizes):
     version: int = 0  # data version that the kernel was told last
     pages: int = 0
     mtime_ns: int = 0  # told last; with size all that the kernel compares to drop pages by itself
-    access: int = 0  # stands for the mode and the owners that it was told when it asked for attributes alone
+    access: int = 0  # stands for the mode and the owners that it has taken; 0: which it has is not known
+    offered: int = 0  # and for those of a reply that we have not made void, although something else may have
     acls: int = 0  # stands for the access control lists that it may have, at oldest; -1: for none that are known
     doubted: bool = False
     stale: int = 0
@@ -104,15 +105,28 @@ class KernelView:
         known = self._inodes.get(attr.ino)
         if known is None or (attr.size >= known.shown if reads else known.access == _access(attr)):
             return False
+        if known.opened and known.version != attr.data_version and not _notices(known, attr):
+            return False
         if not (reads or voids or known.doubted or known.stale):
-            known.access = _access(attr)
+            if not self._crossings.crossed(attr.ino, asked_s):
+                known.access = known.offered = _access(attr)
             return False
-        unseen = known.opened and known.version != attr.data_version and not _notices(known, attr)
-        if unseen or not self._crossings.protects(attr.ino, thread, asked_s):
+        if self._crossings.protects(attr.ino, thread, asked_s):
+            known.takes(attr.size, self._crossings.now_s())
+            known.access = known.offered = _access(attr)
+            return True
+        # A busy mount cannot tell when it was asked, and most of what seems to be crossed is not. But once is enough:
+        # each time the kernel takes a size before pages are gone
+        if reads or known.offered == _access(attr) or not self._crossings.protects(attr.ino, thread, math.inf):
             return False
-        known.takes(attr.size, self._crossings.now_s())
-        known.access = _access(attr)
+        known.offered = _access(attr)
+        known.sends(attr.size, self._crossings.now_s())
         return True
+
+    def access_lags(self, attr: Attr) -> bool:
+        """Whether the kernel may go by another mode or other owners than these."""
+        known = self._inodes.get(attr.ino)
+        return known is not None and known.access != _access(attr)
 
     def sends(self, attr: Attr) -> None:
         """A reply goes now for which pages had to go."""
@@ -180,6 +194,9 @@ class KernelView:
         if known.opened and known.version != attr.data_version:
             known.pages = 0
             unseen = unseen or not (_notices(known, attr) if compared else known.size != attr.size)
+        if (access := _access(attr)) != known.access:
+            known.access = 0 if compared else access
+            known.offered = access if access == known.offered else 0
         known.version = attr.data_version
         known.mtime_ns = attr.mtime_ns
         known.told(attr.size)

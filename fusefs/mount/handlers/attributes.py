@@ -42,13 +42,10 @@ class AttributeHandlers(Handlers):
                 return entry_of(kept)
             if self.kernel.counts_down(attr):
                 self._void(inode)
-            voids, shown = self._resizes(attr), self.kernel.sizes(inode).shown
-            taken = not self.mappable.resizes(inode) and self.kernel.takes(
-                attr, ctx.pid, asked_s, reads=of_reader, voids=voids
-            )
-            if taken and (voids or attr.size < shown) and self.mappable.written(inode):
-                self._clearings.told(inode, attr.size, ctx.pid)
-            drops, sizes = self.kernel.told(attr), self.kernel.sizes(inode)
+            sizes = self.kernel.sizes(inode)
+            lengthens = attr.size > sizes.least and self.mappable.readable(inode)  # by a notification, further down
+            taken = self._takes(attr, ctx.pid, asked_s, reads=of_reader, lengthens=lengthens)
+            drops = self.kernel.told(attr)
             cuts = sizes.cuts
             if taken and drops:
                 return entry_of(attr)  # for no time: others must not read before the pages are gone

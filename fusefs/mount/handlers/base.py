@@ -193,6 +193,17 @@ class Handlers(pyfuse3.Operations):
         self.void((ino,))
         self._crossings.look()
 
+    def _takes(self, attr: Attr, thread: int, asked_s: float, *, reads: bool = False, lengthens: bool = False) -> bool:
+        """Whether a reply with these attributes must not be made void, as ``KernelView.takes``. ``lengthens``: else a
+        notification would give the size."""
+        ino = attr.ino
+        voids, shown = lengthens or self._resizes(attr), self.kernel.sizes(ino).shown
+        if self.mappable.resizes(ino) or not self.kernel.takes(attr, thread, asked_s, reads=reads, voids=voids):
+            return False
+        if (voids or attr.size < shown) and self.mappable.written(ino):
+            self._clearings.told(ino, attr.size, thread)
+        return True
+
     def _resizes(self, attr: Attr) -> bool:
         """Whether these attributes would give the kernel another size of a file that programs here write. It must not
         take that from a reply: it then clears the rest of the last page, some time later and whatever has been written

@@ -81,7 +81,8 @@ class DirectoryHandlers(Handlers):
             attr_s = name_s = 0.0
             if cache is not None:
                 attr_s = cache.attr_s(attr)
-                name_s = cache.names.listed_s(parent, name, attr.ino) if attr_s else 0.0
+                if attr_s and not self.kernel.access_lags(attr):
+                    name_s = cache.names.listed_s(parent, name, attr.ino)
             position = following + DOTDOT
             if position >= END:
                 if following > start + 1:

@@ -25,7 +25,7 @@ class NameHandlers(Handlers):
     async def lookup(
         self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
-        cache = self.cache
+        cache, asked_s = self.cache, self._crossings.asked_s()
         self._heard(ctx)
         if len(name) > NAME_BYTES_MAX:
             raise FsError(Code.NAME_TOO_LONG, f"a name of {len(name)} bytes")
@@ -45,7 +45,13 @@ class NameHandlers(Handlers):
         known, counted = self.kernel.knows(attr.ino), self.kernel.counts_down(attr)
         if cache is None:
             self.doubt(attr.ino)
-        if self.kernel.looked_up(attr):
+        # The kernel asks for nothing more before it decides what only an owner may do
+        taken = known and self.kernel.access_lags(attr) and self._takes(attr, ctx.pid, asked_s)
+        drops = self.kernel.looked_up(attr)
+        if taken:
+            self.kernel.sends(attr)
+            return entry_of(attr)  # for no time: others must not read before the pages are gone
+        if drops:
             await self._drop(attr)
         if counted or (known and self._resizes(attr)):
             self._void(attr.ino)
@@ -55,6 +61,8 @@ class NameHandlers(Handlers):
         attr_s = cache.attr_s(attr, ctx.pid)
         if not attr_s:
             return entry_of(attr)
+        if known and self.kernel.access_lags(attr):
+            return entry_of(attr, attr_s)
         if known:
             return entry_of(attr, attr_s, cache.names.name_again_s(parent_inode, name, attr.ino, ctx.pid))
         return entry_of(attr, attr_s, cache.names.name_s(parent_inode, name, attr.ino))
