@@ -8,7 +8,7 @@ where there is no mask) and of others, and both always say the same. A list of o
 from __future__ import annotations
 
 import stat
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from struct import Struct, error
 from typing import NamedTuple
 
@@ -77,6 +77,19 @@ def bits_of(entries: Sequence[Entry]) -> int:
     """The nine bits of the mode that goes with a list."""
     by_tag = {entry.tag: entry.perm for entry in entries}
     return by_tag[USER_OBJ] << 6 | by_tag.get(MASK, by_tag[GROUP_OBJ]) << 3 | by_tag[OTHER]
+
+
+def permits(entries: Sequence[Entry], group: int, wanted: int, uid: int, member: Callable[[int], bool]) -> bool:
+    """Whether a list gives all bits that are ``wanted`` to a user who is not the owner, by the algorithm of acl(5).
+    ``group``: that of the inode. ``member``: whether he is of a group."""
+    by_tag = {entry.tag: entry.perm for entry in entries}
+    matching = [entry for entry in entries if entry.tag == USER and entry.id == uid] or [
+        entry
+        for entry in entries
+        if entry.tag in (GROUP_OBJ, GROUP) and member(entry.id if entry.tag == GROUP else group)
+    ]
+    perms = [entry.perm & by_tag.get(MASK, 7) for entry in matching] or [by_tag[OTHER]]
+    return any(perm & wanted == wanted for perm in perms)
 
 
 def with_bits(entries: Sequence[Entry], mode: int) -> tuple[Entry, ...]:

@@ -7,6 +7,7 @@ from pathlib import Path
 from node.host.identity import status_fields
 
 OVERRIDING = 1 << 0 | 1 << 3 | 1 << 4  # CAP_CHOWN, CAP_FOWNER and CAP_FSETID
+ACCESSING = 1 << 1 | 1 << 2  # CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH
 
 
 def is_member(thread: int, gid: int, *, unknown: bool = True) -> bool:
@@ -18,10 +19,10 @@ def is_member(thread: int, gid: int, *, unknown: bool = True) -> bool:
     return str(gid) in found["Groups"].split() or str(gid) == found["Gid"].split()[-1]  # the last is for files
 
 
-def may_override(thread: int, owner: int, group: int | None = None) -> bool:
+def may_override(thread: int, owner: int, group: int | None = None, capabilities: int = OVERRIDING) -> bool:
     """Whether the kernel may have had a reason to let a thread do more to a file of ``owner`` than the user may
-    as whom it asks: a capability, or a user namespace that has the owner, and the ``group`` where that counts. So it is
-    too where the thread is not known.
+    as whom it asks: one of the ``capabilities``, or a user namespace that has the owner, and the ``group`` where that
+    counts. So it is too where the thread is not known.
 
     Below an overlayfs it asks as who has mounted that, and may be the owner itself. Being somebody else is no reason:
     any user can mount one for the further users of his namespace."""
@@ -34,7 +35,7 @@ def may_override(thread: int, owner: int, group: int | None = None) -> bool:
     if group is None and found["Uid"].split()[-1] == str(owner):
         return True
     if its == ours:
-        return bool(int(found["CapEff"], 16) & OVERRIDING)
+        return bool(int(found["CapEff"], 16) & capabilities)
     return _maps(its, owner) and (group is None or _maps(groups, group))
 
 

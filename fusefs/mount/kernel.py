@@ -29,6 +29,7 @@ class _Known(Sizes):
     mtime_ns: int = 0  # told last; with size all that the kernel compares to drop pages by itself
     access: int = 0  # stands for the mode and the owners that it has taken; 0: which it has is not known
     offered: int = 0  # and for those of a reply that we have not made void, although something else may have
+    disputed: bool = False  # they have been changed other than by its own request
     acls: int = 0  # stands for the access control lists that it may have, at oldest; -1: for none that are known
     doubted: bool = False
     stale: int = 0
@@ -105,6 +106,7 @@ class KernelView:
         known = self._inodes.get(attr.ino)
         if known is None or (attr.size >= known.shown if reads else known.access == _access(attr)):
             return False
+        known.disputed |= known.access != _access(attr)
         if known.opened and known.version != attr.data_version and not _notices(known, attr):
             return False
         if not (reads or voids or known.doubted or known.stale):
@@ -127,6 +129,12 @@ class KernelView:
         """Whether the kernel may go by another mode or other owners than these."""
         known = self._inodes.get(attr.ino)
         return known is not None and known.access != _access(attr)
+
+    def disputed(self, ino: int) -> bool:
+        """Whether it may have decided by an old mode or old owners. Once others have changed them that is never ruled
+        out: beside a program that writes, it takes no notice of answers that nothing of ours has crossed."""
+        known = self._inodes.get(ino)
+        return known is not None and known.disputed
 
     def sends(self, attr: Attr) -> None:
         """A reply goes now for which pages had to go."""
@@ -195,6 +203,7 @@ class KernelView:
             known.pages = 0
             unseen = unseen or not (_notices(known, attr) if compared else known.size != attr.size)
         if (access := _access(attr)) != known.access:
+            known.disputed |= compared
             known.access = 0 if compared else access
             known.offered = access if access == known.offered else 0
         known.version = attr.data_version

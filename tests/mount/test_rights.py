@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import os
+import random
+import shutil
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 from metadata import acl
+from tests.harness import LONG, seed
 from tests.mount.test_acls import as_user
 
 USER = 1000
+TURNS = 500 if LONG else 20
 PERMS = {acl.USER_OBJ: 7, acl.USER: 7, acl.GROUP_OBJ: 0, acl.MASK: 7, acl.OTHER: 0}
 LIST = acl.encode([acl.Entry(tag, perm, USER if tag == acl.USER else 0) for tag, perm in PERMS.items()])
 OF_OWNER: dict[str, Callable[[int], None]] = {
@@ -91,3 +96,79 @@ def test_an_overlayfs_of_his_own_gives_no_right_to_what_was_given_away(work: Pat
         os.chown(other / "upper/f", 0, 0)
         assert container.communicate("4755\n")[0] == "Operation not permitted\n"
     assert (other / "upper/f").stat().st_mode & 0o7777 == 0o700
+
+
+@contextmanager
+def repeating(perl: str, path: Path) -> Iterator[None]:
+    """Meanwhile another process does this without a pause, with the file open for appending as F."""
+    with subprocess.Popen(["perl", "-e", f'open F, "+>>", shift or die; {perl} while 1', path]) as process:
+        try:
+            yield
+            assert process.poll() is None
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("flags", [os.O_RDONLY, os.O_WRONLY, os.O_RDWR])
+def test_a_new_owner_counts_where_the_file_is_open_and_has_grown(flags: int, work: Path, other: Path) -> None:
+    (work / "f").write_bytes(b"x" * 5000)
+    with ExitStack() as stack:
+        fd = os.open(work / "f", flags)
+        stack.callback(os.close, fd)
+        for owner, answer in ((USER, "None"), (0, "Operation not permitted")) * 3:
+            if flags != os.O_WRONLY:
+                os.pread(fd, 1 << 16, 0)
+            with open(other / "f", "ab") as file:
+                file.write(b"more")
+            os.chown(other / "f", owner, 0)
+            assert as_user(USER, USER, (), work, lambda top: os.utime(top / "f", (1, 1))) == answer
+
+
+@pytest.mark.parametrize("writer", ["here", "there"])
+def test_nobody_opens_a_log_that_was_closed_to_him_elsewhere(writer: str, work: Path, other: Path) -> None:
+    def opens() -> str:
+        return as_user(USER, USER, (), work, lambda top: os.close(os.open(top / "log", os.O_RDONLY)))
+
+    (work / "log").touch()
+    written = (work if writer == "here" else other) / "log"
+    with repeating("syswrite F, 'a'", written), repeating("stat F", work / "log"):
+        for _ in range(TURNS):
+            (other / "log").chmod(0o644)
+            opens()
+            (other / "log").chmod(0o600)
+            assert opens() == "Permission denied"
+
+
+def test_the_mount_refuses_nobody_whom_a_local_disk_lets_in(work: Path, other: Path, tmp_path: Path) -> None:
+    def tries(top: Path) -> list[bool]:
+        done = []
+        for flags in (os.O_RDONLY, os.O_WRONLY, os.O_RDWR):
+            try:
+                os.close(os.open(top / "f", flags))
+                done.append(True)
+            except PermissionError:
+                done.append(False)
+        return done
+
+    rng = random.Random(seed("rights"))
+    tmp_path.chmod(0o755)
+    for top in (work, tmp_path):
+        (top / "f").touch()
+    for _ in range(3 * TURNS):
+        tags = (acl.USER_OBJ, acl.USER, acl.GROUP_OBJ, acl.GROUP, acl.MASK, acl.OTHER)
+        tags = rng.choice((tags, tags, (acl.USER_OBJ, acl.GROUP_OBJ, acl.OTHER)))
+        entries = [acl.Entry(tag, rng.choice((0, 2, 4, 6)), rng.choice((USER, 7, 8))) for tag in tags]
+        owners = rng.choices((USER, 7, 8, 8), k=2)
+        for top in (other, tmp_path):
+            os.chown(top / "f", *owners)
+            os.setxattr(top / "f", acl.ACCESS, acl.encode(entries))
+        assert as_user(USER, USER, (7,), work, tries) == as_user(USER, USER, (7,), tmp_path, tries), (owners, entries)
+
+
+def test_nor_who_only_runs_a_file_or_has_the_capability(work: Path, other: Path) -> None:
+    user = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups")
+    shutil.copy("/bin/true", work / "f")
+    (other / "f").chmod(0o711)
+    subprocess.run([*user, "env", "./f"], cwd=work, check=True)
+    capable = (*user, "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search")
+    subprocess.run([*capable, "cmp", "f", "/bin/true"], cwd=work, check=True)

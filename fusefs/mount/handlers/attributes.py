@@ -15,6 +15,7 @@ from fusefs.mount.attributes import entry_of, permitted, storable_time
 from fusefs.mount.errors import handler
 from fusefs.mount.groups import is_member, may_override
 from fusefs.mount.handlers.base import Handlers
+from fusefs.mount.rights import check_access
 from fusefs.mount.xattrs import ACLS, TRUSTED, check_xattr
 from metadata import acl
 from metadata.api import TIME_NOW
@@ -85,6 +86,8 @@ class AttributeHandlers(Handlers):
         handle = self.files[fh] if fields.update_size and fh is not None else None
         mode = await self._mode(inode, attr.st_mode & 0o7777, ctx) if fields.update_mode else None
         with self.mappable.truncating(inode, fields.update_size):
+            if fields.update_size and fh is None and self.kernel.disputed(inode):
+                await check_access(self.volume, inode, os.W_OK, ctx)
             change = partial(
                 self.volume.setattr,
                 inode,

@@ -18,6 +18,7 @@ from fusefs.mount.errors import handler, locked
 from fusefs.mount.groups import is_member
 from fusefs.mount.handlers.base import Handlers
 from fusefs.mount.mapped import Held
+from fusefs.mount.rights import check_access, wanted_by
 from metadata.api import ATTR_ACCESS_ACL, Attr
 from node.wire.errors import Code, FsError
 from node.wire.limits import STORED_BYTES_MAX
@@ -54,10 +55,8 @@ class FileHandlers(Handlers):
         if attr.uid != ctx.uid:  # a list may say otherwise, and so may fs.protected_regular
             if attr.flags & ATTR_ACCESS_ACL or (await self.volume.getattr(parent)).mode & stat.S_ISVTX:
                 return False
-        access = flags & os.O_ACCMODE
-        wanted = (0 if access == os.O_WRONLY else os.R_OK) | (os.W_OK if access or flags & os.O_TRUNC else 0)
         member = attr.gid == ctx.gid or is_member(ctx.pid, attr.gid, unknown=False)
-        return permitted(attr, wanted, ctx.uid, {attr.gid} if member else set())
+        return permitted(attr, wanted_by(flags), ctx.uid, {attr.gid} if member else set())
 
     @handler
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:
@@ -69,6 +68,8 @@ class FileHandlers(Handlers):
         truncates = bool(flags & os.O_TRUNC)
         with self.mappable.truncating(inode, truncates):
             try:
+                if self.kernel.disputed(inode):
+                    await check_access(self.volume, inode, wanted_by(flags), ctx)
                 drop_setgid = truncates and await self._loses_setgid(inode, ctx)
                 handle = await self.volume.open(inode, flags, ctx.uid, drop_setgid=drop_setgid)
             except FsError as error:
@@ -103,7 +104,7 @@ class FileHandlers(Handlers):
         """A file is opened for reading only. Where that neither waits nor fails, and pages are used, it needs no handle
         for now (``_lazy.h``): return whether the kernel keeps them. None: ``open`` has to answer."""
         cache = self.cache
-        if cache is None or cache.contended(ino) or not self.cache_pages:
+        if cache is None or cache.contended(ino) or self.kernel.disputed(ino) or not self.cache_pages:
             return None
         if self.reopening or self.files.full or not self.volume.may_open(ino):
             return None

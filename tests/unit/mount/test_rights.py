@@ -14,6 +14,8 @@ import trio
 
 from fusefs.client.fileio import CAPABILITY
 from fusefs.mount.operations import Operations
+from fusefs.mount.rights import TO_EXECUTE
+from metadata import acl
 from node.wire.types import ROOT_INO
 from tests.unit.client.world import World
 from tests.unit.mount.test_operations import FakeDropper, fields
@@ -156,3 +158,45 @@ async def test_a_truncation_is_under_way_until_capabilities_are_gone(monkeypatch
         monkeypatch.setattr(volume, "getxattr", watched)
         await operations.setattr(ino, pyfuse3.EntryAttributes(), fields("size"), None, USER)
         assert cutting == [True]
+
+
+@pytest.mark.parametrize(
+    ("mode", "named", "flags", "allowed"),
+    [
+        (0o604, None, os.O_RDONLY, True),
+        (0o600, None, os.O_RDONLY, False),
+        (0o604, None, os.O_RDWR, False),
+        (0o604, None, os.O_RDONLY | os.O_TRUNC, False),
+        (0o701, None, TO_EXECUTE, True),
+        (0o704, None, TO_EXECUTE, False),
+        (0o660, acl.Entry(acl.USER, 6, USER.uid), os.O_RDWR, True),
+        (0o640, acl.Entry(acl.USER, 6, USER.uid), os.O_RDWR, False),
+        (0o664, acl.Entry(acl.USER, 0, USER.uid), os.O_RDONLY, False),
+        (0o666, acl.Entry(acl.GROUP, 4, USER.gid), os.O_WRONLY, False),
+        (0o602, None, None, True),
+        (0o604, None, None, False),
+    ],
+)
+async def test_rights_that_were_changed_elsewhere_are_checked_again(
+    mode: int, named: acl.Entry | None, flags: int | None, allowed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The kernel has asked, and gone by what it knew before. No ``flags``: truncate(2)."""
+    monkeypatch.setattr("fusefs.mount.rights.may_override", lambda *_: False)
+    world = World()
+    async with world.mount() as first, world.mount() as second:
+        ino = (await first.mknod(ROOT_INO, b"f", FILE | 0o777, 0, 7, 4_000_000)).ino
+        operations = Operations(second, FakeDropper())  # type: ignore[arg-type]
+        await operations.lookup(ROOT_INO, b"f", USER)
+        if named:
+            rest = [acl.Entry(tag, 0, 0) for tag in (acl.USER_OBJ, acl.GROUP_OBJ, acl.MASK, acl.OTHER)]
+            await first.setxattr(ino, acl.ACCESS, acl.encode(sorted([named, *rest])))
+        await first.setattr(ino, mode=mode, size=10)
+        await operations.getattr(ino, USER)
+        try:
+            if flags is None:
+                await operations.setattr(ino, pyfuse3.EntryAttributes(), fields("size"), None, USER)
+            else:
+                await operations.release((await operations.open(ino, flags, USER)).fh)
+            assert allowed
+        except pyfuse3.FUSEError as refused:
+            assert (allowed, refused.errno, (await first.getattr(ino)).size) == (False, errno.EACCES, 10)
