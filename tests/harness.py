@@ -22,6 +22,7 @@ from typing import Any
 
 import pytest
 
+from node.host.identity import STATE, THREADS, stat_fields
 from node.host.ports import free_ports
 from tests import forked
 
@@ -282,10 +283,12 @@ def _command_line(pid: int) -> str:
 
 
 def _alive(pid: int) -> bool:
+    """Until its last thread has ended: so long it keeps its locks and sockets."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
-    except OSError:
+        fields = stat_fields(pid)
+    except (OSError, IndexError):
         return False
+    return fields[STATE] != "Z" or int(fields[THREADS]) > 1
 
 
 @contextlib.contextmanager
