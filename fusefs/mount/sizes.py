@@ -25,6 +25,7 @@ class Sizes(Struct, eq=False, gc=False):
     lags: bool = False  # others may have moved the end since the kernel has heard of it
     mover: int = 0  # a thread that moves the end when it looks at its answer, and may not have yet
     cuts: int = 0  # how often it was found to be shorter than before
+    growths: int = 0  # and that it may have become longer
     reached: int = 0  # the next change from here finds it so long at least: they take turns
     fills: int = 0  # how often pages were begun to be filled behind ``least``
     emptied: int = 0  # so many of these are known to be gone
@@ -33,6 +34,7 @@ class Sizes(Struct, eq=False, gc=False):
         """It is so long now, and a reply is going to say that."""
         if size < self.size or size < self.least:
             self._ends(size)
+        self.growths += size > self.size
         self.size = size
 
     def sends(self, size: int, now_s: float) -> None:
@@ -59,6 +61,7 @@ class Sizes(Struct, eq=False, gc=False):
         """A change was answered that lets the kernel believe that it reaches up to here. It does when that thread
         runs again; until then a reader may miss this change, but not what others have done before."""
         self.shown, self.reached = max(self.shown, end), max(self.reached, end)
+        self.growths += 1
         if not self.lags and self.least >= self.size:
             self.least = max(self.least, end)
 
@@ -78,6 +81,10 @@ class Sizes(Struct, eq=False, gc=False):
         self.grown(size)
         self.shown = self.sent = self.former = size
         self.mover = thread
+
+    def outgrew(self, end: int, growths: int) -> bool:
+        """Whether it may have become longer than what was read after so many ``growths``, and ended here."""
+        return growths != self.growths and max(self.size, self.reached) > end
 
     def shorter(self, end: int) -> bool:
         """It is found to end here at the latest, and is not made longer from now on. Return whether the kernel may let

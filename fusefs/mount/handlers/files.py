@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -19,6 +19,7 @@ from fusefs.mount.groups import is_member
 from fusefs.mount.handlers.base import Handlers
 from fusefs.mount.mapped import Held
 from fusefs.mount.rights import check_access, wanted_by
+from fusefs.mount.sizes import Sizes
 from metadata.api import ATTR_ACCESS_ACL, Attr
 from node.wire.errors import Code, FsError
 from node.wire.limits import STORED_BYTES_MAX
@@ -26,6 +27,14 @@ from node.wire.types import Buffer
 
 if TYPE_CHECKING:
     from fusefs.client.handles import Handle
+
+OUTGROWN_MAX = 8  # times that pages are read anew because their file has grown meanwhile: its readers must get on
+
+
+def _outdated(held: Held, sizes: Sizes, end: int, growths: int) -> bool:
+    """Whether pages have to be read anew in which the file ended after so many ``growths``. Where it has grown since,
+    that answer would have the kernel cut off what is acknowledged, and a refusal may end a program's read early."""
+    return held.overtaken or (held.again < OUTGROWN_MAX and sizes.outgrew(end, growths))
 
 
 class FileHandlers(Handlers):
@@ -160,9 +169,12 @@ class FileHandlers(Handlers):
         held.moves, came_s = lambda: handle.file.fetching, self._crossings.now_s()
         try:
             while trio.current_time() < deadline:
+                growths = sizes.growths
                 data = await self.volume.read(handle, off, size, held=True)
                 if len(data) < size:
-                    await self._ends(ino, off + len(data), deadline)
+                    outdated = partial(_outdated, held, sizes, off + len(data), growths)
+                    await self._ends(ino, off + len(data), deadline, outdated)
+                    held.overtaken = outdated()
                 if not held.overtaken:
                     self.mappable.refills(ino, held, thread)
                     if off + len(data) > least and self.mappable.written(ino):
@@ -175,9 +187,10 @@ class FileHandlers(Handlers):
             self._clearings.waited(ino, came_s)
         raise FsError(Code.TIMEOUT, "others changed the file again and again while it was read")
 
-    async def _ends(self, ino: int, end: int, deadline: float) -> None:
+    async def _ends(self, ino: int, end: int, deadline: float, outdated: Callable[[], bool]) -> None:
         """A file ends within pages that are being filled. Return when the kernel would take that from the answer, or
-        nothing does that is still to come (``crossing``). It takes no size while a program here moves the end."""
+        nothing does that is still to come (``crossing``). It takes no size while a program here moves the end.
+        What is ``outdated`` by then says nothing of where the file ends."""
         sizes = self.kernel.sizes(ino)
         for _ in range(LOOKS_MAX):
             if self.mappable.resizes(ino):
@@ -187,7 +200,7 @@ class FileHandlers(Handlers):
                 for pause_s in pauses((mover,)):
                     await trio.sleep(pause_s)
                 sizes.mover = 0 if sizes.mover == mover else sizes.mover
-            if not sizes.shorter(end):
+            if outdated() or not sizes.shorter(end):
                 return
             if sizes.overtaken(end, self._crossings.now_s()):
                 self._void(ino)

@@ -16,6 +16,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from fusefs.client.space import KEEP_SIZE
 from fusefs.mount.errors import Complaints
+from fusefs.mount.handlers.files import OUTGROWN_MAX
 from fusefs.mount.operations import Operations
 from fusefs.mount.profile import Profile
 from fusefs.mount.requests import KernelRequests
@@ -290,6 +291,39 @@ async def test_a_short_read_waits_for_a_truncation_from_here(file: Followed) -> 
             await trio.sleep(0.02)
             assert not file.heard
     assert file.heard[-1] == 50
+
+
+@pytest.mark.parametrize("how", ["told", "allocated", "written"])
+async def test_a_short_read_is_made_anew_where_the_file_has_grown_meanwhile(how: str, file: Followed) -> None:
+    """It is no sign of a cut: the kernel would end the file there, or a refusal the read."""
+    operations, sizes = file.operations, file.operations.kernel.sizes(INO)
+
+    async def read() -> None:
+        file.heard.append(len(await file.read()))
+
+    await file.open_for_writing(os.O_DIRECT)
+    async with trio.open_nursery() as nursery:
+        with operations.resizing(INO):
+            nursery.start_soon(read)
+            await wait_all_tasks_blocked()
+            file.becomes(5001 if how == "written" else 200)
+            if how == "told":
+                await file.ask("lookup")
+            elif how == "allocated":
+                operations.grown(INO, 200, 0)
+            else:
+                await file.write(5000, 8)  # to other pages than those that are being filled
+    assert file.heard[-1] == len(file.volume.answers["read"]) and not sizes.cuts
+
+
+async def test_a_file_that_grows_without_pause_is_read_all_the_same(file: Followed) -> None:
+    def read(*_: object) -> bytes:
+        size = file.operations.kernel.sizes(INO).shown
+        file.operations.grown(INO, size + 1, 0)
+        return b"x" * size
+
+    file.volume.answers["read"] = read
+    assert len(await file.read()) == 100 + OUTGROWN_MAX
 
 
 @pytest.mark.parametrize(("name", "waits"), [("fallocate", True), ("copy_file_range", True), ("hole", False)])
