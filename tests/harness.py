@@ -215,7 +215,7 @@ class Cluster:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         for pid in pids:
-            wait_for(lambda pid=pid: not _alive(pid), 60, f"{pid} to end")
+            wait_for(lambda pid=pid: not alive(pid), 60, f"{pid} to end")
 
     def kill_all(self) -> None:
         """Pull the plug: kill -9 of every process, then clear the dead mount points."""
@@ -282,7 +282,15 @@ def _command_line(pid: int) -> str:
         return ""
 
 
-def _alive(pid: int) -> bool:
+def children(pid: int) -> list[int]:
+    """What the main thread of a process has started; none where it has ended."""
+    try:
+        return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    except OSError:
+        return []
+
+
+def alive(pid: int) -> bool:
     """Until its last thread has ended: so long it keeps its locks and sockets."""
     try:
         fields = stat_fields(pid)

@@ -32,6 +32,7 @@ class Operations(NameHandlers, AttributeHandlers, FileHandlers, DirectoryHandler
         return {
             "kernel": self.kernel.statistics(),
             "cache": {} if self.cache is None else self.cache.statistics(),
+            "statahead": {} if self.statahead is None else self.statahead.statistics(),
             "crossings": self._crossings.statistics(),
             "files": len(self.files), "directories": len(self._directories),
             "quiet": dict(zip(QUIET, self.quiet_answers())),

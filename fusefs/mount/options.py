@@ -38,6 +38,7 @@ class MountOptions:
     local_locks: bool = False
     cache_names: bool = True
     cache_pages: bool = True
+    statahead: bool = True
     write_through: bool = True
     read_only: bool = False
     allow_other: bool | None = None
@@ -78,6 +79,7 @@ class _Found:
         self.timeout_s: float | None = None
         self.leases = ""
         self.pages = ""
+        self.statahead = ""
         self.locks = ""
         self.writes = ""
         self.loop = ""
@@ -97,6 +99,8 @@ class _Found:
             self.leases = _one_of(name, value, "on", "off", "attributes")
         elif equals and name == "pages":
             self.pages = _one_of(name, value, "on", "off")
+        elif equals and name == "statahead":
+            self.statahead = _one_of(name, value, "on", "off")
         elif equals and name == "locks":
             self.locks = _one_of(name, value, "cluster", "local")
         elif equals and name == "writes":
@@ -133,6 +137,7 @@ class _Found:
             local_locks=self.locks == "local",
             cache_names=self.leases != "attributes",
             cache_pages=self.pages != "off",
+            statahead=self.statahead != "off",
             write_through=self.writes != "close",
             read_only=self.flags.get("ro", False),
             allow_other=self.flags.get("allow_other"),

@@ -47,6 +47,7 @@ from fusefs.mount.profile import MountProfile, flat
 from fusefs.mount.pruning import Pruner
 from fusefs.mount.replacing import mount_at
 from fusefs.mount.requests import KernelRequests
+from fusefs.mount.statahead import Lister, Statahead
 from fusefs.mount.state import MountState, claim
 from fusefs.mount.wakeup import Wakeup
 from node.host.clock import SystemClock
@@ -210,6 +211,7 @@ class _Kernel:
         self._pruner: Pruner | None = None
         self._device = ""
         self._guard: Guard | None = None
+        self._lister: Lister | None = None
         self._loop_of_ours = Loop() if plan.options.fast_loop else None
         if self._loop_of_ours is not None:
             self._crossings.idle_s = self._loop_of_ours.idle_s
@@ -250,6 +252,8 @@ class _Kernel:
                 pyfuse3.close(unmount=False)
             else:  # that would free what a thread uses; it all goes with the process
                 log.warning("a thread still waits for the kernel")
+            if self._lister is not None:
+                self._lister.end()
             if self._loop_of_ours is not None:
                 self._loop_of_ours.restore()
             self._operations.unmounted()
@@ -364,6 +368,16 @@ class _Kernel:
             self._volume.caches(cache)
             operations.cache = cache
             operations.store = self._notifier.store
+            if options.statahead and options.cache_names and self._device and os.geteuid() == 0:
+                self._list_ahead()
+
+    def _list_ahead(self) -> None:
+        try:
+            self._lister = Lister(self._plan.mount, self._device)
+        except OSError as error:
+            log.warning("no process lists directories ahead of look-ups", error=str(error))
+        else:
+            self._operations.statahead = Statahead(self._volume.leased, self._lister.wish)
 
     async def _watch_inside(self, names: KernelNames) -> None:
         """See whether something is mounted inside, or an overlayfs shows what is: forgetting all names would take it

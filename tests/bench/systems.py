@@ -6,7 +6,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from tests.harness import Cluster, rss_anon_bytes, run
+from tests.harness import Cluster, children, rss_anon_bytes, run
 
 
 def drop_caches() -> None:
@@ -83,7 +83,8 @@ class Fusefs(Plain):
         self.cluster.mount(self.top)
 
     def pids(self) -> list[int]:
-        return self.cluster.pids()
+        named = self.cluster.pids()
+        return list({*named, *[child for pid in named for child in children(pid)]})  # a mount has two beside it
 
     def close(self) -> None:
         self.cluster.clean()

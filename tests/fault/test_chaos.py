@@ -19,7 +19,7 @@ import pytest
 from node.wire.limits import SESSION_LEASE_S
 from tests.fault.chaos_worker import HUNG_S, NAME, verify
 from tests.fault.wired import Wired, wired
-from tests.harness import LONG, need_fuse, run, seed
+from tests.harness import LONG, children, need_fuse, run, seed
 
 KINDS = (
     "files", "database", "records", "replaced", "mapped", "counter", "sqlite", "copies", "commits", "queue", "tail",
@@ -197,8 +197,8 @@ def whereabouts(pid: int) -> str:
     with contextlib.suppress(OSError):
         for name in ("cmdline", "stat", "syscall", "stack"):
             said += Path(f"/proc/{pid}/{name}").read_text(errors="replace").replace("\0", " ").rstrip() + "\n"
-        for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
-            said += whereabouts(int(child))
+        for child in children(pid):
+            said += whereabouts(child)
     return said
 
 

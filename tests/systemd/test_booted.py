@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import need_fuse, wait_for
+from tests.harness import children, need_fuse, wait_for
 
 CHECKOUT = Path(__file__).parents[2]
 CGROUPS = "/sys/fs/cgroup/unified/cgroup.procs", "/sys/fs/cgroup/cgroup.procs"
@@ -54,7 +55,7 @@ def _occupied(group: Path) -> bool:
 
 def _booted(machine: subprocess.Popen[bytes]) -> Inside:
     def run(script: str) -> str:
-        first = Path(f"/proc/{machine.pid}/task/{machine.pid}/children").read_text().split()[0]
+        first = str(children(machine.pid)[0])
         enter = ["nsenter", "-t", first, "-m", "-p", "-u", "-i", "-n", "-C", "-r", "-w"]
         clean = ["env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "sh", "-ec", script]
         done = subprocess.run([*enter, *clean], capture_output=True, text=True, timeout=400)
@@ -80,8 +81,9 @@ def test_a_host_serves_and_mounts(inside: Inside) -> None:
         mkdir /srv/data
         systemctl start fusefs-meta@metadata-1 fusefs-chunk@storage-1 || { journalctl -b -u 'fusefs*'; exit 1; }
         systemctl start fusefs@srv-data || { journalctl -b -u 'fusefs*'; exit 1; }
+        mkdir /srv/data/many && (cd /srv/data/many && touch $(seq 400))
         echo kept > /srv/data/file
-        sync /srv/data/file
+        sync /srv/data/file /srv/data/many
     """)
     assert inside("stat -c %u /srv/data").strip() == "0", "the user whom systemd made for the member is nobody"
     inside("kill -9 $(systemctl show -p MainPID --value fusefs@srv-data)")
@@ -91,4 +93,7 @@ def test_a_host_serves_and_mounts(inside: Inside) -> None:
 
     wait_for(back, 120, "the mount to be started again, with nothing written below it")
     assert inside("cat /srv/data/file") == "kept\n"
+    inside("cd /srv/data/many; for name in $(seq 400); do test -e $name; sleep 0.001; done")
+    operations = json.loads(inside("fusefs profile /srv/data --json"))["operations"]
+    assert "readdir" in operations, "the unit lets it list ahead of look-ups"
     assert inside("systemctl stop fusefs@srv-data; ls -A /srv/data") == ""

@@ -34,6 +34,7 @@ from node.wire.types import Buffer
 
 if TYPE_CHECKING:
     from fusefs.mount.caching import KernelCache
+    from fusefs.mount.statahead import Statahead
     from fusefs.client.directories import DirHandle
     from fusefs.client.handles import Handle
     from fusefs.client.volume import Volume
@@ -63,6 +64,7 @@ class Handlers(pyfuse3.Operations):
         self.busy = Busy()
         self.profile = Profile()
         self.cache: KernelCache | None = None
+        self.statahead: Statahead | None = None
         self.flusher: Callable[[], int] = int  # says, when a flush begins, whose locks end
         self.paged: Callable[[], bool] | None = None  # says, when a read or write begins, whether it is of pages
         self.reader: Callable[[], int] = int  # the thread of a read that begins; 0: not known

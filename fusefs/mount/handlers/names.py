@@ -64,8 +64,12 @@ class NameHandlers(Handlers):
         if known and self.kernel.access_lags(attr):
             return entry_of(attr, attr_s)
         if known:
-            return entry_of(attr, attr_s, cache.names.name_again_s(parent_inode, name, attr.ino, ctx.pid))
-        return entry_of(attr, attr_s, cache.names.name_s(parent_inode, name, attr.ino))
+            name_s = cache.names.name_again_s(parent_inode, name, attr.ino, ctx.pid)
+        else:
+            name_s = cache.names.name_s(parent_inode, name, attr.ino)
+        if self.statahead is not None:
+            self.statahead.looked_up(parent_inode, name_s)
+        return entry_of(attr, attr_s, name_s)
 
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
         # Not wrapped, because nobody waits for an answer; it neither waits nor raises.

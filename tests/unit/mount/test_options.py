@@ -29,6 +29,11 @@ def test_locks_are_the_clusters_unless_told() -> None:
         parse_options(["locks=global"])
 
 
+def test_directories_are_listed_ahead_unless_told() -> None:
+    assert parse_options(["statahead=on"]) == MountOptions(statahead=True) == MountOptions()
+    assert not parse_options(["statahead=off"]).statahead
+
+
 def test_the_last_word_wins() -> None:
     options = parse_options(["ro,nosuid,timeout=1s", "rw,suid,timeout=2s"])
     assert not options.read_only

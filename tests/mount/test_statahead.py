@@ -1,0 +1,101 @@
+"""A process beside the mount lists directories in which names are looked up. Nothing depends on it."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from fusefs.mount import table
+from fusefs.mount.statahead import Lister
+from node.wire.types import ROOT_INO
+from tests.harness import Cluster, alive, children, profile, run, wait_for
+
+FILES = 400
+FIRST = 200  # by then the mount knows all names, at the pace of ``begin``
+
+
+@pytest.fixture
+def names(work: Path) -> list[str]:
+    for number in range(FILES):
+        (work / f"{number:04}").write_bytes(b"x" * number)
+    return [f"{work.name}/{number:04}" for number in range(FILES)]
+
+
+@pytest.fixture
+def cold(volume: Cluster, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
+    """A new mount, with the options that are its parameter."""
+    mount = volume.mount(tmp_path / "cold", *getattr(request, "param", ()))
+    yield mount
+    volume.umount(mount)
+
+
+def listers(parent: int) -> list[int]:
+    return [pid for pid in children(parent) if Path(f"/proc/{pid}/cmdline").read_bytes().endswith(b"\0statahead\0")]
+
+
+def count(mount: Path, operation: str) -> int:
+    return int(profile(mount)["operations"].get(operation, {"count": 0})["count"])
+
+
+def begin(mount: Path, names: list[str]) -> None:
+    for name in names[:FIRST]:
+        os.stat(mount / name)
+        time.sleep(0.001)
+
+
+def sizes(mount: Path, names: list[str]) -> list[int]:
+    return [os.stat(mount / name).st_size for name in names]
+
+
+def test_the_other_names_are_not_looked_up_and_yet_never_old(names: list[str], work: Path, cold: Path) -> None:
+    begin(cold, names)
+    wait_for(lambda: count(cold, "releasedir"), 5, "a listing")
+    assert sizes(cold, names) == list(range(FILES))
+    assert count(cold, "lookup") < FIRST + (FILES - FIRST) // 2
+    os.truncate(work.parent / names[-1], 1)
+    os.unlink(work.parent / names[-2])
+    assert sizes(cold, names[-1:]) == [1] and not (cold / names[-2]).exists()
+
+
+@pytest.mark.parametrize("cold", [("-o", "statahead=off")], indirect=True)
+def test_it_can_be_turned_off(volume: Cluster, names: list[str], cold: Path) -> None:
+    begin(cold, names)
+    assert not listers(volume.mount_pid(cold)) and not count(cold, "opendir")
+
+
+@pytest.mark.parametrize("fate", [signal.SIGKILL, signal.SIGSTOP])
+def test_nobody_waits_for_the_process(fate: int, volume: Cluster, names: list[str], cold: Path) -> None:
+    (lister,) = listers(volume.mount_pid(cold))
+    os.kill(lister, fate)
+    begin(cold, names)
+    assert sizes(cold, names) == list(range(FILES)) and not count(cold, "opendir")
+
+
+def test_it_keeps_nobody_from_unmounting_and_ends_with_a_killed_mount(volume: Cluster, tmp_path: Path) -> None:
+    def lists() -> bool:
+        lister.wish(ROOT_INO)
+        with suppress(FileNotFoundError):
+            return os.readlink(f"/proc/{pid}/fd/3") == "/"  # the root of its copy
+        return False
+
+    mount = volume.mount(tmp_path / "cold")
+    served_by, entry = volume.mount_pid(mount), table.mounted_at(str(mount))
+    assert entry is not None
+    lister = Lister(str(mount), entry.device)
+    (pid,), (its_own,) = listers(os.getpid()), listers(served_by)
+    try:
+        os.kill(served_by, signal.SIGSTOP)  # so the listing does not end
+        wait_for(lists, 10, "a listing to begin")
+        table.unmount(str(mount))
+    finally:
+        volume.kill(served_by)
+        volume.mounts.remove(mount)
+        run("umount", "-l", mount, check=False)
+        lister.end()
+    wait_for(lambda: not alive(its_own), 10, "it to end")
