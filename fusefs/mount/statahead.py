@@ -22,6 +22,7 @@ from msgspec import Struct
 
 from fusefs.mount import lister
 from fusefs.mount.caching import Leased
+from fusefs.mount.whereabouts import Whereabouts
 from node.host.logging import get_logger
 
 log = get_logger(__name__)
@@ -45,12 +46,14 @@ class _Watch(Struct, gc=False):
 
 
 class Statahead:
-    """Decides which directories are listed: only those of which all is known here, so that no server is asked."""
+    """Decides which directories are listed: only those of which all is known here, so that it takes no server."""
 
     def __init__(
-        self, leased: Leased, wish: Callable[[int], bool], clock_s: Callable[[], float] = time.monotonic
+        self, leased: Leased, whereabouts: Whereabouts, wish: Callable[[bytes], bool],
+        clock_s: Callable[[], float] = time.monotonic,
     ) -> None:
         self._leased = leased
+        self._whereabouts = whereabouts
         self._wish = wish
         self._clock_s = clock_s
         self._watched: OrderedDict[int, _Watch] = OrderedDict()
@@ -76,8 +79,8 @@ class Statahead:
             return count + LOOKUPS_MIN
         if count < (needed := LOOKUPS_MIN + len(names) // ENTRIES_COST):
             return needed
-        if len(names) - count >= LEFT_MIN:
-            self._listings += self._wish(parent)
+        if len(names) - count >= LEFT_MIN and (path := self._whereabouts.path(parent)):
+            self._listings += self._wish(path)
         return 0
 
     def statistics(self) -> dict[str, int]:
@@ -103,12 +106,13 @@ class Lister:
             )
         self._serves = True
 
-    def wish(self, ino: int) -> bool:
-        """Have a directory listed soon. Does not wait; False where the process is behind, or has ended."""
+    def wish(self, path: bytes) -> bool:
+        """Have a directory listed soon, by its ``Whereabouts.path``. Does not wait; False where the process is behind,
+        or has ended."""
         if not self._serves:
             return False
         try:
-            self._socket.send(lister.WISH.pack(ino, time.monotonic() + WISH_S), socket.MSG_NOSIGNAL)
+            self._socket.send(lister.WISH.pack(time.monotonic() + WISH_S) + path, socket.MSG_NOSIGNAL)
             return True
         except BlockingIOError:
             return False
@@ -124,7 +128,7 @@ class Lister:
         return "the process that lists directories has ended"
 
     def end(self) -> None:
-        """Only when the kernel's connection has ended: else the process may be waiting for us."""
+        """End it; one that waits for an answer of the mount goes when that comes, or the connection ends."""
         self._socket.close()
         self._process.kill()
         with suppress(subprocess.TimeoutExpired):

@@ -13,7 +13,6 @@ import pytest
 
 from fusefs.mount import table
 from fusefs.mount.statahead import Lister
-from node.wire.types import ROOT_INO
 from tests.harness import Cluster, alive, children, profile, run, wait_for
 
 FILES = 400
@@ -77,9 +76,28 @@ def test_nobody_waits_for_the_process(fate: int, volume: Cluster, names: list[st
     assert sizes(cold, names) == list(range(FILES)) and not count(cold, "opendir")
 
 
+def test_it_follows_no_symbolic_link_and_goes_on(work: Path, cold: Path) -> None:
+    def listed() -> int:
+        lister.wish(os.fsencode(f"{work.name}/link/."))
+        lister.wish(os.fsencode(f"{work.name}/other/."))
+        return count(cold, "releasedir")
+
+    for name in ("target", "other"):
+        (work / name).mkdir()
+    (work / "link").symlink_to("target")
+    entry = table.mounted_at(str(cold))
+    assert entry is not None
+    lister = Lister(str(cold), entry.device)
+    try:
+        wait_for(listed, 10, "a listing")
+        assert not count(cold, "readlink")
+    finally:
+        lister.end()
+
+
 def test_it_keeps_nobody_from_unmounting_and_ends_with_a_killed_mount(volume: Cluster, tmp_path: Path) -> None:
     def lists() -> bool:
-        lister.wish(ROOT_INO)
+        lister.wish(b".")
         with suppress(FileNotFoundError):
             return os.readlink(f"/proc/{pid}/fd/3") == "/"  # the root of its copy
         return False
