@@ -4,8 +4,8 @@ Its standard output is a socket. The first message is ``MAJOR:MINOR PATH`` of th
 with the path of a directory in it; it ends with the socket. What it lacks the rights for ends it too, with that errno
 as its last message.
 
-It never uses the mount itself, which would keep others from unmounting it, but a copy that is in no namespace; and that
-only for a moment, because the kernel's connection lasts as long as any copy does.
+To use the mount itself would keep others from unmounting it. So it takes a copy that is in no namespace, by one call;
+and keeps that only for a moment, because the kernel's connection lasts as long as any copy does.
 """
 
 from __future__ import annotations

@@ -93,7 +93,10 @@ def test_a_host_serves_and_mounts(inside: Inside) -> None:
 
     wait_for(back, 120, "the mount to be started again, with nothing written below it")
     assert inside("cat /srv/data/file") == "kept\n"
-    inside("cd /srv/data/many; for name in $(seq 400); do test -e $name; sleep 0.001; done")
-    operations = json.loads(inside("fusefs profile /srv/data --json"))["operations"]
-    assert "readdir" in operations, "the unit lets it list ahead of look-ups"
+
+    def listed() -> bool:
+        return "readdir" in json.loads(inside("fusefs profile /srv/data --json"))["operations"]
+
+    inside("cd /srv/data/many; stat $(seq 200); sleep 0.3; stat $(seq 201 400)")
+    wait_for(listed, 10, "the unit to let it list ahead of look-ups")
     assert inside("systemctl stop fusefs@srv-data; ls -A /srv/data") == ""
