@@ -377,7 +377,7 @@ class _Kernel:
         except OSError as error:
             log.warning("no process lists directories ahead of look-ups", error=str(error))
         else:
-            self._operations.statahead = Statahead(self._volume.leased, self._operations.whereabouts, self._lister.wish)
+            self._operations.statahead = Statahead(self._volume.leased, self._lister.wish)
 
     async def _watch_inside(self, names: KernelNames) -> None:
         """See whether something is mounted inside, or an overlayfs shows what is: forgetting all names would take it

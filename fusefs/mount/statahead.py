@@ -22,7 +22,6 @@ from msgspec import Struct
 
 from fusefs.mount import lister
 from fusefs.mount.caching import Leased
-from fusefs.mount.whereabouts import Whereabouts
 from node.host.logging import get_logger
 
 log = get_logger(__name__)
@@ -46,14 +45,12 @@ class _Watch(Struct, gc=False):
 
 
 class Statahead:
-    """Decides which directories are listed: only those of which all is known here, so that it takes no server."""
+    """Decides which directories are listed: only those of which all is known here, so that no server is asked."""
 
     def __init__(
-        self, leased: Leased, whereabouts: Whereabouts, wish: Callable[[bytes], bool],
-        clock_s: Callable[[], float] = time.monotonic,
+        self, leased: Leased, wish: Callable[[int], bool], clock_s: Callable[[], float] = time.monotonic
     ) -> None:
         self._leased = leased
-        self._whereabouts = whereabouts
         self._wish = wish
         self._clock_s = clock_s
         self._watched: OrderedDict[int, _Watch] = OrderedDict()
@@ -79,8 +76,8 @@ class Statahead:
             return count + LOOKUPS_MIN
         if count < (needed := LOOKUPS_MIN + len(names) // ENTRIES_COST):
             return needed
-        if len(names) - count >= LEFT_MIN and (path := self._whereabouts.path(parent)):
-            self._listings += self._wish(path)
+        if len(names) - count >= LEFT_MIN:
+            self._listings += self._wish(parent)
         return 0
 
     def statistics(self) -> dict[str, int]:
@@ -106,13 +103,12 @@ class Lister:
             )
         self._serves = True
 
-    def wish(self, path: bytes) -> bool:
-        """Have a directory listed soon, by its ``Whereabouts.path``. Does not wait; False where the process is behind,
-        or has ended."""
+    def wish(self, ino: int) -> bool:
+        """Have a directory listed soon. Does not wait; False where the process is behind, or has ended."""
         if not self._serves:
             return False
         try:
-            self._socket.send(lister.WISH.pack(time.monotonic() + WISH_S) + path, socket.MSG_NOSIGNAL)
+            self._socket.send(lister.WISH.pack(ino, time.monotonic() + WISH_S), socket.MSG_NOSIGNAL)
             return True
         except BlockingIOError:
             return False

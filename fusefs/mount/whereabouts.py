@@ -14,11 +14,9 @@ from contextlib import contextmanager
 
 from metadata.api import Attr
 from node.wire.errors import Code, FsError
-from node.wire.types import ROOT_INO
 
 Name = tuple[int, bytes]
 
-PATH_BYTES_MAX = 4096
 REFUSED_MAX = 1024  # threads; those that find nothing when they look again do not come back
 
 
@@ -43,18 +41,6 @@ class Whereabouts:
             self._put(new, moved)
         if other and exchanged:
             self._put(old, other)
-
-    def path(self, ino: int) -> bytes | None:
-        """The way to a directory from the root, with "." at its end. None: the kernel knows of none that is short
-        enough."""
-        path = b"."
-        while ino != ROOT_INO:
-            if (name := self._names.get(ino)) is None:
-                return None
-            ino, path = name[0], name[1] + b"/" + path
-            if len(path) >= PATH_BYTES_MAX:  # also where what other mounts have moved makes a circle here
-                return None
-        return path
 
     @contextmanager
     def removing(self, name: Name, thread: int) -> Iterator[int]:

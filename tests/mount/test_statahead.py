@@ -13,6 +13,7 @@ import pytest
 
 from fusefs.mount import table
 from fusefs.mount.statahead import Lister
+from node.wire.types import ROOT_INO
 from tests.harness import Cluster, alive, children, profile, run, wait_for
 
 FILES = 400
@@ -76,28 +77,49 @@ def test_nobody_waits_for_the_process(fate: int, volume: Cluster, names: list[st
     assert sizes(cold, names) == list(range(FILES)) and not count(cold, "opendir")
 
 
-def test_it_follows_no_symbolic_link_and_goes_on(work: Path, cold: Path) -> None:
-    def listed() -> int:
-        lister.wish(os.fsencode(f"{work.name}/link/."))
-        lister.wish(os.fsencode(f"{work.name}/other/."))
-        return count(cold, "releasedir")
-
-    for name in ("target", "other"):
-        (work / name).mkdir()
-    (work / "link").symlink_to("target")
+@pytest.fixture
+def lister(cold: Path) -> Iterator[Lister]:
+    """One more for that mount, which the test asks by itself."""
     entry = table.mounted_at(str(cold))
     assert entry is not None
-    lister = Lister(str(cold), entry.device)
+    made = Lister(str(cold), entry.device)
+    yield made
+    made.end()
+
+
+def listed(lister: Lister, mount: Path, ino: int) -> None:
+    before = count(mount, "releasedir")
+    wait_for(lambda: lister.wish(ino) and count(mount, "releasedir") > before, 10, "a listing")
+
+
+def test_it_looks_up_no_name_on_its_way(work: Path, cold: Path, lister: Lister) -> None:
+    """One that was made void would be nobody's working directory meanwhile."""
+    (work / "a/b").mkdir(parents=True)
+    descriptor = os.open(cold / work.name / "a/b", os.O_PATH)
     try:
-        wait_for(listed, 10, "a listing")
-        assert not count(cold, "readlink")
+        (work / "a").rename(work / "moved")
+        before = count(cold, "lookup")
+        listed(lister, cold, os.fstat(descriptor).st_ino)
+        assert count(cold, "lookup") == before
     finally:
-        lister.end()
+        os.close(descriptor)
+
+
+def test_directories_that_the_kernel_does_not_know_or_that_are_gone(work: Path, cold: Path, lister: Lister) -> None:
+    for name in ("a/b/c", "gone"):
+        (work / name).mkdir(parents=True)
+    unknown, gone = (work / "a/b").stat().st_ino, (work / "gone").stat().st_ino
+    (work / "gone").rmdir()
+    lister.wish(gone)
+    listed(lister, cold, unknown)
+    (work / "a/b").rename(work / "b")
+    here = cold / work.name
+    assert sorted(str(path.relative_to(here)) for path in here.rglob("*")) == ["a", "b", "b/c"]
 
 
 def test_it_keeps_nobody_from_unmounting_and_ends_with_a_killed_mount(volume: Cluster, tmp_path: Path) -> None:
     def lists() -> bool:
-        lister.wish(b".")
+        lister.wish(ROOT_INO)
         with suppress(FileNotFoundError):
             return os.readlink(f"/proc/{pid}/fd/3") == "/"  # the root of its copy
         return False
