@@ -38,12 +38,17 @@ def test_what_is_read_again_needs_no_handler_and_is_counted(volume: Cluster, wor
         operations = profile(volume.mounts[0])["operations"]
         return [operations[name]["count"] for name in ("open", "release", "opendir", "releasedir")]
 
+    def once() -> bool:
+        """The mount may list the directory ahead of look-ups, too."""
+        more = [now - then - TRIALS for now, then in zip(counts(), before)]
+        return more[:2] == [0, 0] and all(0 <= one < TRIALS // 4 for one in more[2:])
+
     os.listdir(work)
     before, lazy = counts(), told(volume, "quiet.lazy")
     for path in files:
         os.close(os.open(path, os.O_RDONLY))
         assert len(os.listdir(work)) == TRIALS
-    wait_for(lambda: counts() == [count + TRIALS for count in before], 10, "each to be counted once")
+    wait_for(once, 10, "each to be counted once")
     assert told(volume, "quiet.lazy") - lazy > TRIALS
 
 
