@@ -270,6 +270,7 @@ class Changing(Program):
             if file.read_bytes() != content("file"):
                 raise Wrong(f"{file} has other bytes")
         else:
+            file.parent.mkdir(exist_ok=True)  # a killed mount may have left the tree without it
             write(file, content("file"))
         for name in set(os.listdir(tree / "deep")) - {"file"}:
             os.unlink(tree / "deep" / name)
