@@ -7,6 +7,7 @@ from __future__ import annotations
 import fcntl
 import mmap
 import os
+import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -18,38 +19,46 @@ from tests.harness import Cluster, profile, wait_for
 TRIALS = 60
 
 
-def told(volume: Cluster, name: str) -> int:
-    return int(profile(volume.mounts[0])["statistics"][f"mount.{name}"])
+def told(mount: Path, name: str) -> int:
+    return int(profile(mount)["statistics"][f"mount.{name}"])
+
+
+@pytest.fixture(scope="module")
+def mount(volume: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """One that opens nothing by itself, so that openings can be counted."""
+    made = volume.mount(tmp_path_factory.mktemp("lazy") / "c", "-o", "statahead=off")
+    yield made
+    volume.umount(made)
 
 
 @pytest.fixture
-def files(volume: Cluster, work: Path) -> Iterator[list[str]]:
+def work(mount: Path) -> Path:
+    return Path(tempfile.mkdtemp(dir=mount))
+
+
+@pytest.fixture
+def files(mount: Path, work: Path) -> Iterator[list[str]]:
     """Files that have been read, each with its path in it. In the end nothing is open."""
     paths = [work / str(number) for number in range(TRIALS)]
     for path in paths:
         path.write_text(str(path))
         assert path.read_text() == str(path)
     yield [str(path) for path in paths]
-    wait_for(lambda: not told(volume, "files") and not told(volume, "directories"), 10, "all to be closed")
+    wait_for(lambda: not told(mount, "files") and not told(mount, "directories"), 10, "all to be closed")
 
 
-def test_what_is_read_again_needs_no_handler_and_is_counted(volume: Cluster, work: Path, files: list[str]) -> None:
+def test_what_is_read_again_needs_no_handler_and_is_counted(mount: Path, work: Path, files: list[str]) -> None:
     def counts() -> list[int]:
-        operations = profile(volume.mounts[0])["operations"]
+        operations = profile(mount)["operations"]
         return [operations[name]["count"] for name in ("open", "release", "opendir", "releasedir")]
 
-    def once() -> bool:
-        """The mount may list the directory ahead of look-ups, too."""
-        more = [now - then - TRIALS for now, then in zip(counts(), before)]
-        return more[:2] == [0, 0] and all(0 <= one < TRIALS // 4 for one in more[2:])
-
     os.listdir(work)
-    before, lazy = counts(), told(volume, "quiet.lazy")
+    before, lazy = counts(), told(mount, "quiet.lazy")
     for path in files:
         os.close(os.open(path, os.O_RDONLY))
         assert len(os.listdir(work)) == TRIALS
-    wait_for(once, 10, "each to be counted once")
-    assert told(volume, "quiet.lazy") - lazy > TRIALS
+    wait_for(lambda: counts() == [count + TRIALS for count in before], 10, "each to be counted once")
+    assert told(mount, "quiet.lazy") - lazy > TRIALS
 
 
 def test_what_is_removed_at_once_is_read_on(files: list[str]) -> None:
@@ -89,12 +98,12 @@ def test_what_is_locked_at_once_is_locked_until_it_is_closed(files: list[str]) -
             fcntl.flock(second, fcntl.LOCK_EX)
 
 
-def test_many_are_open_at_a_time(volume: Cluster, files: list[str]) -> None:
+def test_many_are_open_at_a_time(mount: Path, files: list[str]) -> None:
     fds = [os.open(path, os.O_RDONLY) for path in files]
     for fd in fds[::2]:
         os.close(fd)
     try:
-        wait_for(lambda: told(volume, "files") == TRIALS // 2, 10, "the others to have their handles")
+        wait_for(lambda: told(mount, "files") == TRIALS // 2, 10, "the others to have their handles")
     finally:
         for fd in fds[1::2]:
             os.close(fd)
