@@ -83,6 +83,12 @@ def profile(mount: Path) -> dict[str, Any]:
     return told
 
 
+def requests(mount: Path, operation: str) -> int:
+    """How many of a kind a mount has answered."""
+    operations = profile(mount)["operations"]
+    return int(operations[operation]["count"]) if operation in operations else 0
+
+
 def free_port() -> int:
     """Return a loopback port that nobody uses, nor any outgoing connection will; never the same one twice."""
     port = next(port for port in free_ports() if port not in _given_ports)

@@ -6,18 +6,13 @@ import mmap
 import os
 from pathlib import Path
 
-from tests.harness import Cluster, profile
+from tests.harness import Cluster, profile, requests
 
 FILES = 200
 
 
 def content(number: int, turn: int = 0) -> bytes:
     return b"%d %d\n" % (number, turn) * (1 + number % 900)
-
-
-def requests(mount: Path, kind: str) -> int:
-    operations = profile(mount)["operations"]
-    return int(operations[kind]["count"]) if kind in operations else 0
 
 
 def write(top: Path, turn: int = 0) -> None:

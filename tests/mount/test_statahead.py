@@ -14,7 +14,7 @@ import pytest
 from fusefs.mount import table
 from fusefs.mount.statahead import Lister
 from node.wire.types import ROOT_INO
-from tests.harness import Cluster, alive, children, profile, run, wait_for
+from tests.harness import Cluster, alive, children, requests, run, wait_for
 
 FILES = 400
 FIRST = 200  # by then the mount knows all names, at the pace of ``begin``
@@ -39,10 +39,6 @@ def listers(parent: int) -> list[int]:
     return [pid for pid in children(parent) if Path(f"/proc/{pid}/cmdline").read_bytes().endswith(b"\0statahead\0")]
 
 
-def count(mount: Path, operation: str) -> int:
-    return int(profile(mount)["operations"].get(operation, {"count": 0})["count"])
-
-
 def begin(mount: Path, names: list[str]) -> None:
     for name in names[:FIRST]:
         os.stat(mount / name)
@@ -55,9 +51,9 @@ def sizes(mount: Path, names: list[str]) -> list[int]:
 
 def test_the_other_names_are_not_looked_up_and_yet_never_old(names: list[str], work: Path, cold: Path) -> None:
     begin(cold, names)
-    wait_for(lambda: count(cold, "releasedir"), 5, "a listing")
+    wait_for(lambda: requests(cold, "releasedir"), 5, "a listing")
     assert sizes(cold, names) == list(range(FILES))
-    assert count(cold, "lookup") < FIRST + (FILES - FIRST) // 2
+    assert requests(cold, "lookup") < FIRST + (FILES - FIRST) // 2
     os.truncate(work.parent / names[-1], 1)
     os.unlink(work.parent / names[-2])
     assert sizes(cold, names[-1:]) == [1] and not (cold / names[-2]).exists()
@@ -66,7 +62,7 @@ def test_the_other_names_are_not_looked_up_and_yet_never_old(names: list[str], w
 @pytest.mark.parametrize("cold", [("-o", "statahead=off")], indirect=True)
 def test_it_can_be_turned_off(volume: Cluster, names: list[str], cold: Path) -> None:
     begin(cold, names)
-    assert not listers(volume.mount_pid(cold)) and not count(cold, "opendir")
+    assert not listers(volume.mount_pid(cold)) and not requests(cold, "opendir")
 
 
 @pytest.mark.parametrize("fate", [signal.SIGKILL, signal.SIGSTOP])
@@ -74,7 +70,7 @@ def test_nobody_waits_for_the_process(fate: int, volume: Cluster, names: list[st
     (lister,) = listers(volume.mount_pid(cold))
     os.kill(lister, fate)
     begin(cold, names)
-    assert sizes(cold, names) == list(range(FILES)) and not count(cold, "opendir")
+    assert sizes(cold, names) == list(range(FILES)) and not requests(cold, "opendir")
 
 
 @pytest.fixture
@@ -88,8 +84,8 @@ def lister(cold: Path) -> Iterator[Lister]:
 
 
 def listed(lister: Lister, mount: Path, ino: int) -> None:
-    before = count(mount, "releasedir")
-    wait_for(lambda: lister.wish(ino) and count(mount, "releasedir") > before, 10, "a listing")
+    before = requests(mount, "releasedir")
+    wait_for(lambda: lister.wish(ino) and requests(mount, "releasedir") > before, 10, "a listing")
 
 
 def test_it_looks_up_no_name_on_its_way(work: Path, cold: Path, lister: Lister) -> None:
@@ -98,9 +94,9 @@ def test_it_looks_up_no_name_on_its_way(work: Path, cold: Path, lister: Lister) 
     descriptor = os.open(cold / work.name / "a/b", os.O_PATH)
     try:
         (work / "a").rename(work / "moved")
-        before = count(cold, "lookup")
+        before = requests(cold, "lookup")
         listed(lister, cold, os.fstat(descriptor).st_ino)
-        assert count(cold, "lookup") == before
+        assert requests(cold, "lookup") == before
     finally:
         os.close(descriptor)
 
