@@ -45,7 +45,8 @@ class Relief:
 
     def _relieved(self, number: int, group: Group) -> Group:
         staying = [server for server in self._shares.future(number, group) if server in self._view.cramped]
-        stalled = [server for server in staying if self._shares.room.stalls(server, number)]
+        # A substitute that is being drained does not stay, but leaves only when it is complete, or withdrawn here
+        stalled = [s for s in dict.fromkeys([*staying, *group.filling]) if self._shares.room.stalls(s, number)]
         for server in stalled:
             if server in group.filling:
                 without = withdrawn(group, server, self._epoch)

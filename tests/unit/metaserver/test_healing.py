@@ -402,6 +402,22 @@ def test_a_full_substitute_is_replaced_although_it_stores_more_than_the_others(r
     assert world.state(1) == "out"
 
 
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_a_substitute_that_has_run_full_can_be_drained(replicas: int) -> None:
+    world = World(replicas + 1, replicas)
+    world.write(300)
+    world.settle()
+    small = world.add()
+    while not any(small in group.filling for group in world.machine.groups):
+        world.step(working=False)
+    world.write(30)
+    world.servers[small].room = 0
+    _ask_for(world, "drain", small)
+    world.settle()
+    world.check()
+    assert world.state(small) == "out"
+
+
 def test_groups_come_to_rest_where_a_server_has_less_room_than_its_share() -> None:
     world = World(3, 2)
     world.write(600)
