@@ -29,6 +29,7 @@ class _Known(Sizes):
     mtime_ns: int = 0  # told last; with size all that the kernel compares to drop pages by itself
     access: int = 0  # stands for the mode and the owners that it has taken; 0: which it has is not known
     offered: int = 0  # and for those of a reply that we have not made void, although something else may have
+    named: bool = False  # only look-ups have told it these, whose answers it may have thrown away
     disputed: bool = False  # they have been changed other than by its own request
     acls: int = 0  # stands for the access control lists that it may have, at oldest; -1: for none that are known
     doubted: bool = False
@@ -97,7 +98,10 @@ class KernelView:
         And those that are in ``doubt`` it would drop too late, or not at all.
         """
         known = self._inodes.get(attr.ino)
-        return known is not None and self._told(known, attr, compared=compared)
+        if known is None:
+            return False
+        known.named = False
+        return self._told(known, attr, compared=compared)
 
     def takes(self, attr: Attr, thread: int, asked_s: float, *, reads: bool, voids: bool = False) -> bool:
         """A thread has asked for attributes, and is to be ``told`` these. Return whether it is left to the kernel to
@@ -129,6 +133,18 @@ class KernelView:
         """Whether the kernel may go by another mode or other owners than these."""
         known = self._inodes.get(attr.ino)
         return known is not None and known.access != _access(attr)
+
+    def name_lags(self, attr: Attr) -> bool:
+        """The same for who looks a name up, and is answered now. Where the name has meant another inode the kernel
+        throws the answer away and asks again: so no look-up settles that, until attributes are ``told`` by themselves.
+        """
+        known = self._inodes.get(attr.ino)
+        if known is None:
+            return False
+        if known.named:
+            known.access = known.offered = 0
+        known.named = known.access != _access(attr)
+        return known.named
 
     def disputed(self, ino: int) -> bool:
         """Whether it may have decided by an old mode or old owners. Once others have changed them that is never ruled

@@ -124,6 +124,23 @@ def test_a_new_owner_counts_where_the_file_is_open_and_has_grown(flags: int, wor
             assert as_user(USER, USER, (), work, lambda top: os.utime(top / "f", (1, 1))) == answer
 
 
+@pytest.mark.parametrize("flags", [os.O_RDONLY, os.O_WRONLY, os.O_RDWR])
+def test_and_a_new_mode_where_it_has_also_taken_the_name_of_another(flags: int, work: Path, other: Path) -> None:
+    """The first look-up only tells the kernel that the name means something else: it throws the attributes away."""
+    (work / "f").write_bytes(b"x" * 5000)
+    with ExitStack() as stack:
+        stack.callback(os.close, os.open(work / "f", flags))
+        for mode, answer in ((0o600, "False"), (0o644, "True")) * 3:
+            (other / "g").touch()
+            (work / "g").stat()
+            with open(other / "f", "ab") as file:
+                file.write(b"more")
+            (other / "f").chmod(mode)
+            (other / "f").rename(other / "g")
+            assert as_user(USER, USER, (), work, lambda top: os.access(top / "g", os.R_OK)) == answer
+            (other / "g").rename(other / "f")
+
+
 @pytest.mark.parametrize("writer", ["here", "there"])
 def test_nobody_opens_a_log_that_was_closed_to_him_elsewhere(writer: str, work: Path, other: Path) -> None:
     def opens() -> str:

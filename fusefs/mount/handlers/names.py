@@ -46,7 +46,7 @@ class NameHandlers(Handlers):
         if cache is None:
             self.doubt(attr.ino)
         # The kernel asks for nothing more before it decides what only an owner may do
-        taken = known and self.kernel.access_lags(attr) and self._takes(attr, ctx.pid, asked_s)
+        taken = known and self.kernel.name_lags(attr) and self._takes(attr, ctx.pid, asked_s)
         drops = self.kernel.looked_up(attr)
         if taken:
             self.kernel.sends(attr)
