@@ -20,10 +20,12 @@ its bytes are in the log.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import NamedTuple, Optional
+
+from msgspec.structs import replace
+
+from tests.sim.exploring import Outcome, Value, search
 
 ABSENT = -1
 DISKS = 4
@@ -62,7 +64,7 @@ class Scope:
     log_data: bool = False  # commits may bring the bytes along
 
 
-class Session(NamedTuple):
+class Session(Value):
     phase: int
     known: int  # the epoch that it has learnt
     oldest: int  # of its touches under way
@@ -71,7 +73,7 @@ class Session(NamedTuple):
     group: int
 
 
-class State(NamedTuple):
+class State(Value):
     epoch: int
     references: int
     candidate: int
@@ -105,22 +107,22 @@ def put(values: tuple[int, ...], index: int, value: int) -> tuple[int, ...]:
 def with_session(state: State, index: int, session: Session, **changes: object) -> State:
     """Sessions are alike, so only one order of them needs a look."""
     others = state.sessions[:index] + state.sessions[index + 1 :]
-    return state._replace(sessions=tuple(sorted((session, *others))), **changes)
+    return replace(state, sessions=tuple(sorted((session, *others))), **changes)
 
 
 def session_steps(state: State, index: int, rules: Rules) -> Iterator[tuple[str, State]]:
     s = state.sessions[index]
     if s.known < state.epoch:
-        yield f"session {index} learns the epoch", with_session(state, index, s._replace(known=state.epoch))
+        yield f"session {index} learns the epoch", with_session(state, index, replace(s, known=state.epoch))
     if s.phase == IDLE:
-        began = s._replace(phase=TOUCHING, oldest=s.known, newest=s.known, confirmed=0, group=state.group)
+        began = replace(s, phase=TOUCHING, oldest=s.known, newest=s.known, confirmed=0, group=state.group)
         yield f"session {index} begins", with_session(state, index, began)
     elif s.phase == TOUCHING:
         for disk in GROUPS[s.group]:
             if not s.confirmed >> disk & 1:
                 touch = max(state.disks[disk], s.known)
                 durable = rules.touches_are_durable or state.disks[disk] == ABSENT
-                touched = s._replace(confirmed=s.confirmed | 1 << disk, newest=s.known)
+                touched = replace(s, confirmed=s.confirmed | 1 << disk, newest=s.known)
                 yield f"session {index} touches disk {disk}", with_session(
                     state, index, touched, disks=put(state.disks, disk, touch),
                     synced=put(state.synced, disk, touch) if durable else state.synced,
@@ -130,7 +132,7 @@ def session_steps(state: State, index: int, rules: Rules) -> Iterator[tuple[str,
             stale = rules.refuse_stale_commit and carried < state.epoch - 1
             moved = rules.commit_checks_group and s.group != state.group
             if stale or moved:
-                yield f"session {index} is refused", with_session(state, index, s._replace(phase=IDLE, confirmed=0))
+                yield f"session {index} is refused", with_session(state, index, replace(s, phase=IDLE, confirmed=0))
             else:
                 held = Session(HOLDING, s.known, 0, 0, 0, 0)
                 yield f"session {index} commits", with_session(
@@ -157,36 +159,36 @@ def log_steps(state: State, rules: Rules) -> Iterator[tuple[str, State]]:
         if state.logged:  # the leader knows the epoch, or does not yet
             for known in {state.epoch, max(state.epoch - 1, 0)}:
                 began = Session(TOUCHING, known, known, known, 0, state.group)
-                yield "the mover begins", state._replace(mover=began)
+                yield "the mover begins", replace(state, mover=began)
         return
     for disk in GROUPS[m.group]:
         if not m.confirmed >> disk & 1:
             touch = max(state.disks[disk], m.oldest)
-            after = state._replace(disks=put(state.disks, disk, touch), synced=put(state.synced, disk, touch))
-            yield f"the mover puts on disk {disk}", after._replace(mover=m._replace(confirmed=m.confirmed | 1 << disk))
-    idle = state._replace(mover=Session(IDLE, 0, 0, 0, 0, 0))
+            after = replace(state, disks=put(state.disks, disk, touch), synced=put(state.synced, disk, touch))
+            yield f"the mover puts on disk {disk}", replace(after, mover=replace(m, confirmed=m.confirmed | 1 << disk))
+    idle = replace(state, mover=Session(IDLE, 0, 0, 0, 0, 0))
     if m.confirmed.bit_count() >= WRITE_QUORUM or not rules.move_waits_for_quorum:
         stale = rules.refuse_stale_move and m.oldest < state.epoch - 1
         moved = rules.move_checks_group and m.group != state.group
         if stale or moved:
             yield "the mover is refused", idle
         else:
-            yield "the bytes leave the log", idle._replace(logged=False)
+            yield "the bytes leave the log", replace(idle, logged=False)
 
 
 def collector_steps(state: State, rules: Rules, scope: Scope) -> Iterator[tuple[str, State]]:
     if state.epoch + 1 < scope.epochs:
-        yield "the epoch advances", state._replace(epoch=state.epoch + 1)
+        yield "the epoch advances", replace(state, epoch=state.epoch + 1)
     due = state.candidate != ABSENT and state.epoch >= state.candidate + rules.epochs_of_distance
     if due and state.references == 0:
         bound = state.epoch - rules.epochs_of_distance if rules.by_distance else state.candidate
         sent = state.flight | {(disk, bound) for disk in GROUPS[state.group]}
         if sent != state.flight:
-            yield "deletes are sent", state._replace(flight=sent)
+            yield "deletes are sent", replace(state, flight=sent)
     for disk, candidate in state.flight:
         touch = state.disks[disk]
         if touch != ABSENT and (touch <= candidate or not rules.delete_is_conditional):
-            gone = state._replace(disks=put(state.disks, disk, ABSENT), synced=put(state.synced, disk, ABSENT))
+            gone = replace(state, disks=put(state.disks, disk, ABSENT), synced=put(state.synced, disk, ABSENT))
             yield f"disk {disk} deletes", gone
 
 
@@ -194,36 +196,36 @@ def fault_steps(state: State, rules: Rules) -> Iterator[tuple[str, State]]:
     if state.lost_disks:
         for disk in range(DISKS):
             if state.disks[disk] != ABSENT:
-                lost = state._replace(disks=put(state.disks, disk, ABSENT), synced=put(state.synced, disk, ABSENT))
-                yield f"disk {disk} is lost", lost._replace(lost_disks=state.lost_disks - 1)
+                lost = replace(state, disks=put(state.disks, disk, ABSENT), synced=put(state.synced, disk, ABSENT))
+                yield f"disk {disk} is lost", replace(lost, lost_disks=state.lost_disks - 1)
     if state.crashes:
         for disk in range(DISKS):
             if state.disks[disk] != state.synced[disk]:
-                forgot = state._replace(disks=put(state.disks, disk, state.synced[disk]), crashes=state.crashes - 1)
+                forgot = replace(state, disks=put(state.disks, disk, state.synced[disk]), crashes=state.crashes - 1)
                 yield f"disk {disk} crashes", forgot
 
 
 def group_steps(state: State, rules: Rules) -> Iterator[tuple[str, State]]:
     if state.group == 0:
         if state.group_changes:
-            changed = state._replace(group=1, group_changes=state.group_changes - 1)
+            changed = replace(state, group=1, group_changes=state.group_changes - 1)
             yield "the group changes", changed
         return
     if not state.repaired and state.repair == ABSENT:
         old = [d for d in GROUPS[0] if state.disks[d] != ABSENT]
         if not old:
-            yield "nothing to repair", state._replace(repaired=True)
+            yield "nothing to repair", replace(state, repaired=True)
         for source in old:
             for other in GROUPS[0]:
                 if other != source:
                     touch = max(state.disks[source], state.disks[other])
-                    yield f"repair reads disks {source} and {other}", state._replace(repair=touch)
+                    yield f"repair reads disks {source} and {other}", replace(state, repair=touch)
     elif state.repair != ABSENT:
         touch = max(state.disks[3], state.repair)
-        copied = state._replace(disks=put(state.disks, 3, touch), synced=put(state.synced, 3, touch))
-        yield "repair writes disk 3", copied._replace(repair=ABSENT, repaired=True)
+        copied = replace(state, disks=put(state.disks, 3, touch), synced=put(state.synced, 3, touch))
+        yield "repair writes disk 3", replace(copied, repair=ABSENT, repaired=True)
     if state.disks[0] != ABSENT and (state.repaired or not rules.drop_after_repair):
-        dropped = state._replace(disks=put(state.disks, 0, ABSENT), synced=put(state.synced, 0, ABSENT))
+        dropped = replace(state, disks=put(state.disks, 0, ABSENT), synced=put(state.synced, 0, ABSENT))
         yield "disk 0 drops its copy", dropped
 
 
@@ -243,38 +245,5 @@ def is_lost(state: State) -> bool:
     return state.references > 0 and not state.logged and all(touch == ABSENT for touch in state.disks)
 
 
-@dataclass(frozen=True)
-class Outcome:
-    states: int
-    complete: bool
-    trace: Optional[list[str]]  # how the block was lost, None: it never was
-
-
 def explore(rules: Rules, scope: Scope, limit: int = 2_000_000) -> Outcome:
-    """Visit all states breadth first, at most ``limit``; stop at the first lost block with the way there."""
-    first = initial(scope)
-    came_from: dict[State, Optional[tuple[State, str]]] = {first: None}
-    queue = deque([first])
-    visited = 1
-    while queue:
-        state = queue.popleft()
-        for label, after in successors(state, rules, scope):
-            came_from.setdefault(after, (state, label))
-            if len(came_from) == visited:
-                continue
-            visited += 1
-            if is_lost(after):
-                return Outcome(visited, False, _trace(after, came_from))
-            if visited >= limit:
-                return Outcome(visited, False, None)
-            queue.append(after)
-    return Outcome(visited, True, None)
-
-
-def _trace(state: State, came_from: dict[State, Optional[tuple[State, str]]]) -> list[str]:
-    labels = []
-    step = came_from[state]
-    while step is not None:
-        labels.append(step[1])
-        step = came_from[step[0]]
-    return labels[::-1]
+    return search(initial(scope), lambda state: successors(state, rules, scope), is_lost, limit)

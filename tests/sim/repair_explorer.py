@@ -19,12 +19,13 @@ lost, each time no earlier than the row is whole again. ``Rules`` can drop each 
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import NamedTuple, Optional
+from typing import Optional
 
-from tests.sim.gc_explorer import Outcome
+from msgspec.structs import replace
+
+from tests.sim.exploring import Outcome, Value, search
 
 ABSENT = -1
 DISKS = 4
@@ -60,7 +61,7 @@ class Scope:
     aged: bool = False  # begin with a block that was removed two epochs ago, everywhere, and deletes on their way
 
 
-class Session(NamedTuple):
+class Session(Value):
     phase: int
     known: int  # the epoch that it has learnt
     oldest: int  # of its touches under way
@@ -69,7 +70,7 @@ class Session(NamedTuple):
     version: int  # of the group
 
 
-class Sync(NamedTuple):
+class Sync(Value):
     """A repair under way: who reads, whom it has read, the touch it has found."""
 
     target: int
@@ -78,7 +79,7 @@ class Sync(NamedTuple):
     version: int
 
 
-class State(NamedTuple):
+class State(Value):
     epoch: int
     references: int
     candidate: int
@@ -107,8 +108,8 @@ def initial(scope: Scope) -> State:
     )  # fmt: skip
     if not scope.aged:
         return state
-    known = session._replace(known=DISTANCE)
-    return state._replace(epoch=DISTANCE, candidate=0, disks=(0,) * DISKS, flight=(1 << DISKS) - 1, session=known)
+    known = replace(session, known=DISTANCE)
+    return replace(state, epoch=DISTANCE, candidate=0, disks=(0,) * DISKS, flight=(1 << DISKS) - 1, session=known)
 
 
 def each(mask: int) -> Iterator[int]:
@@ -124,70 +125,70 @@ def put(values: tuple[int, ...], index: int, value: int) -> tuple[int, ...]:
 def session_steps(state: State, rules: Rules) -> Iterator[tuple[str, State]]:
     s = state.session
     if s.known < state.epoch:
-        yield "the session learns the epoch", state._replace(session=s._replace(known=state.epoch))
+        yield "the session learns the epoch", replace(state, session=replace(s, known=state.epoch))
     if s.phase == IDLE:
         targets = state.row & ~state.leaving if rules.no_writes_on_leaving else state.row
-        yield "it begins", state._replace(session=Session(TOUCHING, s.known, s.known, 0, targets, state.version))
+        yield "it begins", replace(state, session=Session(TOUCHING, s.known, s.known, 0, targets, state.version))
     elif s.phase == TOUCHING:
         for disk in each(s.targets & ~s.confirmed & ~state.lost):
             disks = put(state.disks, disk, max(state.disks[disk], s.known))
-            yield f"it touches disk {disk}", state._replace(
-                disks=disks, session=s._replace(confirmed=s.confirmed | 1 << disk)
+            yield f"it touches disk {disk}", replace(
+                state, disks=disks, session=replace(s, confirmed=s.confirmed | 1 << disk)
             )
         if s.confirmed.bit_count() >= WRITE_QUORUM:
             moved = rules.commit_checks_group and s.version != state.version
             if s.oldest < state.epoch - 1 or moved:
-                yield "it is refused", state._replace(session=Session(IDLE, s.known, 0, 0, 0, 0))
+                yield "it is refused", replace(state, session=Session(IDLE, s.known, 0, 0, 0, 0))
             else:
-                yield "it commits", state._replace(
-                    references=1, candidate=ABSENT, session=Session(HOLDING, s.known, 0, 0, 0, 0)
+                yield "it commits", replace(
+                    state, references=1, candidate=ABSENT, session=Session(HOLDING, s.known, 0, 0, 0, 0)
                 )
     else:
-        yield "it removes", state._replace(
-            references=0, candidate=state.epoch, session=Session(IDLE, s.known, 0, 0, 0, 0)
+        yield "it removes", replace(
+            state, references=0, candidate=state.epoch, session=Session(IDLE, s.known, 0, 0, 0, 0)
         )
 
 
 def collector_steps(state: State, scope: Scope) -> Iterator[tuple[str, State]]:
     if state.epoch + 1 < scope.epochs:
-        yield "the epoch advances", state._replace(epoch=state.epoch + 1)
+        yield "the epoch advances", replace(state, epoch=state.epoch + 1)
     if state.candidate == 0 and state.epoch >= DISTANCE and not state.references:
         sent = state.flight | (state.row & ~state.lost)
         if sent != state.flight:
-            yield "deletes are sent", state._replace(flight=sent)
+            yield "deletes are sent", replace(state, flight=sent)
     for disk in each(state.flight):
         if state.disks[disk] == 0:
-            yield f"disk {disk} deletes", state._replace(disks=put(state.disks, disk, ABSENT))
+            yield f"disk {disk} deletes", replace(state, disks=put(state.disks, disk, ABSENT))
 
 
 def fault_steps(state: State) -> Iterator[tuple[str, State]]:
     if not state.losses or state.open_loss:
         return
     for disk in each(state.row):
-        gone = state._replace(
-            disks=put(state.disks, disk, ABSENT), open_loss=True, losses=state.losses - 1,
+        gone = replace(
+            state, disks=put(state.disks, disk, ABSENT), open_loss=True, losses=state.losses - 1,
             flight=state.flight & ~(1 << disk),
         )  # fmt: skip
         if state.filling >> disk & 1:  # the fill is given up
-            gone = gone._replace(row=state.row & ~(1 << disk), filling=0, going=0, version=state.version + 1, sync=None)
+            gone = replace(gone, row=state.row & ~(1 << disk), filling=0, going=0, version=state.version + 1, sync=None)
         else:
-            gone = gone._replace(lost=state.lost | 1 << disk)
+            gone = replace(gone, lost=state.lost | 1 << disk)
             if state.sync is not None and state.sync.target == disk:
-                gone = gone._replace(sync=None)
+                gone = replace(gone, sync=None)
         yield f"disk {disk} is lost", gone
 
 
 def notice_steps(state: State) -> Iterator[tuple[str, State]]:
     if state.lost & ~state.noticed:
-        yield "the loss is noticed", state._replace(noticed=state.lost)
+        yield "the loss is noticed", replace(state, noticed=state.lost)
 
 
 def membership_steps(state: State, rules: Rules) -> Iterator[tuple[str, State]]:
     if not state.filling and not state.leaving and not state.row >> SPARE & 1:
         leaver = state.noticed or (1 if state.drains and not state.lost else 0)
         if leaver:
-            yield "the spare joins", state._replace(
-                row=state.row | 1 << SPARE, filling=1 << SPARE, going=leaver, version=state.version + 1,
+            yield "the spare joins", replace(
+                state, row=state.row | 1 << SPARE, filling=1 << SPARE, going=leaver, version=state.version + 1,
                 drains=state.drains - (not state.lost),
             )
     if state.leaving:
@@ -198,18 +199,18 @@ def membership_steps(state: State, rules: Rules) -> Iterator[tuple[str, State]]:
 
 def _completed(state: State, rules: Rules) -> Iterator[tuple[str, State]]:
     """The entry that makes the filling member complete."""
-    after = state._replace(filling=0, going=0, version=state.version + 1)
+    after = replace(state, filling=0, going=0, version=state.version + 1)
     leaving = state.noticed or state.going  # a drain waits while a loss is made good
     if rules.others_read_too or not state.noticed:
-        yield "the spare is complete, another one leaving", after._replace(leaving=leaving, read_from=0, sync=None)
+        yield "the spare is complete, another one leaving", replace(after, leaving=leaving, read_from=0, sync=None)
     else:
-        yield from _dropped(after._replace(leaving=leaving))
+        yield from _dropped(replace(after, leaving=leaving))
 
 
 def _dropped(state: State) -> Iterator[tuple[str, State]]:
     (disk,) = each(state.leaving)
-    yield f"disk {disk} leaves and drops its data", state._replace(
-        disks=put(state.disks, disk, ABSENT), row=state.row & ~state.leaving, leaving=0, read_from=0, sync=None,
+    yield f"disk {disk} leaves and drops its data", replace(
+        state, disks=put(state.disks, disk, ABSENT), row=state.row & ~state.leaving, leaving=0, read_from=0, sync=None,
         version=state.version + 1, open_loss=state.open_loss and not state.lost & state.leaving,
         lost=state.lost & ~state.leaving, noticed=state.noticed & ~state.leaving,
     )
@@ -220,7 +221,7 @@ def sync_steps(state: State, rules: Rules) -> Iterator[tuple[str, State]]:
     if sync is None:
         targets = state.filling or (state.row & ~state.leaving & ~state.lost & ~state.read_from if state.leaving else 0)
         for disk in each(targets):
-            yield f"disk {disk} begins to read", state._replace(sync=Sync(disk, 0, ABSENT, state.version))
+            yield f"disk {disk} begins to read", replace(state, sync=Sync(disk, 0, ABSENT, state.version))
         return
     sources = state.row & ~(1 << sync.target) & ~sync.asked
     if rules.lost_do_not_answer:
@@ -229,9 +230,9 @@ def sync_steps(state: State, rules: Rules) -> Iterator[tuple[str, State]]:
         found = state.disks[disk]
         first = sync.touch == ABSENT or rules.carry_greatest_touch
         touch = max(sync.touch, found) if first else sync.touch
-        yield f"it reads disk {disk}", state._replace(sync=sync._replace(asked=sync.asked | 1 << disk, touch=touch))
+        yield f"it reads disk {disk}", replace(state, sync=replace(sync, asked=sync.asked | 1 << disk, touch=touch))
     if sync.version != state.version:
-        yield "it is told to begin anew", state._replace(sync=None)
+        yield "it is told to begin anew", replace(state, sync=None)
         return
     yield from _finish(state, sync, rules)
 
@@ -240,7 +241,7 @@ def _finish(state: State, sync: Sync, rules: Rules) -> Iterator[tuple[str, State
     """It has what it read, and the leader judges whether that was enough."""
     has = state.disks[sync.target]
     wanted = sync.touch > has if rules.raise_touches else has == ABSENT and sync.touch != ABSENT
-    after = state._replace(disks=put(state.disks, sync.target, sync.touch)) if wanted else state
+    after = replace(state, disks=put(state.disks, sync.target, sync.touch)) if wanted else state
     if state.filling >> sync.target & 1:
         if _enough(state, sync, rules):
             for label, done in _completed(after, rules):
@@ -251,8 +252,8 @@ def _finish(state: State, sync: Sync, rules: Rules) -> Iterator[tuple[str, State
         else:
             able = bool(sync.asked & state.leaving)
         if able:
-            yield f"disk {sync.target} has read it all", after._replace(
-                read_from=state.read_from | 1 << sync.target, sync=None
+            yield f"disk {sync.target} has read it all", replace(
+                after, read_from=state.read_from | 1 << sync.target, sync=None
             )
 
 
@@ -281,28 +282,4 @@ def is_lost(state: State) -> bool:
 
 
 def explore(rules: Rules, scope: Scope, limit: int = 2_000_000) -> Outcome:
-    """Visit all states breadth first, at most ``limit``; stop at the first lost block with the way there."""
-    first = initial(scope)
-    came_from: dict[State, Optional[tuple[State, str]]] = {first: None}
-    queue = deque([first])
-    while queue:
-        state = queue.popleft()
-        for label, after in successors(state, rules, scope):
-            if after in came_from:
-                continue
-            came_from[after] = (state, label)
-            if is_lost(after):
-                return Outcome(len(came_from), False, _trace(after, came_from))
-            if len(came_from) >= limit:
-                return Outcome(len(came_from), False, None)
-            queue.append(after)
-    return Outcome(len(came_from), True, None)
-
-
-def _trace(state: State, came_from: dict[State, Optional[tuple[State, str]]]) -> list[str]:
-    labels = []
-    step = came_from[state]
-    while step is not None:
-        labels.append(step[1])
-        step = came_from[step[0]]
-    return labels[::-1]
+    return search(initial(scope), lambda state: successors(state, rules, scope), is_lost, limit)
