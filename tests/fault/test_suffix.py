@@ -15,9 +15,10 @@ import pytest
 
 from node.host.paths import fsync_directory
 from tests.fault.suffix_worker import File, Step, Work
-from tests.harness import LONG, cluster, need_fuse, seed
+from tests.harness import LONG, cluster, need_fuse, seed, wait_for
 
 ROUNDS = 100 if LONG else 4
+STEPS_MIN = 100  # before a kill, however busy the machine is
 
 State = dict[str, bytes | str | None]  # path -> digest of a file, target of a symbolic link, None for a directory
 
@@ -108,7 +109,7 @@ def test_only_a_beginning_of_a_write_counts_as_a_moment(before: bytes, left: byt
 def test_what_a_killed_mount_loses_is_a_suffix(tmp_path: Path) -> None:
     need_fuse()
     rng = random.Random(seed("suffix"))
-    lost = total = 0
+    lost = 0
     with cluster(tmp_path / "data") as made:
         for number in range(ROUNDS):
             mount = made.mount(tmp_path / "mnt")
@@ -120,7 +121,8 @@ def test_what_a_killed_mount_loses_is_a_suffix(tmp_path: Path) -> None:
             command = [sys.executable, "-m", "tests.fault.suffix_worker", str(seed_), str(top), str(done)]
             worker = subprocess.Popen(command, stderr=subprocess.DEVNULL)
             try:
-                time.sleep(rng.uniform(0.3, 2.0))
+                wait_for(lambda done=done: done.stat().st_size > STEPS_MIN, 60, "the program to get going")
+                time.sleep(rng.uniform(0.0, 1.7))
                 if rng.random() < 0.5:
                     made.kill_all()
                     made.up()
@@ -133,6 +135,6 @@ def test_what_a_killed_mount_loses_is_a_suffix(tmp_path: Path) -> None:
             steps = done.stat().st_size
             left = kept(seed_, steps, top)
             print(f"SEED={seed_}: {left} of {steps} steps are left")
-            lost, total = lost + max(steps - left, 0), total + steps
+            lost += max(steps - left, 0)
             made.umount(mount)
-    assert lost and total > 100 * ROUNDS, "no power"
+    assert lost, "no power"

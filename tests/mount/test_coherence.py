@@ -108,22 +108,27 @@ KINDS = {
 }
 
 
+def spread(times_s: list[float]) -> str:
+    ordered = sorted(times_s)
+    return ", ".join(f"p{share} {ordered[len(ordered) * share // 100] * 1e3:.2f} ms" for share in (50, 99))
+
+
 @pytest.mark.timeout(1200 if LONG else 300)
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_first_look_is_never_stale(work: Path, second_mount: Path, kind: str) -> None:
     change, look, prepare = KINDS[kind]
     a, b = work, second_mount / work.name
     prepare(a)
-    stale, took = [], []
+    stale, took, changes = [], [], []
     for i in range(TRIALS):
         for _ in range(4 if i % 5 == 0 else 1):  # a name that is missing the kernel believes after some times
             assert not look(b, i), f"{kind}: change {i} is seen before it was made"
+        before = time.perf_counter()
         change(a, i)
         began = time.perf_counter()
+        changes.append(began - before)
         if not look(b, i):
             stale.append(i)
         took.append(time.perf_counter() - began)
-    took.sort()
-    p50, p99 = took[TRIALS // 2] * 1e3, took[TRIALS * 99 // 100] * 1e3
-    print(f"{kind}: {TRIALS} first looks, {len(stale)} stale, p50 {p50:.2f} ms, p99 {p99:.2f} ms")
+    print(f"{kind}: {TRIALS} first looks, {len(stale)} stale, {spread(took)}; the changes {spread(changes)}")
     assert not stale, f"{kind}: {len(stale)} first looks of {TRIALS} were stale: {stale[:10]}"
