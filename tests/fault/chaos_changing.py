@@ -20,6 +20,7 @@ KIB = 1 << 10
 SHAPE_BYTES_MAX = 48 * KIB
 WRITE_BYTES_MAX = 4 * KIB
 STEPS = 10
+ATTRIBUTES = ("value", "time")
 LOOKS = 50  # until what always exists has been met between two renamings
 
 
@@ -301,25 +302,34 @@ class Changing(Program):
                     raise Wrong(f"{path.name} is gone")
                 write(path, b"")
                 fsync_directory(self.top)
+            try:
+                self._look_at(path, self.number)
+            finally:  # what was lost with the mount would be missed until chance sets it again, long after
+                for what in ATTRIBUTES:
+                    self._set(path, what)
             self.checked = True
         with open(path, "r+b", buffering=0) as file:
             for _ in range(STEPS):
-                self.serial += 1
-                what = self.rng.choice(("value", "time"))
-                if what == "value":
-                    os.setxattr(path, "user.value", b"%d" % self.serial)
-                else:
-                    os.utime(path, ns=(1, self.serial))
-                name = f"{what}-{self.number}"
-                self.journal.note("shown attributes", name, self.serial)
+                name = self._set(path, self.rng.choice(ATTRIBUTES))
                 if self.rng.random() < 0.3:
                     os.fsync(file.fileno())
                     self.journal.note("done attributes", name, self.serial)
                 for at, number in ((path, self.number), (theirs, self.other)):
                     self._look_at(at, number)
 
+    def _set(self, path: Path, what: str) -> str:
+        """Return its name in the journal."""
+        self.serial += 1
+        if what == "value":
+            os.setxattr(path, "user.value", b"%d" % self.serial)
+        else:
+            os.utime(path, ns=(1, self.serial))
+        name = f"{what}-{self.number}"
+        self.journal.note("shown attributes", name, self.serial)
+        return name
+
     def _look_at(self, path: Path, number: int) -> None:
-        for what in ("value", "time"):
+        for what in ATTRIBUTES:
             name = f"{what}-{number}"
             shown, done = (self.said(how, "attributes").get(name, 0) for how in ("shown", "done"))
             if shown and (found := attribute_of(path, what)) < shown:
@@ -332,6 +342,4 @@ def attribute_of(path: Path, what: str) -> int:
     if what == "time":
         found = os.stat(path).st_mtime_ns
         return 0 if found > 1 << 60 else found  # of its creation
-    with contextlib.suppress(OSError):
-        return int(os.getxattr(path, "user.value"))
-    return 0
+    return int(os.getxattr(path, "user.value")) if "user.value" in os.listxattr(path) else 0
