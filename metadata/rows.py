@@ -81,15 +81,18 @@ def prospects(group: Group, view: View) -> tuple[int, ...]:
 
 
 def vacancies(group: Group, view: View) -> int:
-    """How many substitutes must join now: so that there will be enough copies, and so that writers find enough members
-    that live. Where one does not, a full one is no help to them either; full ones alone are no reason, because then the
-    others soon are full, too."""
-    staying = prospects(group, view)
+    """How many substitutes must join now: so that there will be enough copies, and so that writers find enough."""
     members = [server for server in group.servers if server not in group.leaving]
+    return max(view.replicas - len(prospects(group, view)), _writers_lack(members, view))
+
+
+def _writers_lack(members: Collection[int], view: View) -> int:
+    """How many more than these would have to live. Where one does not, a full one is no help to writers either; full
+    ones alone are no reason, because then the others soon are full, too."""
     living = [server for server in members if view.living(server)]
     if len(living) < len(members):
         living = [server for server in living if server not in view.full]
-    return max(view.replicas - len(staying), view.write_quorum - len(living), 0)
+    return max(view.write_quorum - len(living), 0)
 
 
 def joined(group: Group, server: int, epoch: int) -> Group:
@@ -114,7 +117,7 @@ def settled(group: Group, view: View, read: Read, prefer: Callable[[int], float]
     leaving = group.leaving + tuple([s for s in group.filling if view.out(s)])
     gone = {s for s in group.leaving if _may_go(group, s, view, read)}
     complete = [s for s in group.servers if s not in filling and s not in leaving]
-    while (leaver := _surplus(complete, view, prefer)) is not None:
+    while (leaver := _surplus(complete, filling, view, prefer)) is not None:
         complete.remove(leaver)
         leaving += (leaver,)
     after = Group(
@@ -124,8 +127,8 @@ def settled(group: Group, view: View, read: Read, prefer: Callable[[int], float]
     return None if same else after
 
 
-def _surplus(complete: list[int], view: View, prefer: Callable[[int], float]) -> int | None:
-    """Whom the row can spare: there are enough complete ones without."""
+def _surplus(complete: list[int], filling: tuple[int, ...], view: View, prefer: Callable[[int], float]) -> int | None:
+    """Whom the row can spare: there are enough complete ones without, and no vacancy comes of it."""
     if len(complete) <= view.replicas:
         return None
     leaver = max(complete, key=lambda server: (view.goes_first(server), prefer(server), server))
@@ -134,6 +137,9 @@ def _surplus(complete: list[int], view: View, prefer: Callable[[int], float]) ->
         return None  # the silent one may come back, or be out; then it is clear who goes
     if sum(view.living(server) for server in complete if server != leaver) < view.write_quorum:
         return None
+    members = {*complete, *filling}
+    if _writers_lack(members - {leaver}, view) > _writers_lack(members, view):
+        return None  # it would have to be its own substitute
     return leaver
 
 

@@ -3,8 +3,10 @@ but what orders say, and a disk is lost whenever the row is whole. Production ru
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -131,6 +133,19 @@ def live(number: int, runs: int) -> None:
 
 def test_no_block_is_ever_lost() -> None:
     live(seed("rows"), RUNS)
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+def test_nobody_leaves_who_would_have_to_be_his_own_substitute(replicas: int) -> None:
+    """To leave and to join in one entry is refused, and with that entry the changes of all other rows."""
+    servers = tuple(range(1, replicas + 3))
+    group, well = Group(servers, 1, filling=servers[-1:]), Life(random.Random(), replicas).view
+    for conditions in itertools.product(("well", "silent", "full"), repeat=len(servers)):
+        silent, full = ({s for s, one in zip(servers, conditions) if one == what} for what in ("silent", "full"))
+        view = replace(well, silent=silent, full=full)
+        after = settled(group, view, {}, float, 2) or group
+        assert vacancies(after, view) <= vacancies(group, view), (conditions, after)
+        assert after.leaving or silent
 
 
 @pytest.mark.parametrize(
