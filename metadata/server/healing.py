@@ -117,8 +117,11 @@ class Healing:
             if after is not None:
                 changed[number] = after
         self._welcome(volume, view, changed)
-        self._substitute(volume, view, shares, changed)
-        changed |= Relief(volume.groups, view, shares, self.census, volume.pg_epoch + 1).rows(but=changed)
+        held_up = self._held_up(volume, view)
+        moves = HEAL_MOVES_MAX - sum(g.changing for n, g in enumerate(volume.groups) if n not in held_up)
+        self._substitute(volume, view, shares, changed, moves)
+        relief = Relief(volume.groups, view, shares, self.census, volume.pg_epoch + 1, moves)
+        changed |= relief.rows(but=changed, held_up=held_up)
         self._balance(volume, view, shares, changed)
         items = tuple([TableItem(n, g.servers, g.filling, g.leaving) for n, g in sorted(changed.items())])
         return SetTable(volume.pg_epoch, items[:TABLE_ITEMS_MAX], keep=True) if items else None
@@ -142,9 +145,9 @@ class Healing:
         strangers = self.census.strangers(volume.groups)
         return self.census.current(server) and all(stranger != server for stranger, _ in strangers)
 
-    def _substitute(self, volume: Volume, view: View, shares: Shares, changed: dict[int, Group]) -> None:
-        """Let substitutes join where copies or living members lack; those with the fewest living copies first."""
-        drains = sum(group.changing for group in volume.groups) - self._stuck(volume)  # save what can be saved
+    def _substitute(self, volume: Volume, view: View, shares: Shares, changed: dict[int, Group], drains: int) -> None:
+        """Let substitutes join where copies or living members lack; those with the fewest living copies first. For a
+        drain in so many rows at most."""
         order = sorted(range(len(volume.groups)), key=lambda n: (live_copies(volume.groups[n], view), n))
         for number in order:
             group = changed.get(number, volume.groups[number])
@@ -153,9 +156,9 @@ class Healing:
                 continue
             planned = all(view.living(server) for server in group.servers)  # a drain: nothing is short meanwhile
             if planned and live_copies(group, view) >= volume.replicas:
-                if drains >= HEAL_MOVES_MAX:
+                if drains <= 0:
                     continue
-                drains += 1
+                drains -= 1
             for _ in range(wanted):
                 server = shares.best(number, group)
                 if server is None:
@@ -163,6 +166,17 @@ class Healing:
                 group = changed[number] = joined(group, server, volume.pg_epoch + 1)
                 shares.takes(server, number)
                 self.counts["substitutes"] += 1
+
+    def _held_up(self, volume: Volume, view: View) -> set[int]:
+        """The rows that do not get on: they are stuck, or all has been read and they wait for somebody who is away.
+        That may last for good, so nothing else waits for them."""
+        found = self.orders.stuck()
+        for number, group in enumerate(volume.groups):
+            if not all(map(view.living, group.servers)):
+                read = self.orders.read_by(number, group.changed, group.servers)
+                if readings(group, view, read, reconcile=False).keys() <= read.keys():
+                    found.add(number)
+        return found
 
     def _stuck(self, volume: Volume) -> int:
         """How many of the rows that change do not get on."""

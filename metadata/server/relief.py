@@ -14,27 +14,31 @@ from metadata.rows import View, joined, vacancies, withdrawn
 from metadata.server.census import Census
 from metadata.server.shares import Shares
 from metadata.state.records import Group
-from node.wire.limits import HEAL_MOVES_MAX, ROW_SERVERS_MAX
+from node.wire.limits import ROW_SERVERS_MAX
 
 
 class Relief:
-    """``epoch``: of the rows that are changed."""
+    """``epoch``: of the rows that are changed. ``moves``: so many may begin."""
 
-    def __init__(self, groups: Sequence[Group], view: View, shares: Shares, census: Census, epoch: int) -> None:
+    def __init__(
+        self, groups: Sequence[Group], view: View, shares: Shares, census: Census, epoch: int, moves: int
+    ) -> None:
         self._groups = groups
         self._view = view
         self._shares = shares
         self._census = census
         self._epoch = epoch
-        self._moves = HEAL_MOVES_MAX - sum(group.changing for group in groups)  # that may begin
+        self._moves = moves
         # What each has still to get rid of. Something, whatever it stores: its room may be taken by garbage
         self._excess_bytes = {server: max(-view.spare_bytes[server], 1) for server in view.cramped}
 
-    def rows(self, but: Collection[int]) -> dict[int, Group]:
-        """Return the rows that change, by group; none of those in ``but``."""
+    def rows(self, but: Collection[int], held_up: Collection[int]) -> dict[int, Group]:
+        """Return the rows that change, by group; none of those in ``but``. No room is to be expected of those that are
+        ``held_up``."""
         cramped = frozenset(self._view.cramped)
         before = {number: group for number, group in enumerate(self._groups) if not cramped.isdisjoint(group.servers)}
-        for number, group in before.items():
+        for number in before.keys() - held_up:
+            group = before[number]
             for server in cramped.intersection(group.servers).difference(self._shares.future(number, group)):
                 self._goes(server, number)
         after = {number: self._relieved(number, group) for number, group in before.items() if number not in but}

@@ -128,14 +128,18 @@ class World:
     def view(self) -> View:
         return self.healing.view(self.volume, self.fleet, self.now_s)
 
+    def takers(self, number: int) -> list[int]:
+        """Who would take a block of this group."""
+        group = self.machine.groups[number]
+        members = [s for s in group.servers if s not in group.leaving and s in self.servers]
+        return [s for s in members if self.servers[s].up and not self.servers[s].full]
+
     def write(self, count: int) -> int:
         """Put blocks as clients do, each on those of the row that run, or on as few as count; return how many took."""
         taken = 0
         for _ in range(count):
             block = self.random.randrange(len(self.machine.groups)), self.random.getrandbits(60)
-            group = self.machine.groups[block[0]]
-            members = [s for s in group.servers if s not in group.leaving and s in self.servers]
-            able = [s for s in members if self.servers[s].up and not self.servers[s].full]
+            able = self.takers(block[0])
             if len(able) < self.replicas // 2 + 1:
                 continue
             for server in self.random.sample(able, self.random.randint(self.replicas // 2 + 1, len(able))):
@@ -203,6 +207,14 @@ class World:
             if calm > 4:
                 return
         raise AssertionError(f"{short} blocks short, {self.machine.groups}, {self.machine.servers()}")
+
+    def rest(self) -> None:
+        """Let time pass until no row changes any more, whatever is amiss."""
+        epochs = [self.machine.pg_epoch]
+        while len(epochs) < 10 or epochs[-10] != epochs[-1]:
+            assert len(epochs) < 300, "groups go to and fro"
+            self.step()
+            epochs.append(self.machine.pg_epoch)
 
     def check(self) -> None:
         """Every committed block is on as many members of its row as there shall be copies."""
@@ -418,6 +430,25 @@ def test_a_substitute_that_has_run_full_can_be_drained(replicas: int) -> None:
     assert world.state(small) == "out"
 
 
+@pytest.mark.parametrize("trouble", ["full", "drain"])
+def test_rows_that_wait_for_an_absent_server_keep_no_others_waiting(trouble: str) -> None:
+    world = World(2, 1)
+    world.write(300)
+    world.settle()
+    world.servers[1].up = False
+    world.rest()
+    assert sum(group.changing for group in world.machine.groups) > HEAL_MOVES_MAX
+    own = [number for number, row in enumerate(world.table) if row == (2,)]
+    roomy = world.add()
+    if trouble == "full":
+        world.servers[2].room = 0
+    else:
+        world.step()
+        _ask_for(world, "drain", 2)
+    world.rest()
+    assert {world.table[number] for number in own} == {(roomy,)}
+
+
 def test_groups_come_to_rest_where_a_server_has_less_room_than_its_share() -> None:
     world = World(3, 2)
     world.write(600)
@@ -493,11 +524,7 @@ def _live_cramped(rng: random.Random) -> None:
             world.step(asking=rng.random() < 0.7)
             world.write(rng.choice((0, 5, 60)))
         world.check_readable()
-    epochs = [world.machine.pg_epoch]
-    while len(epochs) < 10 or epochs[-10] != epochs[-1]:
-        assert len(epochs) < 300, "groups go to and fro"
-        world.step()
-        epochs.append(world.machine.pg_epoch)
+    world.rest()
     for _ in range(replicas):
         world.add()
     world.settle(400)
@@ -746,26 +773,68 @@ def _live(rng: random.Random) -> None:
     world = World(replicas + rng.randrange(3), replicas, rng)
     actions = ["down", "up", *rng.sample(["down", "up", "lost", "lost", "die", "drain", "serve", "add", "elect"], 4)]
     for _ in range(30):
-        number, action = rng.choice(list(world.servers)), rng.choice(actions)
-        if action in ("down", "up"):
-            world.servers[number].up = action == "up"
-        elif action == "die":
-            _die(world, number)
-        elif action == "elect":
-            world.elect()
-        elif action == "add":
-            if len(world.machine.servers()) < 6:
-                world.add()
-        else:
-            _ask_for(world, action, number)
-        for _ in range(rng.choice((0, 1, 2, 7))):
-            world.step(asking=rng.random() < 0.5)
-            world.write(rng.choice((0, 0, 3)))
-        assert world.committed <= set().union(*[server.blocks for server in world.servers.values()])
+        _befall(world, rng.choice(actions), writes=3)
     for _ in range(15):
         world.step()
     if sum(world.state(number) == "serving" for number in world.servers) > replicas // 2:
         assert world.write(200) == 200
+    _mend(world)
+
+
+@pytest.mark.timeout(3600)
+def test_lives_in_which_disks_run_full_meanwhile() -> None:
+    first = seed("full and away")
+    for number in range(first, first + (500 if LONG else 4)):
+        print(f"SEED={number}")
+        _live_cramped_and_away(random.Random(number))
+
+
+def _live_cramped_and_away(rng: random.Random) -> None:
+    """No last copy is dropped; rows come to rest; servers with room take the writes; and once the dead are given up,
+    all has its copies."""
+    replicas = rng.choice((1, 2, 3, 3))
+    world = World(replicas + rng.randrange(3), replicas, rng, rng.choice((1, GIB >> 10)), _places(rng))
+    world.choose(rng.choice(sorted(STRATEGIES)))
+    world.write(100)
+    others = ["cramp", "make room", "down", "up", "lost", "die", "drain", "serve", "elect"]
+    actions = ["cramp", "add", *rng.sample(others, 5)]
+    for _ in range(20):
+        _befall(world, rng.choice(actions), writes=20)
+    world.rest()
+    for _ in range(replicas):
+        world.add()
+    world.rest()
+    assert all(len(world.takers(number)) > replicas // 2 for number in range(len(world.table)))
+    _mend(world)
+
+
+def _befall(world: World, action: str, writes: int) -> None:
+    """Something happens to any server, and some time passes. No last copy is dropped."""
+    rng = world.random
+    number = rng.choice(list(world.servers))
+    if action in ("down", "up"):
+        world.servers[number].up = action == "up"
+    elif action == "cramp":
+        world.servers[number].room = len(world.servers[number].blocks) + rng.choice((0, 3, 20))
+    elif action == "make room":
+        world.servers[number].room += 200
+    elif action == "die":
+        _die(world, number)
+    elif action == "elect":
+        world.elect()
+    elif action == "add":
+        if len(world.machine.servers()) < 6:
+            world.add()
+    else:
+        _ask_for(world, action, number)
+    for _ in range(rng.choice((0, 1, 2, 7))):
+        world.step(asking=rng.random() < 0.5)
+        world.write(rng.choice((0, 0, writes)))
+    assert world.committed <= set().union(*[server.blocks for server in world.servers.values()])
+
+
+def _mend(world: World) -> None:
+    """All that can come back does, the dead are given up, and everything gets its copies."""
     for server in world.servers.values():
         server.up = True
     world.step()
