@@ -796,8 +796,8 @@ def _live_cramped_and_away(rng: random.Random) -> None:
     world = World(replicas + rng.randrange(3), replicas, rng, rng.choice((1, GIB >> 10)), _places(rng))
     world.choose(rng.choice(sorted(STRATEGIES)))
     world.write(100)
-    others = ["cramp", "make room", "down", "up", "lost", "die", "drain", "serve", "elect"]
-    actions = ["cramp", "add", *rng.sample(others, 5)]
+    others = ["cramp", "make room", "down", "up", "lost", "die", "drain", "serve", "elect", "misread", "strategy"]
+    actions = ["cramp", "add", *rng.sample(others, 6)]
     for _ in range(20):
         _befall(world, rng.choice(actions), writes=20)
     world.rest()
@@ -818,6 +818,10 @@ def _befall(world: World, action: str, writes: int) -> None:
         world.servers[number].room = len(world.servers[number].blocks) + rng.choice((0, 3, 20))
     elif action == "make room":
         world.servers[number].room += 200
+    elif action == "misread":
+        world.servers[number].unreadable = {block for block in world.servers[number].blocks if rng.random() < 0.3}
+    elif action == "strategy":
+        world.choose(rng.choice(sorted(STRATEGIES)))
     elif action == "die":
         _die(world, number)
     elif action == "elect":
@@ -836,7 +840,7 @@ def _befall(world: World, action: str, writes: int) -> None:
 def _mend(world: World) -> None:
     """All that can come back does, the dead are given up, and everything gets its copies."""
     for server in world.servers.values():
-        server.up = True
+        server.up, server.unreadable = True, set()
     world.step()
     for record in world.machine.servers():
         _ask_for(world, "serve" if record.server in world.servers else "lost", record.server)
