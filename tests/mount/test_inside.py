@@ -8,7 +8,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from tests.harness import Cluster, profile, wait_for
+from tests.harness import Cluster, profile, requests, wait_for
 
 NAMES = 1500  # which the kernel is made to forget all at once
 
@@ -71,7 +71,7 @@ def test_names_are_kept_for_moments_where_something_is_mounted(
         wait_for(lambda: profile(work.parent)["statistics"]["mount.cache.brief"], 30, "the mount to notice")
 
         def asked() -> int:
-            return int(profile(work.parent)["operations"]["lookup"]["count"])
+            return requests(work.parent, "lookup")
 
         before, began, looks = asked(), time.monotonic(), 0
         while time.monotonic() < began + 1 or looks < 1000:

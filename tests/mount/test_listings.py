@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import LONG, Cluster, profile, wait_for
+from tests.harness import LONG, Cluster, requests, wait_for
 
 TRIALS = 500 if LONG else 50
 NAMES = [f"file {number:02}" for number in range(60)]
@@ -42,8 +42,7 @@ def some(fd: int, size: int = 200) -> list[str]:
 
 
 def readdirs(volume: Cluster) -> int:
-    operations = profile(volume.mounts[0])["operations"]
-    return int(operations["readdir"]["count"]) if "readdir" in operations else 0
+    return requests(volume.mounts[0], "readdir")
 
 
 def fill(volume: Cluster, where: Path) -> None:

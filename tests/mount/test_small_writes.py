@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import Cluster, profile
+from tests.harness import Cluster, profile, requests
 
 BURSTS = 150
 
@@ -64,14 +64,14 @@ def test_who_writes_and_reads_in_turns_reads_from_the_pages(volume: Cluster, wor
         assert os.pread(fd, len(truth), 0) == truth
 
         def turns(count: int) -> int:
-            before = profile(volume.mounts[0])["operations"]["read"]["count"]
+            before = requests(volume.mounts[0], "read")
             for i in range(count):
                 start = 4096 * (i * 37 % 63) + 1000
                 truth[start : start + 100] = data = os.urandom(100)
                 os.pwrite(fd, data, start)
                 at = 4096 * (i * 53 % 63)
                 assert os.pread(fd, 8192, at) == truth[at : at + 8192]
-            return int(profile(volume.mounts[0])["operations"]["read"]["count"] - before)
+            return requests(volume.mounts[0], "read") - before
 
         assert turns(200) < 50
         changed_ns = os.fstat(fd).st_mtime_ns
