@@ -329,8 +329,10 @@ class Worker(Sharing, Changing):
             wait_for(self._is_back, BACK_S, "the mount to come back")
 
     def _is_back(self) -> bool:
+        """Not by a listing, which may take so long here that what was lost is told when it is no longer excused."""
         with contextlib.suppress(OSError):
-            return bool(os.listdir(self.top)) or True
+            os.statvfs(self.top)
+            return True
         return False
 
 

@@ -252,9 +252,10 @@ def test_chaos(tmp_path: Path) -> None:
             for _, worker in workers.values():
                 worker.kill()
                 worker.wait(60)
-        for journal, (mount, _) in workers.items():
-            judge(faults, journal, mount)
-        fresh = made.mount(tmp_path / "fresh")
-        told = verify(fresh / NAME, list(workers))
-        print(f"{told} words were given, hit {len(faults.hit)} times")
+        try:
+            told = verify(made.mount(tmp_path / "fresh") / NAME, list(workers))
+            print(f"{told} words were given, hit {len(faults.hit)} times")
+        finally:  # a long run is to tell both
+            for journal, (mount, _) in workers.items():
+                judge(faults, journal, mount)
         assert told > 100 * ROUNDS
