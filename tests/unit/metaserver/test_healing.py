@@ -243,6 +243,13 @@ class World:
         return self.machine.table
 
 
+def _lives(live: Callable[[random.Random], None], name: str, count: int) -> None:
+    first = seed(name)
+    for number in range(first, first + count):
+        print(f"SEED={number}")
+        live(random.Random(number))
+
+
 def test_a_silent_server_is_suspect_and_comes_back_without_a_refill() -> None:
     world = World(4, 3)
     world.write(200)
@@ -497,10 +504,7 @@ def test_full_servers_get_room_when_others_come(servers: int, replicas: int) -> 
 
 @pytest.mark.timeout(3600)
 def test_lives_in_which_disks_run_full() -> None:
-    first = seed("full")
-    for number in range(first, first + (500 if LONG else 4)):
-        print(f"SEED={number}")
-        _live_cramped(random.Random(number))
+    _lives(_live_cramped, "full", 500 if LONG else 4)
 
 
 def _live_cramped(rng: random.Random) -> None:
@@ -620,10 +624,7 @@ def test_another_disk_of_a_host_takes_only_from_that_host() -> None:
 
 @pytest.mark.timeout(3600)
 def test_lives_in_racks_and_hosts_of_any_size() -> None:
-    first = seed("domains")
-    for number in range(first, first + (300 if LONG else 2)):
-        print(f"SEED={number}")
-        _live_in_domains(random.Random(number))
+    _lives(_live_in_domains, "domains", 300 if LONG else 2)
 
 
 def _places(rng: random.Random) -> Callable[[int], tuple[str, str]]:
@@ -761,10 +762,7 @@ def test_who_was_to_leave_stays_where_there_is_nobody_else(replicas: int, lost: 
 
 @pytest.mark.timeout(3600)
 def test_lives_in_which_any_number_are_away_drained_given_up_or_dead() -> None:
-    first = seed("lives")
-    for number in range(first, first + (1000 if LONG else 6)):
-        print(f"SEED={number}")
-        _live(random.Random(number))
+    _lives(_live, "lives", 1000 if LONG else 6)
 
 
 def _live(rng: random.Random) -> None:
@@ -783,10 +781,7 @@ def _live(rng: random.Random) -> None:
 
 @pytest.mark.timeout(3600)
 def test_lives_in_which_disks_run_full_meanwhile() -> None:
-    first = seed("full and away")
-    for number in range(first, first + (500 if LONG else 4)):
-        print(f"SEED={number}")
-        _live_cramped_and_away(random.Random(number))
+    _lives(_live_cramped_and_away, "full and away", 500 if LONG else 4)
 
 
 def _live_cramped_and_away(rng: random.Random) -> None:
