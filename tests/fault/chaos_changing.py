@@ -304,9 +304,10 @@ class Changing(Program):
                 fsync_directory(self.top)
             try:
                 self._look_at(path, self.number)
-            finally:  # what was lost with the mount would be missed until chance sets it again, long after
+            except Missed:  # and would be until chance sets it again, long after the mount is back
                 for what in ATTRIBUTES:
                     self._set(path, what)
+                raise
             self.checked = True
         with open(path, "r+b", buffering=0) as file:
             for _ in range(STEPS):
