@@ -11,7 +11,7 @@ from msgspec import Struct
 
 
 class Value(Struct, frozen=True, order=True, gc=False, cache_hash=True):
-    """A state or a part of one. Named tuples take ten times as long to replace a field."""
+    """A state or a part of one. No named tuple, which is slow to replace a field of."""
 
 
 S = TypeVar("S", bound=Value)
