@@ -89,6 +89,12 @@ def requests(mount: Path, operation: str) -> int:
     return int(operations[operation]["count"]) if operation in operations else 0
 
 
+def spread(times_s: list[float]) -> str:
+    """Of latencies, for a person."""
+    ordered = sorted(times_s)
+    return ", ".join(f"p{share} {ordered[len(ordered) * share // 100] * 1e3:.2f} ms" for share in (50, 99))
+
+
 def free_port() -> int:
     """Return a loopback port that nobody uses, nor any outgoing connection will; never the same one twice."""
     port = next(port for port in free_ports() if port not in _given_ports)

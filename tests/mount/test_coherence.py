@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.harness import LONG
+from tests.harness import LONG, spread
 
 TRIALS = 10_000 if LONG else 500
 LISTED = 20
@@ -106,11 +106,6 @@ KINDS = {
     "append": Kind(append, lambda b, i: one(b, i).read_bytes().endswith(b"%06d\n" % i), files),
     "overwrite": Kind(overwrite, lambda b, i: one(b, i).read_bytes() == b"%06d\n" % i, files),
 }
-
-
-def spread(times_s: list[float]) -> str:
-    ordered = sorted(times_s)
-    return ", ".join(f"p{share} {ordered[len(ordered) * share // 100] * 1e3:.2f} ms" for share in (50, 99))
 
 
 @pytest.mark.timeout(1200 if LONG else 300)

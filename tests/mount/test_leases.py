@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from node.wire.limits import SESSION_LEASE_S
-from tests.harness import LONG, Cluster, cluster, need_fuse, wait_for
+from tests.harness import LONG, Cluster, cluster, need_fuse, spread, wait_for
 
 TRIALS = 1000 if LONG else 50
 
@@ -46,8 +46,7 @@ def look_after_change(change: Callable[[int], object], look: Callable[[int], obj
         began = time.perf_counter()
         look(i)
         took.append(time.perf_counter() - began)
-    took.sort()
-    print(f"{kind}: first look p50 {took[len(took) // 2] * 1e3:.2f} ms, p99 {took[len(took) * 99 // 100] * 1e3:.2f} ms")
+    print(f"{kind}: first look {spread(took)}")
 
 
 def test_attributes_of_an_open_file(work: Path, other: Path) -> None:
