@@ -20,7 +20,7 @@ from functools import partial
 
 from node.host.disk import PASSING
 from node.wire.limits import (
-    COMPACTION_DEAD, COMPACTION_DEAD_PRESSED, COMPACTION_STEP_BYTES, MIB, STORE_PRESSURE,
+    COMPACTION_AGAIN_S, COMPACTION_DEAD, COMPACTION_DEAD_PRESSED, COMPACTION_STEP_BYTES, MIB, STORE_PRESSURE,
 )
 from node.wire.types import BLOCK_ID_BYTES, Buffer
 from storage.entry import Entry, State
@@ -49,11 +49,13 @@ class Cleaner:
         self._journal = store.journal
         self._segments = store.journal.segments
         self._clock = clock
-        self._left_alone: set[int] = set()  # segments with entries that no record leads to
+        self._left_alone: dict[int, float] = {}  # segments with entries that no record led to, and since when
         self._unread: dict[int, tuple[bytes, Entry]] = {}  # and with a block that the disk did not read, while it is so
         self._looked_at: object = None  # how things were when there was nothing to compact
         self._wanted_bytes = math.inf  # or no room for it: with so much there is
         self._stuck = False  # space is short, and the garbage there is lies behind deletions still in quarantine
+        self._strays_since_s = math.inf  # blocks have been in quarantine that no deletion leads to
+        self._strays_after = b""  # how far the catalog was searched for them
         self._moving: tuple[int, Iterator[tuple[int, Record]]] = (0, iter(()))
         self._totals = dict.fromkeys(("purged", "moved", "moved_bytes", "compacted", "freed_bytes"), 0)
 
@@ -84,10 +86,11 @@ class Cleaner:
         """Forget deleted blocks whose time is over, oldest deletion first, or before it where space is short. Return 0
         when there are no more."""
         journal, store = self._journal, self._store
+        quarantined_bytes = store.quarantined_bytes  # first: so all of them were deleted before that end
         end = journal.end()
         place = settle(self._segments, journal.at.purged, end)
         young_s = self._clock() - store.options.quarantine_s
-        held_bytes = store.stored_bytes + store.quarantined_bytes
+        held_bytes = store.stored_bytes + quarantined_bytes
         enough_bytes = STORE_PRESSURE * self._capacity
         if self._stuck:
             enough_bytes = min(enough_bytes, held_bytes - min(COMPACTION_STEP_BYTES, store.options.segment_bytes))
@@ -106,11 +109,36 @@ class Cleaner:
             place = behind
         else:
             place = end
+            if not quarantined_bytes:
+                self._strays_since_s, self._strays_after = math.inf, b""
+            elif not over:
+                over, more = self._strays(young_s, held_bytes - enough_bytes)
         with journal.writing:  # nobody may be about to bring one of them back
             purged = sum([journal.forget(block, entry) for block, entry in over])
             journal.at.purged = place
         self._totals["purged"] += purged
         return purged or int(more)
+
+    def _strays(self, young_s: float, excess_bytes: float) -> tuple[list[tuple[bytes, Entry]], bool]:
+        """All deletions are passed, and blocks are left in quarantine: their records were damaged, or the disk did not
+        read them. Return some that are to go, and whether there may be more.
+
+        That takes a search of the whole catalog, so it waits until the time of all is over, or space is short."""
+        self._strays_since_s = min(self._strays_since_s, self._clock())
+        if self._strays_since_s > young_s and excess_bytes <= 0:
+            return [], False
+        over: list[tuple[bytes, Entry]] = []
+        page = self._store.listed(self._strays_after, _WALK_RECORDS_MAX)
+        for block, entry in page:
+            if len(over) == _PURGE_MAX:
+                break
+            self._strays_after = block
+            if entry.state == State.QUARANTINED and (entry.time_s <= young_s or excess_bytes > 0):
+                over.append((block, entry))
+                excess_bytes -= RECORD_HEADER_BYTES + entry.stored
+        if not page:
+            self._strays_since_s, self._strays_after = math.inf, b""
+        return over, bool(page)
 
     # -- compaction
 
@@ -155,6 +183,10 @@ class Cleaner:
         for number, (block, entry) in list(self._unread.items()):
             if self._store.still_damaged(block, entry) is None:
                 del self._unread[number]
+                self._looked_at = None
+        for number, since_s in list(self._left_alone.items()):
+            if not 0 <= self._clock() - since_s < COMPACTION_AGAIN_S:  # the disk may read again, or a scrub has been by
+                del self._left_alone[number]
                 self._looked_at = None
         if seen == self._looked_at and room_bytes < self._wanted_bytes:
             return 0  # there may be very many segments
@@ -252,8 +284,8 @@ class Cleaner:
         if not self._given_up(number):
             return True
         if journal.needed(number):
-            _log.error("segment %s: not all of its blocks are found in it; it stays", segment_name(number))
-            self._left_alone.add(number)
+            _log.error("segment %s: not all of its blocks are found in it; it stays for now", segment_name(number))
+            self._left_alone[number] = self._clock()
             return True
         with journal.writing:
             epoch, sequence = journal.at.epoch_max, journal.at.sequence + 1

@@ -65,6 +65,7 @@ QUARANTINE_S = 86_400.0  # a deleted block can be brought back for as long, whil
 STORE_PRESSURE = 0.8  # of its capacity in use: a store gives up quarantine, and compacts more eagerly
 COMPACTION_DEAD = 0.5  # of a segment: then it is compacted
 COMPACTION_DEAD_PRESSED = 0.05
+COMPACTION_AGAIN_S = 300.0  # until a segment is tried again in which not all records were found
 COMPACTION_STEP_BYTES = 4 * MIB
 COMPACTION_BYTES_PER_S = 64 * MIB
 CATALOG_MAP_BYTES = 64 * GIB

@@ -15,6 +15,7 @@ from random import Random
 import pytest
 
 from node.wire.errors import Code
+from node.wire.limits import COMPACTION_AGAIN_S
 from storage.catalog import MemoryCatalog
 from storage.cleaning import Cleaner
 from storage.entry import State, Usage, counts
@@ -64,7 +65,6 @@ class Life:
         self.kept: dict[bytes, int] = {}
         self.listed: set[bytes] = set()
         self.rotten: set[tuple[int, int]] = set()
-        self.blinded = False  # the cleaner may have passed deletions that it could not read: these stay in quarantine
         self.epoch = 1
         self.start()
 
@@ -92,8 +92,7 @@ class Life:
                 self.restart()
             self.disk.step_limit = None
             self.check()
-        if not self.blinded:
-            self.end()
+        self.end()
 
     def commit(self) -> None:
         operations = [self._operation() for _ in range(self.rng.randint(1, 5))]
@@ -137,7 +136,6 @@ class Life:
             if self.rng.random() < 0.5:
                 outcome(self.store, name)
         meanwhile = self.rng.choice((self.scrub, self.scrub, self.clean, self.checkpoint))
-        self.blinded |= meanwhile == self.clean
         with suppress(OSError):
             meanwhile()
         self.disk.broken_reads = False
@@ -208,8 +206,9 @@ class Life:
         check_tally(self.store)
         self.listed.update(confirm_all(self.store))
         commit(self.store, *[delete(name, LAST_EPOCH) for name in sorted(self.listed)])
-        self.clock.now_s += 60
-        clean(self.store, self.cleaner)
+        for _ in ("to notice deletions that could not be read", "for their time to be over"):
+            self.clock.now_s += COMPACTION_AGAIN_S
+            clean(self.store, self.cleaner)
         for _, entry in self.store.listed(b"", len(BLOCKS)):  # what has no record to list it by takes no space
             assert entry.state == State.DAMAGED and entry[:2] in self.rotten, entry
         assert self.store.used_bytes < SEGMENT_BYTES

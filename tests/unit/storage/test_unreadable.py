@@ -9,13 +9,15 @@ from typing import Any
 import pytest
 
 from node.wire.errors import Code, FsError
+from node.wire.limits import COMPACTION_AGAIN_S
 from storage.catalog import MemoryCatalog
+from storage.cleaning import Cleaner
 from storage.records import RECORD_HEADER_BYTES
 from storage.scrubbing import Scrubber
 from storage.segments import segment_name
 from storage.store import BlockStore
 from tests.unit.storage.faultdisk import FaultDisk
-from tests.unit.storage.stores import commit, delete, open_store, outcome, plain, put, read
+from tests.unit.storage.stores import commit, delete, open_store, outcome, plain, put, read, touch
 from tests.unit.storage.test_cleaning import SIZE, Clock, clean, cleaner_of, confirm_all, fill
 
 
@@ -72,6 +74,54 @@ def test_cleaning_goes_round_it(header: bool) -> None:
     assert cleaner.statistics()["compacted"]
     for name in kept:
         assert name == bad or read(store, name)
+
+
+@pytest.mark.parametrize("pressed", [False, True])
+def test_space_returns_although_deletions_could_not_be_read(monkeypatch: pytest.MonkeyPatch, pressed: bool) -> None:
+    monkeypatch.setattr("storage.cleaning._PURGE_MAX", 7)
+    monkeypatch.setattr("storage.cleaning._WALK_RECORDS_MAX", 9)
+    disk, clock = FaultDisk(), Clock()
+    store = open_store(disk, quarantine_s=100, now_s=clock)
+    cleaner = Cleaner(store, clock=clock)
+    kept, back, *others = fill(store, 100)
+    assert not any(commit(store, *[delete(name, 1) for name in (back, *others)]))
+    clean(store, cleaner)
+    disk.broken_reads = True
+    cleaner.step()
+    disk.broken_reads = False
+    clean(store, cleaner)
+    assert all(map(store.find, others)), "their time is not over"
+    assert commit(store, touch(back, 2)) == [0]
+    if pressed:
+        store.options.capacity_bytes = store.used_bytes
+    else:
+        clock.now_s += 100
+    clean(store, cleaner)
+    assert store.room_bytes > 5 * SIZE and bool(store.quarantined_bytes) == pressed
+    assert read(store, kept) and read(store, back)
+
+
+@pytest.mark.parametrize("mended_by", ["the disk", "a scrub"])
+def test_a_segment_goes_once_its_last_record_is_found(mended_by: str) -> None:
+    disk = FaultDisk()
+    store = open_store(disk, quarantine_s=0)
+    cleaner, clock = cleaner_of(store)
+    names = fill(store, 60)
+    only = names.pop(3)
+    if mended_by == "the disk":
+        spoil_header(disk, store, only)
+    else:
+        disk.flip(segment_name(1), 8 * (store.locate(only).offset - 20))
+    assert not any(commit(store, *[delete(name, 1) for name in names]))
+    clean(store, cleaner)
+    assert segment_name(1) in disk.list()
+    disk.mend(segment_name(1))
+    scrubber = Scrubber(store, clock=clock)
+    while mended_by == "a scrub" and scrubber.step():
+        pass
+    clock.now_s += COMPACTION_AGAIN_S
+    clean(store, cleaner)
+    assert segment_name(1) not in disk.list() and read(store, only)
 
 
 def test_blocks_are_whole_again_soon_after_the_disk_is_back() -> None:
