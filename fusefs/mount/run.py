@@ -39,7 +39,7 @@ from fusefs.mount.launch import Announcer
 from fusefs.mount.loop import Loop
 from fusefs.mount.mappings import device_of
 from fusefs.mount.notify import Notifier, fuse_descriptor
-from fusefs.mount.observe import mount_metrics, serve_profile
+from fusefs.mount.observe import serve_profile
 from fusefs.mount.operations import Operations
 from fusefs.mount.options import MountOptions, kernel_options
 from fusefs.mount.plan import Plan
@@ -54,7 +54,6 @@ from node.host.clock import SystemClock
 from node.host.cluster import ClusterConfig
 from node.host.daemon import Lifecycle
 from node.host.exitcodes import describe
-from node.host.http import serve_http
 from node.host.identity import own_identity
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
@@ -402,6 +401,9 @@ class _Kernel:
         options, profile = self._plan.options, self._operations.profile
         nursery.start_soon(serve_profile, socket_path, self._document)
         if options.http:
+            from fusefs.mount.metrics import mount_metrics
+            from node.host.http import serve_http
+
             metrics = mount_metrics(profile, lambda: flat(self._statistics()))
             await nursery.start(serve_http, options.http, metrics, lambda: None, lambda: None)
         if options.keep_awake:

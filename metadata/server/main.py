@@ -17,10 +17,8 @@ from node.host import notify
 from node.host.cluster import load_cluster
 from node.host.daemon import Lifecycle, run_daemon
 from node.host.exitcodes import Exit
-from node.host.http import serve_http
 from node.host.lock import LivenessLock
 from node.host.logging import get_logger, setup_logging
-from node.host.metrics import Metrics
 from node.host.paths import data_directory
 from node.rpc.context import Transport
 from node.wire.errors import FsError
@@ -50,6 +48,9 @@ async def _serve(place: Place, life: Lifecycle, transport: Transport) -> None:
     )
     async with trio.open_nursery() as nursery:
         if place.config.metadata.http:
+            from node.host.http import serve_http
+            from node.host.metrics import Metrics
+
             metrics = Metrics("meta")
             metrics.collect_from("member", member.statistics)
             await nursery.start(serve_http, place.config.metadata.http, metrics, lambda: None, member.unready)

@@ -1,4 +1,7 @@
-"""Metrics for Prometheus: ``fusefs_<service>_<name>``, the unit last (``_bytes``, ``_seconds``, ``_total``)."""
+"""Metrics for Prometheus: ``fusefs_<service>_<name>``, the unit last (``_bytes``, ``_seconds``, ``_total``).
+
+Import this and ``node.host.http`` only where metrics are asked for: their libraries are a tenth of the time to start.
+"""
 
 from __future__ import annotations
 

@@ -19,12 +19,10 @@ from node.host import notify
 from node.host.cluster import ChunkServer, ClusterConfig, load_cluster
 from node.host.daemon import Lifecycle, describe_when_asked, run_daemon
 from node.host.disk import SystemDisk
-from node.host.http import serve_http
 from node.host.keys import client_security, process_keys, server_security
 from node.host.lock import LivenessLock
 from node.host.logging import setup_logging
 from node.host.memory import keep_freed_buffers
-from node.host.metrics import Metrics
 from node.host.paths import data_directory
 from node.host.units import format_size
 from node.rpc.client import Connection
@@ -236,7 +234,14 @@ async def _serve_store(place: Place, life: Lifecycle, store: BlockStore, transpo
         for part in (committer.run, service.run, peers.run, server.run, healing.run, heartbeats.run):
             await nursery.start(part)
         if config.storage.http:
-            metrics = _metrics(store, committer, service, cleaning)
+            from node.host.http import serve_http
+            from node.host.metrics import Metrics
+
+            metrics = Metrics("chunk")
+            metrics.collect_from("store", store.statistics)
+            metrics.collect_from("commit", committer.statistics)
+            metrics.collect_from("request", service.statistics)
+            metrics.collect_from("cleaning", cleaning.statistics)
             metrics.collect_from("healing", healing.statistics)
             metrics.collect_from("scrubbing", scrubbing.statistics)
             metrics.collect_from("table", table.statistics)
@@ -267,15 +272,6 @@ def _telling(healing: Healing, heartbeats: Heartbeats) -> Callable[[bytes], None
             token.run_sync_soon(tell, block)
 
     return damaged
-
-
-def _metrics(store: BlockStore, committer: Committer, service: Service, cleaning: Cleaning) -> Metrics:
-    metrics = Metrics("chunk")
-    metrics.collect_from("store", store.statistics)
-    metrics.collect_from("commit", committer.statistics)
-    metrics.collect_from("request", service.statistics)
-    metrics.collect_from("cleaning", cleaning.statistics)
-    return metrics
 
 
 def _fine() -> None:

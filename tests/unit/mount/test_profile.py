@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fusefs.cli.cmd_profile import document_of, lines_of, read_profile
-from fusefs.mount.observe import mount_metrics, serve_profile
+from fusefs.mount.metrics import mount_metrics
+from fusefs.mount.observe import serve_profile
 from fusefs.mount.profile import BUCKETS, MountProfile, OperationProfile, Profile, bucket_of, end_ns, flat
 from node.wire.errors import Code, FsError
 

@@ -21,8 +21,9 @@ def printed(script: str) -> str:
 
 
 @pytest.mark.parametrize("module", PROGRAMS)
-def test_what_draws_on_terminals_is_loaded_only_to_draw(module: str) -> None:
-    assert printed(f"import sys, {module}; print('rich' in sys.modules); import rich.table") == "False"
+def test_what_draws_on_terminals_or_serves_metrics_is_loaded_only_for_that(module: str) -> None:
+    optional = {"rich", "prometheus_client", "h11"}
+    assert printed(f"import sys, {module}; print(*{optional} & set(sys.modules)); import rich.table") == ""
 
 
 @pytest.mark.parametrize("module", ["main", "cmd_mount", "cmd_umount", "cmd_down", "cmd_profile", "umount_helper"])
