@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import os
+import re
 import subprocess
 import sys
 from importlib.metadata import distributions
@@ -18,6 +20,9 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "fuse
 CLEAN = CACHE / "async-clean"  # what flake8-async found nothing in, in any checkout
 CLEAN_MAX = 5000
 ENTERED = "run,_connection,serve_http,_attend,describe_when_asked"  # they say when they have started; nobody need wait
+UNUSED = "ASYNC9,ASYNC300"  # those that are off by default, and one about asyncio
+# Without any of these words a function has nothing that a rule of flake8-async is about
+CONCERNED = re.compile(r"async|trio|yield|except|finally|nursery|cancel|scope", re.IGNORECASE)
 PACKAGES = ("node", "storage", "metadata", "fusefs")
 PURE = (
     "node/wire/", "metadata/raft/", "metadata/state/",
@@ -31,9 +36,9 @@ ALLOWED = set(
 )
 
 
-def tool(*command: str) -> None:
+def tool(*command: str, cwd: Path = TOP) -> None:
     program = str(Path(sys.executable).parent / command[0])
-    done = subprocess.run([program, *command[1:]], cwd=TOP, capture_output=True, text=True)
+    done = subprocess.run([program, *command[1:]], cwd=cwd, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -46,11 +51,24 @@ def test_style() -> None:
     tool("ruff", "check")
 
 
+def excerpt(code: str) -> str:
+    """A module whose functions are left out where they are not ``CONCERNED``; all lines keep their numbers. The tool
+    walks each tree some twenty times."""
+    lines = code.splitlines()
+    for top in ast.parse(code).body:
+        for node in top.body if isinstance(top, ast.ClassDef) else [top]:
+            if isinstance(node, ast.FunctionDef):
+                own = slice((node.decorator_list or [node])[0].lineno - 1, node.end_lineno)
+                if not any(map(CONCERNED.search, lines[own])):
+                    lines[own] = [" " * node.col_offset + "pass", *[""] * (len(lines[own]) - 1)]
+    return "\n".join(lines) + "\n"
+
+
 @pytest.mark.timeout(900)
-def test_asynchronous_code() -> None:
+def test_asynchronous_code(tmp_path: Path) -> None:
     """It is looked at one file at a time, so a file that was clean need not be looked at again."""
     versions = sorted(f"{known.name} {known.version}" for known in distributions())
-    rules = " ".join([ENTERED, *versions]).encode()
+    rules = " ".join([ENTERED, UNUSED, CONCERNED.pattern, *versions]).encode()
     clean = CLEAN.read_text().split() if CLEAN.exists() else []
     known = set(clean)
     digests = {}
@@ -60,8 +78,11 @@ def test_asynchronous_code() -> None:
             name = str(path.relative_to(TOP))
             digests[name] = hashlib.sha256(rules + name.encode() + code).hexdigest()
     fresh = [name for name, digest in digests.items() if digest not in known]
+    for name in fresh:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(excerpt((TOP / name).read_text()))
     if fresh:
-        tool("flake8-async", "--startable-in-context-manager", ENTERED, *fresh)
+        tool("flake8-async", "--disable", UNUSED, "--startable-in-context-manager", ENTERED, *fresh, cwd=tmp_path)
         CACHE.mkdir(parents=True, exist_ok=True)
         replace_file(CLEAN, "\n".join([*clean, *(digests[name] for name in fresh)][-CLEAN_MAX:]).encode())
 
