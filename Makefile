@@ -8,9 +8,6 @@ ONLY ?=
 JSON ?=
 README ?=
 PYTEST_ARGS ?=
-# Three at a time on two cores, because some wait. Those that start processes go by files, because the tests of one may
-# share a cluster. The longest ones come first.
-PURE = tests/test_house.py tests/unit tests/sim tests/golden tests/linear
 ifneq ($(LONG),)
 # Long tests are expected to take long, and to print the stack of a thread that runs can crash Python 3.11.
 export PYTEST_ADDOPTS += -o faulthandler_timeout=0
@@ -32,10 +29,7 @@ test:
 ifneq ($(PYTEST_ARGS),)
 	@LONG="$(LONG)" SEED="$(SEED)" .venv/bin/python -m pytest $(PYTEST_ARGS)
 else
-	@export LONG="$(LONG)" SEED="$(SEED)"; failed=0; \
-	.venv/bin/python -m pytest -n 3 --dist worksteal $(PURE) || failed=1; \
-	.venv/bin/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder $(PURE:%=--ignore=%) tests/fault tests || failed=1; \
-	exit $$failed
+	@LONG="$(LONG)" SEED="$(SEED)" .ci/test
 endif
 
 bench:

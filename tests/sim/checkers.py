@@ -156,7 +156,8 @@ class Safety:
 
     @staticmethod
     def rises(member: int, what: str, before: int, now: int) -> None:
-        require(now >= before, f"monotone {what}", f"{member}: {before} -> {now}")
+        if now < before:  # asked three times after each event: no text is made for nothing
+            raise Violation(f"monotone {what}", f"{member}: {before} -> {now}")
 
 
 # --- clients ------------------------------------------------------------------------------------------------------

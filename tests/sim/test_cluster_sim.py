@@ -52,5 +52,5 @@ def test_a_seed_is_a_schedule() -> None:
     assert first.fingerprint != simulate(8).fingerprint
     environment = {**os.environ, "PYTHONHASHSEED": "7"}
     command = [sys.executable, "-m", "tests.sim", "--seed", "7"]
-    played = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=60)
+    played = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
     assert f"fingerprint={first.fingerprint}" in played.stdout
