@@ -19,16 +19,32 @@
 
 #define LZ4_FLAG (UINT32_C(1) << 31)
 #define ENTRY_BYTES (sizeof(uint32_t) + sizeof(uint64_t))
+#define STREAMED_BYTES_MIN 32768 /* less has too few long matches */
+#define STREAM_BYTES 20480       /* LZ4_stream_t has 16,416 */
 
 int LZ4_decompress_safe(const char *source, char *target, int length, int capacity);
 int LZ4_compress_default(const char *source, char *target, int length, int capacity);
+void *LZ4_initStream(void *memory, size_t size);
+int LZ4_compress_fast_continue(void *stream, const char *source, char *target, int length, int capacity, int acceleration);
 uint64_t XXH3_64bits_withSeed(const void *data, size_t length, uint64_t seed);
+
+/* Return the compressed length, 0 where it does not fit. The first block of a stream is a block like any other, but lz4
+ * looks for five equal bytes there instead of four: fewer, longer matches, which are found and unpacked sooner. */
+static int compress(const char *piece, char *target, int length, int capacity)
+{
+    uint64_t memory[STREAM_BYTES / sizeof(uint64_t)];
+    void *stream = length >= STREAMED_BYTES_MIN ? LZ4_initStream(memory, sizeof memory) : NULL;
+
+    if (!stream)
+        return LZ4_compress_default(piece, target, length, capacity);
+    return LZ4_compress_fast_continue(stream, piece, target, length, capacity, 1);
+}
 
 /* Write the piece and its entry of the table; return its stored length. It is raw unless lz4 saves a sixteenth. */
 static size_t put(const char *piece, size_t length, uint64_t index, char *entry, char *target)
 {
     size_t saved = length / 16 > 1 ? length / 16 : 1;
-    size_t stored = (size_t)LZ4_compress_default(piece, target, (int)length, (int)(length - saved));
+    size_t stored = (size_t)compress(piece, target, (int)length, (int)(length - saved));
     uint32_t field = (uint32_t)stored | LZ4_FLAG;
     uint64_t checksum;
 
