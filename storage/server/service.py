@@ -14,6 +14,7 @@ from typing import Any, Optional, Protocol
 
 import trio
 
+from node.host.disk import PASSING
 from node.host.tasks import Tasks
 from node.wire.errors import Code, FsError, ProtocolError
 from node.wire.limits import (
@@ -234,8 +235,14 @@ class Service:
             store.confirm(request.confirm)
             return *store.unconfirmed(request.epoch, request.limit), store.unconfirmed_bytes
 
-        blocks, place, more, left_bytes = await trio.to_thread.run_sync(look, limiter=self._fetching)
-        call.reply(api.Unconfirmed(tuple(blocks), place, more, left_bytes))
+        try:
+            blocks, place, more, left_bytes = await trio.to_thread.run_sync(look, limiter=self._fetching)
+        except OSError as error:
+            if error.errno not in PASSING:
+                raise
+            call.fail(FsError(Code.OVERLOADED, f"the segments cannot be read now: {error}"))
+        else:
+            call.reply(api.Unconfirmed(tuple(blocks), place, more, left_bytes))
 
     def list_blocks(self, call: Call) -> None:
         """List what is here, for an auditor."""

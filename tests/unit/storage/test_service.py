@@ -7,6 +7,7 @@ import logging
 import os
 from collections.abc import Sequence
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -74,6 +75,15 @@ async def test_acknowledged_means_durable() -> None:
         data = server.disk._names[segment_name(1)]
         assert data.durable == bytes(data.data)
         assert len(data.durable) > 200_000
+
+
+async def test_a_server_that_lacks_descriptors_lists_its_blocks_later() -> None:
+    async with chunk_servers() as (server,):
+        await send(server.client, [plain(1)])
+        request = api.ListUnconfirmed(server.store.identity, 1, 10)
+        with mock.patch.object(Segments, "read", side_effect=OSError(errno.EMFILE, os.strerror(errno.EMFILE))):
+            assert await refused(server.client, request) is Code.OVERLOADED
+        assert (await server.client.call(request)).body.blocks == (api.name_block(plain(1)),)
 
 
 async def test_puts_that_wait_share_a_sync() -> None:
