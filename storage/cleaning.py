@@ -178,7 +178,7 @@ class Cleaner:
         journal, segments = self._journal, self._segments
         usage = journal.at.usage
         pressed = self._pressed(segments.used_bytes)
-        places = journal.at.purged, journal.at.confirmed
+        places = journal.at.purged, journal.at.confirmed, journal.at.unread
         seen = pressed, segments.used_bytes, usage.live_bytes, usage.quarantined_bytes, places
         for number, (block, entry) in list(self._unread.items()):
             if self._store.still_damaged(block, entry) is None:
@@ -199,11 +199,11 @@ class Cleaner:
         end = journal.end()
         purged, confirmed = settle(segments, journal.at.purged, end), settle(segments, journal.at.confirmed, end)
         bound = min(purged[0], confirmed[0])
+        staying = {*self._left_alone, *self._unread, *[number for number, _, _ in journal.at.unread]}
         able = [
             number
             for number in segments.numbers
-            if number < bound and segments.salts[number] is not None
-            and number not in self._left_alone and number not in self._unread
+            if number < bound and segments.salts[number] is not None and number not in staying
         ]
         due = {number: journal.needed(number) for number in able if self._dead_share(number) >= least}
         number = max([number for number in due if due[number] <= room_bytes], key=self._dead_share, default=0)

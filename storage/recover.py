@@ -21,6 +21,7 @@ from storage.segments import Segments, segment_name
 from storage.tally import Tally
 
 Place = tuple[int, int]  # segment, offset
+Stretch = tuple[int, int, int]  # segment, offset, length
 _CUT_NAMES_MAX = 8
 _PAGE_ENTRIES = 4096
 _log = logging.getLogger(__name__)
@@ -43,6 +44,7 @@ class Position:
     scrub: ScrubState = ScrubState()
     pg_epoch: int = 0  # the highest of the placement table that a leader told of
     removing: frozenset[int] = frozenset()  # segments that no entry needs any more
+    unread: frozenset[Stretch] = frozenset()  # by a start, and since (``salvage``)
 
     def summary(self, segments: Segments) -> Summary:
         """Return the form in which this is committed. Bytes written but not yet durable are not part of it."""
@@ -54,6 +56,7 @@ class Position:
             sequence=self.sequence, epoch_max=self.epoch_max, epoch_floor=self.epoch_floor,
             usage=self.usage.snapshot(), confirmed=self.confirmed, purged=self.purged,
             scrub=self.scrub, pg_epoch=self.pg_epoch, removing=tuple(sorted(self.removing)),
+            unread=tuple(sorted(self.unread)),
         )
 
     def change(self, catalog: Catalog, block: bytes, old: Optional[Entry], new: Optional[Entry]) -> None:
@@ -103,14 +106,15 @@ class Recovery:
     scanned_bytes: int = 0
     cut_bytes: int = 0
     unfinished: int = 0  # bad records of the last group, which was probably never acknowledged
-    damaged: list[tuple[int, int, int]] = field(default_factory=list)  # segment, offset, length
+    damaged: list[Stretch] = field(default_factory=list)
 
 
 def recover(segments: Segments, catalog: Catalog, *, commit_entries: int) -> tuple[Position, Recovery]:
     """Bring the catalog up to the end of the segments, and cut a torn tail from the last one.
 
     Reads only what is behind the catalog's position when the catalog fits the segments, otherwise everything. Damaged
-    records are named in the log and skipped; the others stay readable. Holds at most ``commit_entries`` updates.
+    records are named in the log and skipped; the others stay readable. What the disk does not read is never cut,
+    but left for ``salvage``. Holds at most ``commit_entries`` updates.
     """
     summary = catalog.summary()
     found = Recovery()
@@ -124,23 +128,26 @@ def recover(segments: Segments, catalog: Catalog, *, commit_entries: int) -> tup
     at = Position(
         segments.active, SEGMENT_HEADER_BYTES, summary.blocks, summary.sequence, summary.epoch_max,
         summary.epoch_floor, Usage(summary.usage), catalog.tally(), summary.confirmed, summary.purged,
-        summary.scrub, summary.pg_epoch,
+        summary.scrub, summary.pg_epoch, unread=frozenset(summary.unread),
     )
 
     def take(steps: Iterator[None]) -> None:
         for _ in steps:
             if catalog.pending() >= commit_entries:
                 # The old position stays: reading the same records again changes nothing.
-                _flush(catalog, replace(summary, blocks=at.blocks, usage=at.usage.snapshot()))
+                _flush(catalog, replace(summary, blocks=at.blocks, usage=at.usage.snapshot(), confirmed=at.confirmed))
 
     for number in segments.numbers:
         if number >= summary.segment:
             start = summary.offset if number == summary.segment else SEGMENT_HEADER_BYTES
             take(_read_segment(segments, number, start, catalog, at, found))
-    lacking = found.rebuilt and bool(found.damaged or not segments.whole)
+    if any(number == segments.active for number, _, _ in at.unread):
+        segments.seal()  # to append to a page, the kernel has to read it
+    lacking = bool(found.damaged) or (found.rebuilt and not segments.whole)
     if lacking:
+        at.confirmed = 0, 0
         take(_bring_back(catalog, at))
-    if lacking or found.damaged or found.unfinished:
+    if lacking or found.unfinished:
         # A lost record may have been a touch, and compaction copies none (but for the highest epoch of all): until
         # epochs have moved on, no block counts as older than what was seen.
         at.epoch_floor = at.epoch_max + 1
@@ -190,7 +197,7 @@ def _read_segment(
             found.damaged.append((number, start, end - start))
         return
     doubtful: list[Found | Damage] = []  # bad, and nothing yet proves that they were ever durable
-    good_end = start
+    good_end, misreads = start, segments.misreads
     for item in scan(partial(segments.read_round, number), salt, start, end):
         found.scanned_bytes += item.length if isinstance(item, Damage) else RECORD_HEADER_BYTES + item.record.stored
         if isinstance(item, Damage) or not item.good:
@@ -204,11 +211,15 @@ def _read_segment(
         found.records += 1
         good_end = item.offset + RECORD_HEADER_BYTES + item.record.stored
         yield
-    if number != segments.active:
+    misread = segments.misreads > misreads
+    if number != segments.active or misread:
         for bad in doubtful:
             _damaged(number, bad, catalog, at, found)
     elif doubtful:
         _unfinished(segments, number, doubtful, good_end, found)
+    if misread:
+        _log.error("segment %s: the disk does not read all of it; it stays until it does", segment_name(number))
+        at.unread |= {stretch for stretch in found.damaged if stretch[0] == number}
 
 
 def _unfinished(

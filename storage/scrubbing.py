@@ -36,6 +36,7 @@ from storage.records import (
     FIRST_OF_GROUP, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Damage, Found, Kind, Record, payload_checksum,
     scan_payloads,
 )
+from storage.salvage import salvage
 from storage.segments import segment_name
 from storage.store import BlockStore
 
@@ -49,7 +50,7 @@ Item = tuple[Union[Found, Damage], Buffer]
 
 
 class _Rechecks:
-    """Rounds over the blocks that count as damaged."""
+    """Rounds over the blocks that count as damaged, and over what a start could not read."""
 
     def __init__(self, store: BlockStore, clock: Callable[[], float]) -> None:
         self._store = store
@@ -71,6 +72,7 @@ class _Rechecks:
                 self._found, self._pause_s = self._store.corrupt_count, min(self._pause_s, RECHECK_S_MIN)
             if 0 <= self._clock() - self._ended_s < self._pause_s:
                 return 0
+            salvage(self._store)
             self._left, self._all_read = self._store.damaged_blocks(), True
         whole: list[tuple[bytes, Entry]] = []
         bad_bytes = 0

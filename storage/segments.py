@@ -67,6 +67,8 @@ class Segments:
         self.used_bytes = 0  # the length of all segments together
         self.salts: dict[int, Optional[int]] = {}  # None: the header is damaged, its records cannot be scanned
         self.store = b""
+        self.misreads = 0  # how often ``read_round`` has given zeros for a sector
+        self._sealed = 0  # a segment to which nothing more is appended
         self._load()
         if not self.store:
             self.store = known if self._lengths and known else random(16)
@@ -76,6 +78,7 @@ class Segments:
         self._writer = self._file(self.active)  # one descriptor for writes and syncs, so that no error is missed
         self._writer.truncate(self._lengths[self.active])  # gives back what a crash left set aside
         if self.salts[self.active] is None:
+            self.seal()
             try:
                 self.roll()
             except OSError as error:  # a full disk must not keep a server from serving what it has
@@ -145,7 +148,7 @@ class Segments:
         """
         total = sum(RECORD_HEADER_BYTES + record.stored for record, _ in group)
         length = self._lengths[self.active]
-        if self.salts[self.active] is None or (length > SEGMENT_HEADER_BYTES and length + total > self._max_bytes):
+        if self.active == self._sealed or (length > SEGMENT_HEADER_BYTES and length + total > self._max_bytes):
             self.roll()
         if self._lengths[self.active] + total > self._asked:
             self._reserve(total)
@@ -191,6 +194,10 @@ class Segments:
     def roll(self) -> None:
         """Begin the next segment, so that the active one can be compacted. Raises OSError on a full disk."""
         self._begin(self.active + 1)
+
+    def seal(self) -> None:
+        """Have the next segment begun when something is appended."""
+        self._sealed = self.active
 
     def sync(self) -> None:
         """Return when all that was appended is durable. FatalDiskError when that failed: nobody knows what is."""
@@ -263,6 +270,7 @@ class Segments:
                 unreadable += 1
                 if error.errno != errno.EIO or unreadable > _UNREADABLE_MAX:
                     raise
+                self.misreads += 1
                 parts.append(bytes(size))
             offset += size
         return b"".join(parts)

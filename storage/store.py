@@ -215,7 +215,8 @@ class BlockStore:
         if entry is None or not whole:
             return None, Code.MISSING_BLOCK
         assert operation.kind in (Kind.DATA, Kind.TOUCH), operation.kind
-        durable = entry.epoch >= operation.epoch and entry.state == State.LIVE
+        # Below the floor it may live only because a start believed no deletion, which the next one may do
+        durable = entry.epoch >= max(operation.epoch, self._at.epoch_floor) and entry.state == State.LIVE
         return (None if durable else Kind.TOUCH), 0
 
     def _decide_delete(self, operation: Operation, entry: Optional[Entry]) -> tuple[Optional[Kind], int]:

@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -24,7 +25,7 @@ from storage.scrubbing import Scrubber
 from storage.segments import segment_name
 from storage.store import Operation
 from tests.harness import LONG, seed
-from tests.unit.storage.faultdisk import FaultDisk, PowerLoss
+from tests.unit.storage.faultdisk import SECTOR, FaultDisk, PowerLoss
 from tests.unit.storage.stores import commit, delete, open_store, outcome, plain, put, touch
 from tests.unit.storage.test_cleaning import Clock, check_tally, clean, confirm_all
 
@@ -78,7 +79,7 @@ class Life:
         rng = self.rng
         kinds: list[Callable[[], None]] = [
             self.clean, self.clean, self.confirm, self.wait, self.fill, self.make_room, self.checkpoint, self.restart,
-            self.scrub, self.away,
+            self.scrub, self.away, self.misread,
         ]  # fmt: skip
         steps = [self.commit] * rng.randint(1, 3) + [kind for kind in kinds if rng.random() < 0.75]
         if rng.random() < 0.3:
@@ -143,6 +144,22 @@ class Life:
         self.disk.step_limit = None
         self.make_room()
         self.scrub()
+
+    def misread(self) -> None:
+        """A start does not read some sectors, which the disk reads again later."""
+        self.disk.step_limit = None
+        for name in self.disk.list():
+            if (length := len(self.disk.contents(name))) > SECTOR and self.rng.random() < 0.7:
+                self.disk.spoil(name, self.rng.choice((length - 1, self.rng.randrange(SECTOR, length))))
+        self.restart()
+        self.disk.step_limit = None
+        self.rng.choice((self.clean, self.restart, self.checkpoint, self.scrub))()
+        self.disk.step_limit = None
+        for name in self.disk.list():
+            self.disk.mend(name)
+        self.make_room()
+        with mock.patch.object(self.store.options, "capacity_bytes", 0):
+            self.scrub()
 
     def rot(self) -> None:
         """A bit of a record that the catalog stands for: it may cost the block whose bytes are in it, and no other."""

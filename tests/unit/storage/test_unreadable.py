@@ -43,6 +43,55 @@ def test_a_start_reads_what_there_is(header: bool) -> None:
     assert sum(isinstance(data, bytes) for data in found) >= 58  # the sector may reach into a neighbour
 
 
+@pytest.mark.parametrize("header", [True, False])
+@pytest.mark.parametrize("which", [30, -1], ids=["middle", "last"])
+def test_what_a_start_could_not_read_is_back_when_the_disk_reads_it(header: bool, which: int) -> None:
+    """Meanwhile all else is deleted and compacted away, the server starts again, and its disk is full."""
+    disk, catalog = FaultDisk(), MemoryCatalog()
+    store = open_store(disk, catalog)
+    names = fill(store, 59)
+    only = names.pop(which)
+    data, entry = read(store, only), store.locate(only)
+    segment = segment_name(entry.segment)
+    before = disk.contents(segment)
+    disk.spoil(segment, entry.offset - RECORD_HEADER_BYTES if header else entry.offset + entry.stored - 1)
+    for _ in range(2):
+        catalog.crash()
+        store = open_store(disk, catalog, quarantine_s=0)
+        commit(store, *[delete(name, 9) for name in names])
+        clean(store, cleaner_of(store)[0])
+        Scrubber(store, clock=Clock()).step()
+    assert disk.contents(segment) == before, "nothing is cut off, nor written behind a sector that may be bad"
+    disk.mend(segment)
+    for room_bytes in (0, 1 << 30):
+        disk.capacity_bytes = room_bytes
+        Scrubber(store, clock=Clock()).step()
+    clean(store, cleaner_of(store)[0])
+    assert read(store, only) == data and segment not in disk.list()
+
+
+@pytest.mark.parametrize("how", ["unreadable", "damaged"])
+def test_a_block_is_not_purged_whose_touch_a_start_has_missed(how: str) -> None:
+    disk, catalog = FaultDisk(), MemoryCatalog()
+    store = open_store(disk, catalog)
+    needed, garbage = fill(store, 2)
+    confirm_all(store)
+    assert commit(store, delete(needed, 1), delete(garbage, 1)) == [0, 0]
+    store.checkpoint()
+    _, at = store.journal.end()
+    assert commit(store, touch(needed, 3)) == commit(store, put(plain(7))) == [0]
+    if how == "unreadable":
+        disk.spoil(segment_name(1), at)
+    else:
+        disk.flip(segment_name(1), 8 * at)
+    catalog.crash()
+    store = open_store(disk, catalog, quarantine_s=0)
+    listed = confirm_all(store)
+    clean(store, cleaner_of(store)[0])
+    assert read(store, needed)
+    assert garbage in listed, "so it is collected again"
+
+
 def test_a_disk_that_is_gone_is_not_taken_for_damage() -> None:
     disk = FaultDisk()
     names = fill(open_store(disk, segment_bytes=1 << 20), 60)
