@@ -124,7 +124,7 @@ def recover(segments: Segments, catalog: Catalog, *, commit_entries: int) -> tup
             _log.warning("the catalog does not fit the segments: reading all %d of them", len(segments.numbers))
         catalog.clear()
         summary = Summary()
-    segments.renew(summary.offset if summary.segment == segments.active else SEGMENT_HEADER_BYTES)
+    segments.renew(summary.offset if summary.segment == segments.active else 0)
     at = Position(
         segments.active, SEGMENT_HEADER_BYTES, summary.blocks, summary.sequence, summary.epoch_max,
         summary.epoch_floor, Usage(summary.usage), catalog.tally(), summary.confirmed, summary.purged,

@@ -226,7 +226,7 @@ class Segments:
                     self._file(number).let_go(start, end - start)
 
     def renew(self, start: int) -> None:
-        """Make the last group of the active segment durable, wherever behind ``start`` it begins.
+        """Make the last group of the active segment, or its header, durable, wherever behind ``start`` it begins.
 
         The process may have ended before its sync, or because that failed: then the kernel shows what the disk never
         gets, however often it is asked to sync. So the bytes are written once more.
@@ -234,8 +234,10 @@ class Segments:
         end = self._lengths[self.active]
         start = max(start, end - STORE_GROUP_BYTES_MAX)
         if start < end:
-            with contextlib.suppress(OSError):  # what cannot be read is damage, which whoever reads the records tells
-                self._writer.pwrite([self.read(self.active, end - start, start)], start)
+            for at, data, read in self._parts(self.active, end - start, start):
+                if read:  # what cannot be is damage, which whoever reads the records tells
+                    with contextlib.suppress(OSError):  # a full disk must not keep a server from serving what it has
+                        self._writer.pwrite([data], at)
             self.sync()
 
     def cut(self, number: int, length: int) -> None:
@@ -255,25 +257,30 @@ class Segments:
         """As ``read``, for whoever looks for records: sectors that the disk cannot read are zeros, which are none.
 
         Raises OSError where they are so many that the disk, not the segment, is damaged."""
+        parts = self._parts(number, length, offset)
+        self.misreads += not all([read for _, _, read in parts])
+        return b"".join([data for _, data, _ in parts])
+
+    def _parts(self, number: int, length: int, offset: int) -> list[tuple[int, bytes, bool]]:
+        """The same in parts, each with its offset and whether it was read: one, or one for each sector."""
         try:
-            return self.read(number, length, offset)
+            return [(offset, self.read(number, length, offset), True)]
         except OSError as error:
             if error.errno != errno.EIO:
                 raise
-        parts: list[bytes] = []
+        parts: list[tuple[int, bytes, bool]] = []
         end, unreadable = offset + length, 0
         while offset < end:
             size = min(end, (offset // SECTOR_BYTES + 1) * SECTOR_BYTES) - offset
             try:
-                parts.append(self.read(number, size, offset))
+                parts.append((offset, self.read(number, size, offset), True))
             except OSError as error:
                 unreadable += 1
                 if error.errno != errno.EIO or unreadable > _UNREADABLE_MAX:
                     raise
-                self.misreads += 1
-                parts.append(bytes(size))
+                parts.append((offset, bytes(size), False))
             offset += size
-        return b"".join(parts)
+        return parts
 
     def fetch(self, number: int, length: int, offset: int) -> None:
         """Bytes of a segment will be read in a moment."""

@@ -640,6 +640,18 @@ def test_what_a_dead_process_left_is_durable_before_it_counts(steps: int | None)
         assert outcome(open_store(disk, catalog), names[0]) == datas[0]
 
 
+def test_a_header_that_a_dead_process_left_is_durable_before_records_follow() -> None:
+    """Else they may arrive without it, and that segment would stay for good."""
+    disk = FaultDisk()
+    disk.step_limit = 3
+    with pytest.raises(PowerLoss):
+        open_store(disk)
+    disk.step_limit, file = None, disk._names[segment_name(1)]
+    assert file.data and not file.durable
+    open_store(disk)
+    assert file.data == file.durable
+
+
 def test_a_group_that_cannot_be_cut_ends_everything() -> None:
     disk = FaultDisk(capacity_bytes=1000)
     store = open_store(disk)

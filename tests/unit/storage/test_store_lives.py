@@ -9,12 +9,14 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from random import Random
+from typing import Any
 from unittest import mock
 
 import pytest
 
+from node.host.disk import FatalDiskError
 from node.wire.errors import Code
 from node.wire.limits import COMPACTION_AGAIN_S
 from storage.catalog import MemoryCatalog
@@ -25,16 +27,21 @@ from storage.scrubbing import Scrubber
 from storage.segments import segment_name
 from storage.store import Operation
 from tests.harness import LONG, seed
-from tests.unit.storage.faultdisk import SECTOR, FaultDisk, PowerLoss
+from tests.unit.storage.faultdisk import SECTOR, FaultDisk, FaultFile, PowerLoss
 from tests.unit.storage.stores import commit, delete, open_store, outcome, plain, put, touch
 from tests.unit.storage.test_cleaning import Clock, check_tally, clean, confirm_all
 
 LIVES = 5000 if LONG else 200
 STEPS = 60
+FAILURES_MAX = 20  # in one step: so a start succeeds in the end
 BLOCKS = {put(data).block: data for data in (plain(at + 1, (1, 300, 1500, 5000)[at % 4]) for at in range(16))}
 SEGMENT_BYTES = 4000
 PLENTY_BYTES = 1 << 40
 LAST_EPOCH = 1 << 20
+
+
+class Injected(OSError):
+    """A start may end of it."""
 
 
 class CatalogOnDisk(MemoryCatalog):
@@ -79,7 +86,7 @@ class Life:
         rng = self.rng
         kinds: list[Callable[[], None]] = [
             self.clean, self.clean, self.confirm, self.wait, self.fill, self.make_room, self.checkpoint, self.restart,
-            self.scrub, self.away, self.misread,
+            self.scrub, self.away, self.misread, self.flicker, self.lack, self.fail_sync, self.set_clock_back,
         ]  # fmt: skip
         steps = [self.commit] * rng.randint(1, 3) + [kind for kind in kinds if rng.random() < 0.75]
         if rng.random() < 0.3:
@@ -99,7 +106,7 @@ class Life:
         operations = [self._operation() for _ in range(self.rng.randint(1, 5))]
         try:
             self.store.commit(operations)
-        except PowerLoss:
+        except (PowerLoss, FatalDiskError):
             for one in operations:
                 if one.kind == Kind.DELETE and one.epoch >= self.kept.get(one.block, 0):
                     self.kept.pop(one.block, None)
@@ -141,9 +148,7 @@ class Life:
             meanwhile()
         self.disk.broken_reads = False
         self.rng.choice((self.clean, self.restart, self.checkpoint))()
-        self.disk.step_limit = None
-        self.make_room()
-        self.scrub()
+        self._mend()
 
     def misread(self) -> None:
         """A start does not read some sectors, which the disk reads again later."""
@@ -154,12 +159,55 @@ class Life:
         self.restart()
         self.disk.step_limit = None
         self.rng.choice((self.clean, self.restart, self.checkpoint, self.scrub))()
-        self.disk.step_limit = None
         for name in self.disk.list():
             self.disk.mend(name)
+        self._mend()
+
+    def flicker(self) -> None:
+        """Any read may fail, and the next one succeed."""
+        self.disk.step_limit = None
+        with self._failing(FaultFile, "pread", errno.EIO):
+            for step in self.rng.choices((self.clean, self.clean, self.scrub, self.restart), k=3):
+                step()
+                self.disk.step_limit = None
+        self._mend()
+
+    def lack(self) -> None:
+        """The process is short of descriptors or memory."""
+        self.disk.step_limit = None
+        with self._failing(FaultDisk, "open", errno.EMFILE), self._failing(FaultFile, "pread", errno.ENOMEM):
+            for step in self.rng.choices((self.commit, self.clean, self.scrub, self.restart), k=3):
+                step()
+                self.disk.step_limit = None
+
+    def _failing(self, owner: type, method: str, number: int) -> AbstractContextManager[object]:
+        real, share = getattr(owner, method), self.rng.choice((0.1, 0.5))
+        left = iter(range(FAILURES_MAX))
+
+        def moody(*arguments: Any, **options: Any) -> Any:
+            if self.rng.random() < share and next(left, None) is not None:
+                raise Injected(number, os.strerror(number))
+            return real(*arguments, **options)
+
+        return mock.patch.object(owner, method, moody)
+
+    def _mend(self) -> None:
+        """The disk is well and has room: what it did not read comes back."""
+        self.disk.step_limit = None
         self.make_room()
         with mock.patch.object(self.store.options, "capacity_bytes", 0):
             self.scrub()
+
+    def fail_sync(self) -> None:
+        """That ends the process, and the kernel goes on showing what the disk never gets."""
+        try:
+            with mock.patch.object(self.disk, "broken_syncs", True):
+                self.rng.choice((self.commit, self.clean))()
+        except (FatalDiskError, OSError):
+            self.restart()
+
+    def set_clock_back(self) -> None:
+        self.clock.now_s -= 4
 
     def rot(self) -> None:
         """A bit of a record that the catalog stands for: it may cost the block whose bytes are in it, and no other."""
@@ -201,7 +249,7 @@ class Life:
             if self.rng.random() < 0.2:
                 self.catalog = CatalogOnDisk(self.disk)
             self.disk.step_limit = self.rng.randrange(6) if self.rng.random() < 0.3 else None
-            with suppress(PowerLoss):
+            with suppress(PowerLoss, Injected):
                 return self.start()
 
     def check(self) -> None:

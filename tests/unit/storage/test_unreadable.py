@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import errno
 import os
+from random import Random
 from typing import Any
 
 import pytest
 
+from node.host.disk import FatalDiskError
 from node.wire.errors import Code, FsError
 from node.wire.limits import COMPACTION_AGAIN_S
 from storage.catalog import MemoryCatalog
@@ -90,6 +92,22 @@ def test_a_block_is_not_purged_whose_touch_a_start_has_missed(how: str) -> None:
     clean(store, cleaner_of(store)[0])
     assert read(store, needed)
     assert garbage in listed, "so it is collected again"
+
+
+def test_what_a_failed_sync_left_is_made_durable_beside_a_bad_sector() -> None:
+    """Else who puts it again is told that it is there, and it is in the kernel's memory only."""
+    disk = FaultDisk()
+    store = open_store(disk)
+    spoil_header(disk, store, fill(store, 5)[2])
+    disk.broken_syncs = True
+    with pytest.raises(FatalDiskError):
+        commit(store, put(plain(7)))
+    disk.broken_syncs = False
+    again = put(plain(7))
+    assert commit(open_store(disk), again) == [0]
+    for number in range(3):
+        disk.crash(Random(number))
+    assert outcome(open_store(disk), again.block) == plain(7)
 
 
 def test_a_disk_that_is_gone_is_not_taken_for_damage() -> None:
