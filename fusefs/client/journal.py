@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-DELAY_S = 0.03  # for others to come along
+DELAY_S = 0.1  # for others to come along
 UNIT_OPS = 128  # and what files that are open have
 LONGER_S = 5.0  # by which the deadline of who waits for data on their way is put off at a time
 HURRY_OPS = BATCH_OPS  # as many do not wait

@@ -17,8 +17,8 @@ from fusefs.client.files import File
 from fusefs.client.groups import Group, failing
 from node.wire.limits import KIB
 
-LINGER_S = 0.02  # for others to come along; less than the journal waits
-PARCEL_BYTES = 256 * KIB  # as many, or so many groups, do not wait
+LINGER_S = 0.06  # for others to come along; less than the journal waits
+PARCEL_BYTES = 256 * KIB  # as many, or so many groups, do not wait. All may have to fit into one log entry
 PARCEL_GROUPS = 64
 
 
