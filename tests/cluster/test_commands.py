@@ -340,6 +340,18 @@ def test_no_start_only_writes(cluster: Cluster) -> None:
     assert run(FUSEFS, "down", cluster.directory).returncode == 0
 
 
+def test_chunk_servers_and_mounts_serve_metrics(cluster: Cluster, tmp_path: Path) -> None:
+    need_fuse()
+    server, mount = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    run(FUSEFS, "up", cluster.directory, "--no-start")
+    cluster.configure({"storage": {"http": server}})
+    cluster.up()
+    (cluster.mount(tmp_path / "mnt", "-o", f"http={mount}") / "d").mkdir()
+    for address, line in ((server, b"fusefs_chunk_store_blocks 0.0"), (mount, b'_count{operation="mkdir"} 1.0')):
+        with urllib.request.urlopen(f"http://{address}/metrics", timeout=60) as answer:
+            assert line in answer.read()
+
+
 def test_copies_are_chosen_when_a_volume_is_made(cluster: Cluster) -> None:
     cluster.up()
     cluster.down()

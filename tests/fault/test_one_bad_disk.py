@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -100,14 +101,34 @@ def test_a_strategy_that_gives_a_small_server_too_much(small_disk: Path, tmp_pat
         files.check()
 
 
+def _start_on_a_bad_disk(made: Cluster, loose: Path) -> None:
+    environment = {**os.environ, "FUSEFS_TEST_BAD_DISK": str(loose), "PYTHONPATH": str(CLOCKWORK)}
+    run(FUSEFS, "up", made.directory, "--only", "storage-1", "--detach", env=environment)
+
+
+def test_the_only_copy_outlives_a_start_that_cannot_read_its_end(tmp_path: Path) -> None:
+    need_fuse()
+    with cluster(tmp_path / "cluster", FAST) as made:
+        files, data, loose = Files(made.mount(tmp_path / "mnt")), made.directory / "storage-1", tmp_path / "cable"
+        files.write(2)
+        made.kill(made.server_pids()["storage-1"])
+        shutil.rmtree(data / "catalog")  # or it may know of all blocks already
+        (segment,) = (data / "segments").iterdir()
+        loose.write_text(str(segment.stat().st_size - 1))
+        _start_on_a_bad_disk(made, loose)
+        assert made.command("fsck", made.config).returncode == 3
+        loose.unlink()
+        made.audit(60)
+        files.check()
+
+
 @pytest.mark.timeout(900)
 def test_a_drain_waits_for_the_only_copies(tmp_path: Path) -> None:
     need_fuse()
     with cluster(tmp_path / "cluster", FAST, servers=2, replicas=1, capacity="1GiB") as made:
         loose = tmp_path / "cable"
         made.kill(made.server_pids()["storage-1"])
-        environment = {**os.environ, "FUSEFS_TEST_BAD_DISK": str(loose), "PYTHONPATH": str(CLOCKWORK)}
-        run(FUSEFS, "up", made.directory, "--only", "storage-1", "--detach", env=environment)
+        _start_on_a_bad_disk(made, loose)
         files = Files(made.mount(tmp_path / "mnt"))
         files.write(10)
         loose.touch()

@@ -6,7 +6,8 @@ monotonic clock, which neither can move, is given another origin by a time names
 
 At SIGUSR2 a program writes what each of its trio tasks waits for into the file FUSEFS_TEST_CLOCK.PID.
 
-While the file exists that FUSEFS_TEST_BAD_DISK names, pread(2) ends with EIO.
+While the file exists that FUSEFS_TEST_BAD_DISK names, pread(2) ends with EIO; where it holds a number, only beyond
+that offset.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import os
 import signal
 import struct
 import time
+from contextlib import suppress
 from typing import Any
 
 _OFFSETS = struct.Struct("<qq")
@@ -42,8 +44,9 @@ def _spoil_reads(path: str) -> None:
     read = os.pread
 
     def pread(fd: int, length: int, offset: int, /) -> bytes:
-        if os.path.exists(path):
-            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        with suppress(FileNotFoundError), open(path) as file:
+            if offset + length > int(file.read() or 0):
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
         return read(fd, length, offset)
 
     os.pread = pread
