@@ -25,8 +25,7 @@ from node.wire.limits import (
 from node.wire.types import BLOCK_ID_BYTES, Buffer
 from storage.entry import Entry, State
 from storage.records import (
-    FIRST_OF_GROUP, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Kind, Record, bare, headers, payload_checksum, time_of,
-    unpack_record,
+    FIRST_OF_GROUP, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Kind, Record, bare, headers, time_of
 )
 from storage.segments import segment_name
 from storage.store import BlockStore
@@ -218,16 +217,19 @@ class Cleaner:
 
     def _batch(
         self, number: int, records: Iterator[tuple[int, Record]]
-    ) -> tuple[list[tuple[Record, Entry, bytes]], bool]:
-        """Read the next blocks that are in the segment; return them and whether there may be more."""
-        batch: list[tuple[Record, Entry, bytes]] = []
+    ) -> tuple[list[tuple[Record, Entry, Buffer]], bool]:
+        """Read the next blocks that are in the segment; return them and whether there may be more. Bad ones are not
+        copied, but remembered as damaged."""
+        batch: list[tuple[Record, Entry, Buffer]] = []
         size_bytes = seen = 0
         for at, record in records:
             payload_at = at + RECORD_HEADER_BYTES
             entry = self._journal.catalog.get(record.block) if record.stored else None
             if entry is not None and entry.state != State.DAMAGED and entry[:2] == (number, payload_at):
-                payload = self._payload(number, at, record, entry)
-                if payload is not None:
+                payload = self._segments.payload(number, entry.stored, payload_at)
+                if payload is None:
+                    self._store.condemn(record.block, entry, "found by compaction")
+                else:
                     batch.append((record, entry, payload))
                     size_bytes += len(payload)
             seen += 1
@@ -235,23 +237,7 @@ class Cleaner:
                 return batch, True
         return batch, False
 
-    def _payload(self, number: int, at: int, record: Record, entry: Entry) -> bytes | None:
-        """Return a block's bytes; bad ones are not copied, but remembered as damaged."""
-        salt = self._segments.salts[number]
-        assert salt is not None
-        data = self._segments.read_round(number, RECORD_HEADER_BYTES + record.stored, at)
-        payload = data[RECORD_HEADER_BYTES:]
-        good = unpack_record(data[:RECORD_HEADER_BYTES], salt, at) == record
-        if good and len(payload) == record.stored and payload_checksum(payload) == record.checksum:
-            return payload
-        if entry.state == State.QUARANTINED:
-            with self._journal.writing:
-                self._journal.forget(record.block, entry)
-        else:
-            self._store.damaged(record.block, entry, "found by compaction")
-        return None
-
-    def _move(self, batch: list[tuple[Record, Entry, bytes]]) -> int:
+    def _move(self, batch: list[tuple[Record, Entry, Buffer]]) -> int:
         """Write blocks anew unless they have changed since they were read; return how many bytes that took."""
         journal = self._journal
         with journal.writing:

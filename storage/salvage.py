@@ -54,7 +54,6 @@ def _take(store: BlockStore, record: Record, payload: Buffer) -> bool:
     if record.kind not in (Kind.DATA, Kind.MOVE):
         return True
     put = Operation(Kind.DATA, record.block, record.epoch, record.plain, payload)
+    store.check_copies([put])
     store.commit([put])
-    if not put.code and not store.intact(put.block):
-        store.commit([put])  # the catalog had an older copy, which this one was to replace
     return not put.code

@@ -242,11 +242,7 @@ class Scrubber:
 
     def _bad(self, block: bytes, entry: Entry, detail: str) -> None:
         self._totals["damaged"] += 1
-        if entry.state == State.QUARANTINED:
-            with self._journal.writing:
-                self._journal.forget(block, entry)
-        else:
-            self._store.damaged(block, entry, f"found by scrubbing: {detail}")
+        self._store.condemn(block, entry, f"found by scrubbing: {detail}")
 
     def _one_by_one(self, number: int, start: int, end: int) -> int:
         """Look at every block that the catalog has in a stretch whose records are not to be read; return how many were

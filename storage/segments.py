@@ -15,14 +15,17 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from typing import Optional
 
-from node.host.disk import Disk, DiskFile, FatalDiskError
+from node.host.disk import PASSING, Disk, DiskFile, FatalDiskError
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
     SEGMENT_AHEAD_BYTES, SEGMENT_AHEAD_SHARE, STORE_GROUP_BYTES_MAX, STORE_OPEN_SEGMENTS_MAX, WRITTEN_CACHED_BYTES,
     WRITTEN_STEP_BYTES,
 )
 from node.wire.types import Buffer
-from storage.records import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Record, SegmentHeader, unpack_segment_header
+from storage.records import (
+    RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Record, SegmentHeader, payload_checksum, unpack_record,
+    unpack_segment_header,
+)
 
 SECTOR_BYTES = 512
 _UNREADABLE_MAX = 128  # sectors of one stretch; beyond, all of them are read again when the disk is back
@@ -252,6 +255,19 @@ class Segments:
     def read(self, number: int, length: int, offset: int) -> bytes:
         """Return bytes of a segment, fewer where it ends. Raises OSError; FileNotFoundError for a removed segment."""
         return self._file(number).pread(length, offset)
+
+    def payload(self, number: int, length: int, offset: int) -> Optional[memoryview]:
+        """As ``read``, of the payload of one record: None unless the disk reads all of that record, and it is good.
+        Raises only what is PASSING."""
+        salt, at = self.salts.get(number), offset - RECORD_HEADER_BYTES
+        try:
+            data = memoryview(self.read(number, RECORD_HEADER_BYTES + length, at))
+        except OSError as error:
+            if error.errno in PASSING:
+                raise
+            return None
+        record, payload = None if salt is None else unpack_record(data, salt, at), data[RECORD_HEADER_BYTES:]
+        return payload if record is not None and record.checksum == payload_checksum(payload) else None
 
     def read_round(self, number: int, length: int, offset: int) -> bytes:
         """As ``read``, for whoever looks for records: sectors that the disk cannot read are zeros, which are none.

@@ -45,9 +45,9 @@ _log = logging.getLogger(__name__)
 class Operation:
     """One change to one block, to be committed together with others. ``code`` is the outcome: 0 or an errors.Code.
 
-    DATA is put_or_touch: ``payload`` must have been verified (``storage.block.verify``) by the caller. TOUCH answers
-    MISSING_BLOCK where the block is not here whole. DELETE answers 0 when the block is deleted now, MISSING_BLOCK when
-    it was not here, STALE_EPOCH when it was touched after ``epoch``.
+    DATA is put_or_touch: ``payload`` must have been verified (``storage.block.verify``) by the caller, who also calls
+    ``BlockStore.check_copies``. TOUCH answers MISSING_BLOCK where the block is not here whole. DELETE answers 0 when
+    the block is deleted now, MISSING_BLOCK when it was not here, STALE_EPOCH when it was touched after ``epoch``.
     """
 
     kind: Kind
@@ -58,6 +58,7 @@ class Operation:
     code: int = 0
     outright: bool = False  # DELETE whatever the touch epoch: the server is no longer in the group's row
     checksum: Optional[int] = None  # of the payload, where the caller has it; so the disk need not wait for it
+    bad_copy: Optional[Place] = None  # the block does not count as whole while it lies here
 
 
 @dataclass(slots=True)
@@ -146,6 +147,27 @@ class BlockStore:
 
     # -- writing
 
+    def check_copies(self, operations: Iterable[Operation]) -> None:
+        """Before ``commit``: read the old copies that these would rest on, because bytes rot unnoticed. A put replaces
+        a bad one, and a touch does not bring one out of quarantine. Any thread: no other writer waits for the reads."""
+        for operation in operations:
+            entry = None if operation.code or operation.kind == Kind.DELETE else self._catalog.get(operation.block)
+            if entry is None or entry.state == State.DAMAGED:
+                continue
+            if operation.kind == Kind.TOUCH and entry.state == State.LIVE:
+                continue
+            try:
+                if self._segments.payload(entry.segment, entry.stored, entry.offset) is not None:
+                    continue
+            except OSError:
+                operation.code = Code.OVERLOADED
+                continue
+            if self._catalog.get(operation.block) == entry:  # else it may have been compacted away
+                _log.warning("block %s in segment %s has gone bad", operation.block.hex(), segment_name(entry.segment))
+            operation.bad_copy = entry.segment, entry.offset
+            if entry.state == State.QUARANTINED:
+                self.condemn(operation.block, entry, "found when it was needed again")
+
     def commit(self, operations: Sequence[Operation]) -> None:
         """Do all operations whose code is 0 and set their codes. Those still 0 are durable when this returns.
 
@@ -207,7 +229,7 @@ class BlockStore:
 
     def _decide(self, operation: Operation, entry: Optional[Entry]) -> tuple[Optional[Kind], int]:
         """Return which record an operation needs (None: none) and its code should that be written."""
-        whole = entry is not None and entry.state != State.DAMAGED
+        whole = entry is not None and entry.state != State.DAMAGED and entry[:2] != operation.bad_copy
         if operation.kind == Kind.DELETE:
             return self._decide_delete(operation, entry)
         if operation.kind == Kind.DATA and not whole:
@@ -260,7 +282,7 @@ class BlockStore:
 
     def locate(self, block: bytes) -> Entry:
         """Return where a block is. Raises MISSING_BLOCK, or CORRUPT_BLOCK when it is known to be damaged."""
-        entry = self._catalog.get(block) if len(block) == BLOCK_ID_BYTES else None
+        entry = self.find(block)
         if entry is None:
             raise FsError(Code.MISSING_BLOCK, f"block {block.hex()} is not here")
         if entry.state == State.DAMAGED:
@@ -336,6 +358,14 @@ class BlockStore:
         where = f"{segment_name(entry.segment)} at offset {entry.offset}"
         _log.error("corrupt block %s in segment %s: %s", block.hex(), where, detail)
 
+    def condemn(self, block: bytes, entry: Entry, detail: str) -> None:
+        """The same, but a block in quarantine is forgotten. May wait for a commit."""
+        if entry.state == State.QUARANTINED:
+            with self.journal.writing:
+                self.journal.forget(block, entry)
+        else:
+            self.damaged(block, entry, detail)
+
     def current(self, pg_epoch: int) -> bool:
         """Note the epoch of a leader's placement table; whether no leader told of a later one. Remembered lazily."""
         with self.journal.index:
@@ -395,7 +425,7 @@ class BlockStore:
 
     def find(self, block: bytes) -> Optional[Entry]:
         """Return what is known of a block, None when it is not here."""
-        return self._catalog.get(block)
+        return self._catalog.get(block) if len(block) == BLOCK_ID_BYTES else None
 
     # -- groups
 

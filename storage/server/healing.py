@@ -287,6 +287,7 @@ class Healing:
 
     async def _raise(self, job: _Sync, action: Raise) -> None:
         operations = [Operation(Kind.TOUCH, block, epoch) for block, epoch in action.touches]
+        await self._in_thread(partial(self._store.check_copies, operations), limiter=self._threads)
         await self._commit(operations)
         missing = {operation.block for operation in operations if operation.code}
         self._totals["touched"] += len(operations) - len(missing)

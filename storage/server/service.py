@@ -125,9 +125,10 @@ class Service:
             raise FsError(Code.OVERLOADED, f"{self._pending_bytes} bytes of puts are waiting for the disk")
         self._counts["puts"] += 1
         self._table.heard(request.pg_epoch)
-        stale = self._table.stale([info.block for info in request.blocks], request.pg_epoch)
+        names = [info.block for info in request.blocks]
+        stale = self._table.stale(names, request.pg_epoch)
         self._pending_bytes += size_bytes
-        if size_bytes < _THREAD_BYTES and not request.forward:
+        if size_bytes < _THREAD_BYTES and not request.forward and not any(map(self._store.find, names)):
             operations = _verified(request, call.data, stale)
             self._committer.submit(operations, partial(self._put_done, call, operations, size_bytes))
         else:
@@ -138,8 +139,13 @@ class Service:
         onward = None
         if request.forward and self._forward is not None and not stale:
             onward = self._forward(request, call.data, call.deadline)
-        work = partial(_verified, request, call.data, stale)
-        operations = await trio.to_thread.run_sync(work, limiter=self._verifying)
+
+        def checked() -> list[Operation]:
+            verified = _verified(request, call.data, stale)
+            self._store.check_copies(verified)
+            return verified
+
+        operations = await trio.to_thread.run_sync(checked, limiter=self._verifying)
         stored = trio.Event()
         self._committer.submit(operations, stored.set)
         await stored.wait()

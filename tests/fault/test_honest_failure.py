@@ -16,6 +16,7 @@ import pytest
 
 from fusefs.mount.state import label_of
 from node.wire.limits import SEGMENT_BYTES_MIN
+from storage.segments import segment_name
 from tests.fault.test_healing import FAST
 from tests.harness import FUSEFS, Cluster, cluster, need_fuse, run, wait_for
 
@@ -145,6 +146,14 @@ def test_a_copy_that_outlives_the_session_does_not_succeed_with_a_gap(tmp_path: 
         made.umount(a)
 
 
+def rot(made: Cluster, part: bytes) -> None:
+    """Flip a bit of these random bytes, which are stored raw and once."""
+    (segment,) = [path for path in made.directory.glob("storage-1/segments/*.seg") if part in path.read_bytes()]
+    with open(segment, "r+b") as file:
+        file.seek(file.read().index(part))
+        file.write(bytes([part[0] ^ 0x40]))
+
+
 def test_flipped_byte_is_eio_and_named(tmp_path: Path) -> None:
     need_fuse()
     made = Cluster(tmp_path / "data")
@@ -159,16 +168,7 @@ def test_flipped_byte_is_eio_and_named(tmp_path: Path) -> None:
                 os.fsync(f.fileno())
         made.umount(mount)
         made.down()
-        damaged = 0
-        for segment in (made.directory / "storage-1" / "segments").rglob("*"):
-            raw = segment.read_bytes() if segment.is_file() else b""
-            at = raw.find(bad[500_000:500_064])
-            if at >= 0:
-                with open(segment, "r+b") as f:
-                    f.seek(at)
-                    f.write(bytes([raw[at] ^ 0x40]))
-                damaged += 1
-        assert damaged == 1, "random data is stored raw, once"
+        rot(made, bad[500_000:500_064])
         made.up()
         made.mount(mount)
         with pytest.raises(OSError) as caught:
@@ -184,6 +184,24 @@ def test_flipped_byte_is_eio_and_named(tmp_path: Path) -> None:
         made.lost = {name}
     finally:
         made.clean()
+
+
+def test_what_is_written_again_is_whole_although_its_old_copy_has_rotted(tmp_path: Path) -> None:
+    """As when the card of a camera is copied a second time, and then erased. Small files go by way of the log."""
+    need_fuse()
+    with cluster(tmp_path / "data") as made:
+        mount, datas = made.mount(tmp_path / "mnt"), [os.urandom(size) for size in (MIB, 30_000, 3000)]
+        segment = made.directory / "storage-1" / "segments" / segment_name(1)
+        for turn in ("first", "second"):
+            for data in datas:
+                if turn == "second":
+                    rot(made, data[1000:1064])
+                with open(mount / f"{turn} {len(data)}", "wb", buffering=0) as file:
+                    file.write(data)
+                    os.fsync(file.fileno())
+            wait_for(lambda: datas[-1] in segment.read_bytes(), 30, "the smallest to leave the log")
+        made.umount(mount)
+        assert sorted(path.read_bytes() for path in made.mount(mount).iterdir()) == sorted(2 * datas)
 
 
 @pytest.mark.parametrize("copies", [1, 2])

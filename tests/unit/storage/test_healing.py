@@ -296,6 +296,34 @@ async def test_dropped_blocks_go_to_quarantine() -> None:
         assert isinstance(one.reports()[0], api.GroupReport)
 
 
+async def test_a_group_that_comes_back_does_not_rest_on_what_rotted_in_quarantine() -> None:
+    """The other server drops its good copy next."""
+    datas = [plain(seed) for seed in range(8)]
+    names = [api.name_block(data) for data in datas]
+    async with chunk_servers(2) as (one, two):
+        await fill(one, datas)
+        await fill(two, datas)
+        await one.client.call(api.Delete(tuple(names), 1))
+        flip(one, names[3])
+        assert sum(report.pulled for report in await sync_all(one, (2,))) == 1
+        assert await get(one.client, *map(api.BlockRange, names)) == datas
+
+
+@pytest.mark.parametrize("size", [1000, 200_000])
+@pytest.mark.parametrize("deleted", [False, True])
+async def test_a_put_replaces_a_copy_that_has_rotted_unnoticed(size: int, deleted: bool) -> None:
+    datas = [plain(1, size), plain(2, size)]
+    names = [api.name_block(data) for data in datas]
+    async with chunk_servers() as (one,):
+        await fill(one, datas)
+        if deleted:
+            await one.client.call(api.Delete(tuple(names), 1))
+        flip(one, names[0])
+        await fill(one, datas + datas)
+        assert await get(one.client, *map(api.BlockRange, names)) == datas
+        assert one.store.statistics()["stored"] == 3, "only the bad one anew, and once"
+
+
 async def test_a_group_is_dropped_when_a_full_disk_has_room_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader repeats the order that is known; nothing else begins it anew."""
     monkeypatch.setattr("storage.server.healing.DROP_PAUSE_S", 0.02)

@@ -104,6 +104,7 @@ class Life:
 
     def commit(self) -> None:
         operations = [self._operation() for _ in range(self.rng.randint(1, 5))]
+        self.store.check_copies(operations)
         try:
             self.store.commit(operations)
         except (PowerLoss, FatalDiskError):
@@ -124,8 +125,9 @@ class Life:
         if one.kind == Kind.DELETE and one.code in (0, Code.MISSING_BLOCK):
             assert one.epoch >= self.kept.pop(one.block, 0), "deleted although it was touched later"
             self.listed.discard(one.block)
-        elif one.code == 0 and (entry := self.store.find(one.block)) and entry[:2] not in self.rotten:
-            self.kept[one.block] = max(one.epoch, self.kept.get(one.block, 0))
+        elif one.code == 0 and (entry := self.store.find(one.block)):
+            if one.kind == Kind.DATA or entry[:2] not in self.rotten:
+                self.kept[one.block] = max(one.epoch, self.kept.get(one.block, 0))
 
     def clean(self) -> None:
         for _ in range(self.rng.randint(1, 4)):

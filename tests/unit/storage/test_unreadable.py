@@ -19,7 +19,7 @@ from storage.scrubbing import Scrubber
 from storage.segments import segment_name
 from storage.store import BlockStore
 from tests.unit.storage.faultdisk import FaultDisk
-from tests.unit.storage.stores import commit, delete, open_store, outcome, plain, put, read, touch
+from tests.unit.storage.stores import commit, delete, open_store, outcome, plain, put, read, store_all, touch
 from tests.unit.storage.test_cleaning import SIZE, Clock, clean, cleaner_of, confirm_all, fill
 
 
@@ -141,6 +141,18 @@ def test_cleaning_goes_round_it(header: bool) -> None:
     assert cleaner.statistics()["compacted"]
     for name in kept:
         assert name == bad or read(store, name)
+
+
+def test_a_long_scratch_does_not_end_the_server_that_compacts_beside_it() -> None:
+    """It would after each start, and nothing else on that disk could be read either."""
+    disk = FaultDisk()
+    store = open_store(disk, quarantine_s=0, segment_bytes=1 << 20)
+    hit, kept, *others = store_all(store, [plain(3 * seed + 1, 200_000) for seed in range(5)])
+    for at in range(4096, 190_000, 512):
+        disk.spoil(segment_name(1), at)
+    assert not any(commit(store, *[delete(name, 1) for name in others]))
+    clean(store, cleaner_of(store)[0])
+    assert store.bad_blocks(10) == (hit,) and read(store, kept) and segment_name(1) in disk.list()
 
 
 @pytest.mark.parametrize("pressed", [False, True])
