@@ -46,7 +46,7 @@ class Kind(enum.IntEnum):
 
 
 class SegmentHeader(NamedTuple):
-    """The beginning of a segment file. Written twice, so that one damaged sector does not cost the segment."""
+    """The beginning of a segment file. Written twice, so that one damaged byte does not cost the segment."""
 
     number: int
     salt: int  # random, never leaves this host

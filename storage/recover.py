@@ -57,6 +57,7 @@ class Position:
             usage=self.usage.snapshot(), confirmed=self.confirmed, purged=self.purged,
             scrub=self.scrub, pg_epoch=self.pg_epoch, removing=tuple(sorted(self.removing)),
             unread=tuple(sorted(self.unread)),
+            salts={number: salt for number in lengths if (salt := segments.salts.get(number)) is not None},
         )
 
     def change(self, catalog: Catalog, block: bytes, old: Optional[Entry], new: Optional[Entry]) -> None:

@@ -42,6 +42,7 @@ from storage.store import BlockStore
 
 _WINDOW_BYTES = 2 * MIB
 _RECHECKS_MAX = 64  # in one step
+_ALL_BYTES = 1 << 32  # no segment is longer
 _IDLE = (0, 0)
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 _log = logging.getLogger(__name__)
@@ -153,18 +154,27 @@ class Scrubber:
         if number not in self._segments.lengths():
             return self._next(state)
         try:
-            if self._segments.salts[number] is None:  # both its headers are bad: its records cannot be told apart
-                damaged = self._one_by_one(number, 0, 1 << 32)
-                return self._next(replace(state, damaged=state.damaged + damaged))
-            return self._verify(state, number, offset)
+            if offset == SEGMENT_HEADER_BYTES:
+                self._uncache(number)
+            if self._segments.salts[number] is not None and self._segments.has_header(number):
+                return self._verify(state, number, offset)
+            _log.error("segment %s has lost its header", segment_name(number))
+            offset = 0
         except (FileNotFoundError, KeyError):
             return self._next(state)  # compacted meanwhile
         except OSError as error:
             if error.errno in PASSING:
                 raise
             _log.error("segment %s cannot be read at offset %d: %s", segment_name(number), offset, error)
-            damaged = self._one_by_one(number, offset, 1 << 32)
-            return self._next(replace(state, damaged=state.damaged + damaged))
+        with self._journal.writing:
+            if number == self._segments.active:
+                self._segments.seal()
+        return self._next(replace(state, damaged=state.damaged + self._one_by_one(number, offset, _ALL_BYTES)))
+
+    def _uncache(self, number: int) -> None:
+        """Before a segment, or a host with memory to spare would verify that in each pass, and never its disk. And
+        after it, so as not to push out what others have in memory."""
+        self._segments.uncache(number, _ALL_BYTES, 0)
 
     def _begin(self, state: ScrubState) -> ScrubState:
         self._reading = (0, iter(()))
@@ -182,6 +192,7 @@ class Scrubber:
 
     def _next(self, state: ScrubState) -> int:
         """Go on with the next segment, or end the pass."""
+        self._uncache(state.place[0])
         self._reading = (0, iter(()))
         behind = [number for number in self._segments.numbers if state.place[0] < number <= state.until[0]]
         if behind:

@@ -12,7 +12,7 @@ import logging
 import re
 import threading
 from collections import OrderedDict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Optional
 
 from node.host.disk import PASSING, Disk, DiskFile, FatalDiskError
@@ -49,11 +49,12 @@ class Segments:
     ``random`` gives this many random bytes; ``max_bytes`` is the length at which the next segment is begun (one group
     may go beyond). On an empty disk a store with a new identity begins. Raises FOREIGN_CLUSTER when the segments belong
     to another cluster, UNSUPPORTED_VERSION when their format is newer. ``known`` is the identity that the store had,
-    where none of its segments can tell.
+    and ``salts`` are those of its segments, for where their headers cannot tell.
     """
 
     def __init__(
-        self, disk: Disk, cluster: bytes, *, max_bytes: int, random: Callable[[int], bytes], known: bytes = b""
+        self, disk: Disk, cluster: bytes, *, max_bytes: int, random: Callable[[int], bytes], known: bytes,
+        salts: Mapping[int, int],
     ) -> None:
         self._disk = disk
         self._cluster = cluster
@@ -68,11 +69,11 @@ class Segments:
         self._written: deque[tuple[int, int, int]] = deque()  # segment, start, end: durable, and in the kernel's memory
         self._written_bytes = 0
         self.used_bytes = 0  # the length of all segments together
-        self.salts: dict[int, Optional[int]] = {}  # None: the header is damaged, its records cannot be scanned
+        self.salts: dict[int, Optional[int]] = {}  # None: lost with the header, its records cannot be scanned
         self.store = b""
         self.misreads = 0  # how often ``read_round`` has given zeros for a sector
         self._sealed = 0  # a segment to which nothing more is appended
-        self._load()
+        headless = self._load(known, salts)
         if not self.store:
             self.store = known if self._lengths and known else random(16)
         if not self._lengths:
@@ -80,7 +81,7 @@ class Segments:
         self.active = max(self._lengths)
         self._writer = self._file(self.active)  # one descriptor for writes and syncs, so that no error is missed
         self._writer.truncate(self._lengths[self.active])  # gives back what a crash left set aside
-        if self.salts[self.active] is None:
+        if self.active in headless:
             self.seal()
             try:
                 self.roll()
@@ -88,29 +89,49 @@ class Segments:
                 _log.warning("the next segment is begun when something is stored, it cannot be now: %s", error)
         self._written.append((self.active, self._lengths[self.active], self._lengths[self.active]))
 
-    def _load(self) -> None:
+    def _load(self, known: bytes, salts: Mapping[int, int]) -> list[int]:
+        """Return the segments that have lost their header. Raises OSError where the disk reads no header at all, or not
+        one that nothing else can stand in for: it may read it later."""
+        unread: dict[int, OSError] = {}
         self._disk.fsync_directory()  # a name may be there only until the next loss of power
         names = list(filter(is_segment, self._disk.list()))
         for name in names:
             number = int(name[:8], 16)
             file = self._disk.open(name)
             length = file.size()
-            header = unpack_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), f"segment {name}")
+            try:
+                header = unpack_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), f"segment {name}")
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+                header, unread[number], error.filename = None, error, f"the header of segment {name}"
             file.close()
             if header is not None:
                 self._check(name, number, header)
             # With one of its two headers too: records would be appended where no scan looks for them
             unfinished = length < SEGMENT_HEADER_BYTES or (header is None and length == SEGMENT_HEADER_BYTES)
-            if unfinished and name == names[-1]:
+            if unfinished and name == names[-1] and number not in unread:
                 self._disk.remove(name)  # a crash while it was begun: nothing can be in it
                 self._disk.fsync_directory()
                 continue
-            if header is None:
-                _log.error("segment %s: both headers are damaged; its blocks can be read only while the catalog"
-                           " knows them", name)
             self._lengths[number] = length
             self.used_bytes += length
             self.salts[number] = header.salt if header is not None else None
+        headless = [number for number, salt in self.salts.items() if salt is None]
+        for number in headless:
+            self.salts[number] = salts.get(number) if self.store in (b"", known) else None
+            if number in unread and (self.salts[number] is None or not self.store):
+                raise unread[number]
+            what = "segment %s: both headers are damaged; its blocks can be read only while the catalog knows them"
+            _log.error(what, segment_name(number))
+        return headless
+
+    def has_header(self, number: int) -> bool:
+        """Whether a start would find the records of a segment without the catalog. Raises as ``read`` does."""
+        try:
+            return unpack_segment_header(self.read(number, SEGMENT_HEADER_BYTES, 0), "") is not None
+        except FsError:
+            return False  # it was of this format, so what looks like a newer one is damage
 
     def _check(self, name: str, number: int, header: SegmentHeader) -> None:
         if header.cluster != self._cluster:
@@ -225,8 +246,12 @@ class Segments:
             number, start, end = self._written.popleft()
             self._written_bytes -= end - start
             if end > start:
-                with contextlib.suppress(OSError):  # compacted meanwhile, or no file system for such hints
-                    self._file(number).let_go(start, end - start)
+                self.uncache(number, end - start, start)
+
+    def uncache(self, number: int, length: int, offset: int) -> None:
+        """Have the kernel forget bytes of a segment, so that the next read asks the disk. Any thread."""
+        with contextlib.suppress(OSError):  # compacted meanwhile, or no file system for such hints
+            self._file(number).let_go(offset, length)
 
     def renew(self, start: int) -> None:
         """Make the last group of the active segment, or its header, durable, wherever behind ``start`` it begins.

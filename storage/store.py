@@ -89,8 +89,9 @@ class BlockStore:
         self.options = options or StoreOptions()
         self._clock = clock
         self._catalog = catalog
+        known = catalog.summary()
         self._segments = Segments(
-            disk, cluster, max_bytes=self.options.segment_bytes, random=random, known=catalog.summary().store
+            disk, cluster, max_bytes=self.options.segment_bytes, random=random, known=known.store, salts=known.salts
         )
         self.journal = Journal(self._segments, catalog, commit_entries=self.options.commit_entries)
         self._at, self.recovery = self.journal.at, self.journal.recovery

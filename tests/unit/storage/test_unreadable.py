@@ -14,13 +14,14 @@ from node.wire.errors import Code, FsError
 from node.wire.limits import COMPACTION_AGAIN_S
 from storage.catalog import MemoryCatalog
 from storage.cleaning import Cleaner
-from storage.records import RECORD_HEADER_BYTES
+from storage.records import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES
 from storage.scrubbing import Scrubber
 from storage.segments import segment_name
 from storage.store import BlockStore
 from tests.unit.storage.faultdisk import FaultDisk
 from tests.unit.storage.stores import commit, delete, open_store, outcome, plain, put, read, store_all, touch
 from tests.unit.storage.test_cleaning import SIZE, Clock, clean, cleaner_of, confirm_all, fill
+from tests.unit.storage.test_scrubbing import scrub
 
 
 def spoil_header(disk: FaultDisk, store: BlockStore, name: bytes) -> None:
@@ -108,6 +109,42 @@ def test_what_a_failed_sync_left_is_made_durable_beside_a_bad_sector() -> None:
     for number in range(3):
         disk.crash(Random(number))
     assert outcome(open_store(disk), again.block) == plain(7)
+
+
+@pytest.mark.parametrize("how", ["unreadable", "zeroed"])
+@pytest.mark.parametrize("last", [False, True])
+@pytest.mark.parametrize("met_by", ["a start", "a scrub"])
+def test_the_header_of_a_segment_costs_neither_blocks_nor_space(how: str, last: bool, met_by: str) -> None:
+    """Its two copies lie in one sector."""
+    disk, catalog = FaultDisk(), MemoryCatalog()
+    store = open_store(disk, catalog)
+    names = fill(store, 50)
+    store.checkpoint()
+    names += store_all(store, [plain(7)])
+    segment = disk.list()[-1 if last else 0]
+    if how == "unreadable":
+        disk.spoil(segment, 0)
+    else:
+        disk.overwrite(segment, bytes(SEGMENT_HEADER_BYTES) + disk.contents(segment)[SEGMENT_HEADER_BYTES:])
+    if met_by == "a start":
+        catalog.crash()
+        store = open_store(disk, catalog)
+    scrub(store)
+    clean(store, cleaner_of(store)[0])
+    assert segment not in disk.list()
+    without_catalog = open_store(disk)
+    assert all(read(without_catalog, name) for name in names)
+
+
+@pytest.mark.parametrize("catalog_of", ["nobody", "another store"])
+def test_no_segment_is_given_up_whose_header_may_be_read_later(catalog_of: str) -> None:
+    disk, catalog = FaultDisk(), MemoryCatalog()
+    fill(open_store(disk), 50)
+    if catalog_of == "another store":
+        open_store(FaultDisk(), catalog, seed=2).checkpoint()
+    disk.spoil(segment_name(1), 0)
+    with pytest.raises(OSError, match=segment_name(1)):
+        open_store(disk, catalog)
 
 
 def test_a_disk_that_is_gone_is_not_taken_for_damage() -> None:
