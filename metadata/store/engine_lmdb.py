@@ -40,6 +40,7 @@ _FILE = re.compile(r"state-\d{8}\.mdb")
 _PAGE_BYTES = 4096
 _EMPTY_BYTES = 2 * _PAGE_BYTES  # of an environment in which nothing was ever committed
 _PAGES_PER_CHANGE = 3  # a leaf, its path shared with others, and the list of freed pages
+_FREED_PAGE_BYTES = 16  # in that list, which is half full at least
 
 
 class LmdbView:
@@ -199,7 +200,7 @@ class LmdbEngine:
         """As in Engine. NO_SPACE where the disk may be too full: nothing is lost, to be repeated once there is room."""
         if not self.dirty:
             return
-        needed = self._dirty_bytes + self.dirty * _PAGES_PER_CHANGE * _PAGE_BYTES + STATE_MARGIN_BYTES
+        needed = self._commit_bytes() + STATE_MARGIN_BYTES
         room = self._disk.free_bytes(self._path)
         if room < needed:
             raise FsError(Code.NO_SPACE, f"{self._path}: {room} bytes free, a commit may need {needed}")
@@ -294,6 +295,14 @@ class LmdbEngine:
         self._delete: Callable[[bytes], Any] = transaction.delete
         self.dirty = 0
         self._dirty_bytes = 0
+
+    def _commit_bytes(self) -> int:
+        """At most how much a commit writes: no more than the whole tree and a list of all pages as free, however many
+        changes there were. Else removing files from a full disk would raise this faster than it makes room."""
+        tree = self._transaction.stat()
+        pages = tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"]
+        whole_bytes: int = pages * tree["psize"] + self._environment.used_bytes() // _PAGE_BYTES * _FREED_PAGE_BYTES
+        return min(whole_bytes, self._dirty_bytes + self.dirty * _PAGES_PER_CHANGE * _PAGE_BYTES)
 
     def _grow(self) -> None:
         """Keep the map twice as large as what is used. Only between transactions, so a view puts it off."""

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -93,6 +94,24 @@ def test_a_full_disk_refuses_the_commit_and_keeps_the_changes(tmp_path: Path) ->
     engine.close()
     engine = LmdbEngine(disk, f"{tmp_path}/state")
     assert engine.statistics()["keys"] == 100
+    engine.close()
+
+
+def test_removals_on_a_full_disk_do_not_put_the_commit_out_of_reach(tmp_path: Path) -> None:
+    """Nothing can be made until it has succeeded."""
+    disk = SmallDisk()
+    engine = LmdbEngine(disk, f"{tmp_path}/state")
+    fill(engine, 0, 10_000)
+    engine.commit()
+    before = engine.statistics()["used_bytes"]
+    for index in range(0, 10_000, 2):
+        engine.delete(b"%08d" % index)
+    disk.room = 0
+    while engine.dirty:
+        disk.room += MIB // 4
+        with suppress(FsError):
+            engine.commit()
+    assert engine.statistics()["used_bytes"] - before < disk.room < before + 6 * MIB
     engine.close()
 
 
