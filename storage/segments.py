@@ -207,8 +207,8 @@ class Segments:
             self._ahead = self._writer.reserve(self._asked)
 
     def _release(self) -> None:
-        """Give back what was set aside and is not used."""
-        if self._ahead:
+        """Give back what was set aside and is not used. XFS does that unasked, up to as much as a file has."""
+        if self._asked:
             try:
                 self._writer.truncate(self._lengths[self.active])
             except OSError as error:
