@@ -8,6 +8,7 @@ damaged or of another store, the store reads all of them.
 
 from __future__ import annotations
 
+import errno
 import shutil
 import struct
 import threading
@@ -20,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from node.host.disk import FatalDiskError
-from node.host.lmdbfile import is_cut_off
+from node.host.lmdbfile import is_cut_off, read_through
 from node.host.seal import seal, unseal
 from node.wire.limits import CATALOG_MAP_BYTES
 from storage.entry import Entry, State, Usage, counts, unpack_entry
@@ -197,8 +198,14 @@ class LmdbCatalog:
     def _open(self) -> None:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # LMDB would give it the mode of a file
         data = self._directory / "data.mdb"
-        if not unseal(data) or data.exists() and is_cut_off(data):
-            raise lmdb.CorruptedError("changed while nobody had it open, or cut off")
+        try:
+            read_through(data, self._directory / "lock.mdb")
+            if not unseal(data) or data.exists() and is_cut_off(data):
+                raise lmdb.CorruptedError("changed while nobody had it open, or cut off")
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            raise lmdb.CorruptedError("the disk does not read it") from error
         self._environment = lmdb.open(
             str(self._directory), map_size=self._map_bytes, max_dbs=3, max_spare_txns=4, mode=0o600, meminit=False,
         )

@@ -142,7 +142,9 @@ def recover(segments: Segments, catalog: Catalog, *, commit_entries: int) -> tup
         if number >= summary.segment:
             start = summary.offset if number == summary.segment else SEGMENT_HEADER_BYTES
             take(_read_segment(segments, number, start, catalog, at, found))
-    if any(number == segments.active for number, _, _ in at.unread):
+    misreads = segments.misreads
+    segments.read_round(segments.active, 1, segments.length(segments.active) - 1)
+    if segments.misreads > misreads or any(number == segments.active for number, _, _ in at.unread):
         segments.seal()  # to append to a page, the kernel has to read it
     lacking = bool(found.damaged) or (found.rebuilt and not segments.whole)
     if lacking:

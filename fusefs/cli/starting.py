@@ -118,7 +118,7 @@ class Cluster:
         data is left out if the others can do without it."""
         code = await _wait_ended(child)
         said = child.last_words().removeprefix("fusefs-meta: ").removeprefix("fusefs-chunk: ")
-        why = f"{child.name}: {said or 'ended without a word'} (log: {child.log})"
+        why = f"{child.name}: {said if said and code >= 0 else _how_ended(code)} (log: {child.log})"
         whole = len(self.children) + len(self.refused) == len(self._config.processes)
         if code != Exit.INTEGRITY or not whole or not can_do_without(self._config, {*self.refused, child.name}):
             raise Failure(why, code if code > 0 else Exit.FAILED)
@@ -196,9 +196,14 @@ class Cluster:
     async def _report_end(self, child: Child, output: Output) -> None:
         code = await _wait_ended(child)
         if code:
-            how = f"was killed by signal {-code}" if code < 0 else f"failed with exit code {code}"
-            output.warning(f"{child.name} {how}; see {child.log}; start it again: "
+            output.warning(f"{child.name} {_how_ended(code)}; see {child.log}; start it again: "
                            f"fusefs up {self._layout.directory} --only {child.name}")
+
+
+def _how_ended(code: int) -> str:
+    if code == -signal.SIGBUS:
+        return "was killed by SIGBUS, as when the disk does not read a page of its database"
+    return f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
 
 
 async def _wait_ended(child: Child) -> int:

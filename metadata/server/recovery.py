@@ -103,12 +103,18 @@ class Recovery:
                 raise
             log.error("the state is damaged", reason=error.detail)
             if not store.whole and any(map(self._alone_in, _memberships(store))):
-                error.detail += ", and no other voter has one"
-                raise
+                return self._only_state()
             return self._state_anew(store)
         if not store.damaged:
             self._disk.remove_directory(self._directory.damaged_state_path)
         return engine
+
+    def _only_state(self) -> LmdbEngine:
+        try:
+            return self._open_begun_state(only_copy=True)
+        except FsError as error:
+            error.detail += ", and no other voter has one"
+            raise
 
     def _state_anew(self, store: LogStore) -> LmdbEngine:
         """The damaged one is kept until a start finds all well: what has befallen it may have befallen the others too.
@@ -123,16 +129,17 @@ class Recovery:
             store.lose_all()
         return self._open_state()
 
-    def _open_begun_state(self) -> LmdbEngine:
+    def _open_begun_state(self, *, only_copy: bool = False) -> LmdbEngine:
         if self._disk.exists(self._directory.state_path):
-            engine = self._open_state()
+            engine = self._open_state(only_copy=only_copy)
             if committed_of(engine) is not None:
                 return engine
             engine.close()
         raise FsError(Code.STATE_DAMAGED, f"{self._directory.state_path}: the state is gone")
 
-    def _open_state(self) -> LmdbEngine:
-        return LmdbEngine(self._disk, self._directory.state_path, map_bytes=self._config.metadata.map_bytes)
+    def _open_state(self, *, only_copy: bool = False) -> LmdbEngine:
+        map_bytes = self._config.metadata.map_bytes
+        return LmdbEngine(self._disk, self._directory.state_path, map_bytes=map_bytes, only_copy=only_copy)
 
 
 def _memberships(store: LogStore) -> Iterator[ConfState]:

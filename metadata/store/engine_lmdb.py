@@ -14,6 +14,7 @@ commits by ``dirty``.
 
 from __future__ import annotations
 
+import errno
 import re
 import struct
 from collections.abc import Callable, Iterable, Iterator
@@ -27,7 +28,7 @@ from xxhash import xxh3_128
 
 from metadata.state.tables import KEY_BYTES_MAX
 from metadata.store.disk import Disk, FatalDiskError, prepare_file, publish_file, read_file, write_file
-from node.host.lmdbfile import is_cut_off
+from node.host.lmdbfile import is_cut_off, read_through
 from node.host.seal import seal, seal_path, unseal
 from node.wire.errors import Code, FsError
 from node.wire.limits import STATE_LOAD_ITEMS, STATE_MAP_BYTES, STATE_MARGIN_BYTES
@@ -94,20 +95,28 @@ class _Environment:
             self.disk.remove(f"{self.path}-lock")
 
 
-def _check(file: Path) -> None:
+def _check(file: Path, *, only_copy: bool) -> None:
     """Raise STATE_DAMAGED for a file that LMDB might open although it is not what it was."""
-    if is_cut_off(file):
-        raise FsError(Code.STATE_DAMAGED, f"{file}: the state has lost its end")
-    if not unseal(file):
-        hint = f"remove {seal_path(file).name} beside it to take it as it is"
-        raise FsError(Code.STATE_DAMAGED, f"{file}: the state has changed since this member stopped ({hint})")
+    hint = f" (remove {seal_path(file).name} beside it to take it as it is)" if seal_path(file).exists() else ""
+    try:
+        if not only_copy:
+            read_through(file, Path(f"{file}-lock"))
+        if is_cut_off(file):
+            raise FsError(Code.STATE_DAMAGED, f"{file}: the state has lost its end")
+        if not unseal(file):
+            raise FsError(Code.STATE_DAMAGED, f"{file}: the state has changed since this member stopped{hint}")
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        raise FsError(Code.STATE_DAMAGED, f"{file}: the disk does not read all of the state{hint}") from error
 
 
 class LmdbEngine:
     """An Engine on LMDB. FatalDiskError from any method: the process has to end, the log replays what is missing."""
 
-    def __init__(self, disk: Disk, path: str, *, map_bytes: int = STATE_MAP_BYTES) -> None:
-        """Open the state in directory ``path``, or begin an empty one. STATE_DAMAGED where it cannot be read."""
+    def __init__(self, disk: Disk, path: str, *, map_bytes: int = STATE_MAP_BYTES, only_copy: bool = False) -> None:
+        """Open the state in directory ``path``, or begin an empty one. STATE_DAMAGED where it cannot be read.
+        The ``only_copy`` is not searched for bad sectors: most of it may be of use, and SIGBUS tells of the rest."""
         self._disk = disk
         self._path = path
         self._map_bytes = map_bytes
@@ -123,7 +132,7 @@ class LmdbEngine:
             raise FsError(Code.STATE_DAMAGED, f"{path}: the state is damaged: {found}")
         self._number = self._read_current()
         if self._number:
-            _check(Path(path, self._name(self._number)))
+            _check(Path(path, self._name(self._number)), only_copy=only_copy)
         self._remove_others()
         if self._number == 0:
             self._environment = self._open(1, map_bytes)
@@ -200,11 +209,11 @@ class LmdbEngine:
         """As in Engine. NO_SPACE where the disk may be too full: nothing is lost, to be repeated once there is room."""
         if not self.dirty:
             return
-        needed = self._commit_bytes() + STATE_MARGIN_BYTES
-        room = self._disk.free_bytes(self._path)
-        if room < needed:
-            raise FsError(Code.NO_SPACE, f"{self._path}: {room} bytes free, a commit may need {needed}")
         try:
+            needed = self._commit_bytes() + STATE_MARGIN_BYTES
+            room = self._disk.free_bytes(self._path)
+            if room < needed:
+                raise FsError(Code.NO_SPACE, f"{self._path}: {room} bytes free, a commit may need {needed}")
             self._transaction.commit()
         except lmdb.Error as error:
             raise self._fatal("commit", error) from error

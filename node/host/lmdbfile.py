@@ -1,4 +1,4 @@
-"""Whether an LMDB file has lost its end, told from its bytes.
+"""Whether an LMDB file has lost its end, or has a page that the disk does not read, told without LMDB.
 
 LMDB maps its file: a page that is gone ends the process by SIGBUS, without a word. The length alone does not tell,
 because LMDB never writes pages that one transaction allocates and frees again. But it lists every free page, so a short
@@ -12,6 +12,8 @@ import struct
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
+
+from node.wire.limits import MIB, SEALED_BYTES_MAX
 
 _HEADER = struct.Struct("=QHHHH")  # number, pad, flags, lower, upper; in an overflow page the last two are its length
 _TREE = struct.Struct("=IHHQQQQQ")  # page size (in the first tree), flags, depth, pages of three kinds, entries, root
@@ -34,6 +36,15 @@ class _Meta(NamedTuple):
 
 class _CutOff(Exception):
     """A page that is needed is not there, or is none."""
+
+
+def read_through(*paths: Path) -> None:
+    """Raise OSError where the disk does not read all of these, as far as they exist and have up to SEALED_BYTES_MAX."""
+    for path in paths:
+        if path.exists() and path.stat().st_size <= SEALED_BYTES_MAX:
+            with open(path, "rb") as file:
+                while file.read(MIB):
+                    pass
 
 
 def is_cut_off(path: Path) -> bool:

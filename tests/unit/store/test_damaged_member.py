@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -150,6 +152,18 @@ async def test_a_lost_state_of_the_only_member_is_said_in_one_line(tmp_path: Pat
         state.write_bytes(content)
         await made.start(1)
         assert isinstance(await session.look(b"39"), api.AttrResult)
+
+
+@pytest.mark.parametrize("members", [1, 3])
+async def test_a_state_with_a_bad_sector_is_given_up_only_where_there_is_another(tmp_path: Path, members: int) -> None:
+    async with world(tmp_path, members, trailing=5) as made:
+        session = await compacted(made, 1)
+        await made.running[1].crash()
+        with mock.patch("metadata.store.engine_lmdb.read_through", side_effect=OSError(errno.EIO, "")):
+            await made.start(1)
+        await agreed(made)
+        assert isinstance(await session.look(b"39"), api.AttrResult)
+        assert (tmp_path / "metadata-1" / "damaged").exists() == (members > 1)
 
 
 async def test_the_only_voter_gives_nothing_up_for_a_learner(tmp_path: Path) -> None:
