@@ -12,13 +12,16 @@ import random
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tests.harness import LONG, Cluster, need_fuse, seed
+from tests.fault.disks import loop_disk
+from tests.harness import LONG, Cluster, need_fuse, seed, wait_for
 
 ROUNDS = 100 if LONG else 5
+POWER_ROUNDS = 12 if LONG else 2
 
 WORKER = r"""
 import hashlib, os, random, sys
@@ -143,34 +146,54 @@ def verify(top: Path, journals: list[Path]) -> int:
 @pytest.mark.timeout(3600 if LONG else 600)
 def test_acknowledged_survives_kill_of_everything(tmp_path: Path) -> None:
     need_fuse()
-    rng = random.Random(seed("kill everything"))
     made = Cluster(tmp_path / "data")
+    play(made, tmp_path, ROUNDS, made.kill_all)
+
+
+@pytest.mark.timeout(3600 if LONG else 600)
+@pytest.mark.parametrize(("kind", "copies"), [("ext4", 1), ("xfs", 1), ("xfs", 3)] if LONG else [("ext4", 1)])
+def test_acknowledged_survives_loss_of_power(tmp_path: Path, kind: str, copies: int) -> None:
+    """After a kill the kernel still writes what was never synced; here it does not."""
+    with loop_disk(tmp_path / "disk", kind, "20G") as disk:
+        made = Cluster(disk.path / "data", members=copies, servers=copies, replicas=copies)
+
+        def pull_the_plug() -> None:
+            disk.cut_power()
+            made.kill_all()
+            disk.boot()
+
+        play(made, tmp_path, POWER_ROUNDS, pull_the_plug)
+
+
+def play(made: Cluster, tmp_path: Path, rounds: int, crash: Callable[[], None]) -> None:
+    rng = random.Random(seed("kill everything"))
     mount = tmp_path / "mnt"
     journals: list[Path] = []
     try:
-        for number in range(ROUNDS):
+        for number in range(rounds):
             made.up()
             made.mount(mount)
             top = mount / "work"
             top.mkdir(exist_ok=True)
             verify(top, journals)
             workers = []
-            for kind in ("files", "records", "replace", "long"):
+            for kind in ("files", "replace", "long", "records"):
                 journal = tmp_path / f"journal-{number}-{kind}"
                 journal.touch()
                 journals.append(journal)
                 arguments = [str(top), str(journal), kind, str(rng.randrange(1 << 30))]
                 workers.append(subprocess.Popen([sys.executable, "-c", WORKER, *arguments], stderr=subprocess.DEVNULL))
-            time.sleep(rng.uniform(0.3, 2.5))
-            made.kill_all()
+            wait_for(lambda: journals[-1].read_text().count("\n") > 5, 60, "the work to begin")
+            time.sleep(rng.uniform(0, 2.2))
+            crash()
             for worker in workers:
                 worker.kill()
                 worker.wait(20)
         made.up()
         made.mount(mount)
         checked = verify(mount / "work", journals)
-        print(f"{ROUNDS} rounds, {checked} acknowledgements checked")
-        assert checked > 5 * ROUNDS, "hardly anything was acknowledged: the test has no power"
+        print(f"{rounds} rounds, {checked} acknowledgements checked")
+        assert checked > 5 * rounds, "hardly anything was acknowledged: the test has no power"
         assert os.listdir(mount) == ["work"]
     finally:
         made.clean()
