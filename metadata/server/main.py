@@ -15,7 +15,7 @@ from metadata.server.member import MetadataMember, Place
 from metadata.store.disk import FatalDiskError, RealDisk
 from node.host import notify
 from node.host.cluster import load_cluster
-from node.host.daemon import Lifecycle, run_daemon
+from node.host.daemon import Lifecycle, describe_when_asked, run_daemon
 from node.host.exitcodes import Exit
 from node.host.lock import LivenessLock
 from node.host.logging import get_logger, setup_logging
@@ -54,6 +54,7 @@ async def _serve(place: Place, life: Lifecycle, transport: Transport) -> None:
             metrics = Metrics("meta")
             metrics.collect_from("member", member.statistics)
             await nursery.start(serve_http, place.config.metadata.http, metrics, lambda: None, member.unready)
+        await nursery.start(describe_when_asked, member.statistics)
         async with trio.open_nursery() as serving:
             await serving.start(member.run, life.stopping)
             life.ready(f"serving {place.own.address}")

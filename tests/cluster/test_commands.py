@@ -629,6 +629,11 @@ def test_a_mount_tells_what_it_does(running: Cluster, mounted: Path) -> None:
     wait_for(lambda: "statistics" in log.read_text(), 30, "a line in the log")
 
 
+def test_a_member_tells_what_it_does(running: Cluster) -> None:
+    os.kill(running.server_pids()["metadata-1"], signal.SIGUSR1)
+    wait_for(lambda: "statistics" in running.log("metadata-1"), 30, "a line in the log")
+
+
 def test_read_only_and_unknown_options(running: Cluster, tmp_path: Path) -> None:
     need_fuse()
     mount = running.mount(tmp_path / "mnt", "-o", "ro,noatime,_netdev")
