@@ -14,6 +14,7 @@ import hashlib
 import mmap
 import os
 import random
+import select
 import signal
 import sqlite3
 import struct
@@ -28,7 +29,7 @@ from tests.fault.chaos_changing import Changing, attribute_of, check_shape
 from tests.fault.chaos_journal import RECORD, Heard, Journal, Missed, Wrong, record_of
 from tests.fault.chaos_sharing import Sharing
 from tests.fault.healing_worker import content, read_anew, write
-from tests.harness import wait_for
+from tests.harness import children, wait_for
 
 HUNG_S = 60.0
 PAGE = 4096
@@ -37,6 +38,13 @@ SAID_BYTES_MAX = 1 << 20  # by one program
 TREE = Path(email.__file__).parent
 BACK_S = 90.0
 NAME = "chaos"  # the directory on the mount
+
+
+def calls_of(pid: int) -> str:
+    """What changes whenever a read or write of a process, or of one of its descendants, has returned."""
+    with contextlib.suppress(OSError):
+        return Path(f"/proc/{pid}/io").read_text() + "".join(map(calls_of, children(pid)))
+    return ""
 
 
 def page_of(index: int, version: int) -> bytes:
@@ -119,12 +127,20 @@ class Worker(Sharing, Changing):
         return self.said("done", self.kind)
 
     def run(self, *command: str | Path) -> None:
-        """Run a program; OSError where it fails. How long it takes counts by itself."""
+        """Run a program; OSError where it fails. It is timed from one of its reads or writes to the next."""
         self.went_on(f"{self.kind} before {command[:4]}")
         program = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         with program:
             assert program.stdout is not None
-            said = program.stdout.read(SAID_BYTES_MAX)
+            said, calls = b"", ""
+            while len(said) < SAID_BYTES_MAX:
+                if select.select([program.stdout], [], [], 1.0)[0]:
+                    if not (more := os.read(program.stdout.fileno(), SAID_BYTES_MAX - len(said))):
+                        break
+                    said += more
+                elif calls != (now := calls_of(program.pid)):
+                    calls = now
+                    self.gets_on(f"{self.kind} in {command[:4]}")
             if len(said) == SAID_BYTES_MAX:  # git 2.39 warns for ever of a directory whose mount died while it was open
                 program.kill()
         if program.returncode:

@@ -170,7 +170,7 @@ class Faults:
         for fault in deck[:FAULTS]:
             began = time.monotonic()
             fault()
-            print(f"{began:.1f} {fault.__name__} {time.monotonic() - began:.1f} s", flush=True)
+            print(f"{began:.3f} {fault.__name__} {time.monotonic() - began:.1f} s", flush=True)
             self.pause()
 
     def excused(self, mount: Path, began: float, ended: float) -> bool:
