@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -9,7 +10,7 @@ from dataclasses import dataclass
 
 import trio
 
-from node.wire.limits import CATALOG_COMMIT_S, KIB, STORE_GROUP_BYTES_MAX
+from node.wire.limits import CATALOG_COMMIT_S, KIB, STORE_GROUP_BYTES_MAX, STORE_HUNG_S
 from storage.records import RECORD_HEADER_BYTES
 from storage.store import BlockStore, Operation
 
@@ -42,6 +43,7 @@ class Committer:
         self._idle.set()
         self._checkpoint = trio.Event()
         self._usual_s = 0.0  # how long small groups took lately
+        self._hung_s = math.inf  # when the group that is being written is overdue
         self._counts = {"groups": 0, "inline": 0, "batches": 0, "operations": 0}
 
     def submit(self, operations: Sequence[Operation], done: Callable[[], None]) -> None:
@@ -51,6 +53,10 @@ class Committer:
         self._arrived.set()
         if self._idle.is_set():
             self._idle = trio.Event()
+
+    def hangs(self) -> bool:
+        """Whether the disk has had the group that is being written for more than STORE_HUNG_S."""
+        return time.perf_counter() > self._hung_s
 
     async def flush(self) -> None:
         """Return when everything submitted so far is committed."""
@@ -86,7 +92,9 @@ class Committer:
             self._counts["inline"] += 1
             self._store.commit(operations)
         else:
+            self._hung_s = begun + STORE_HUNG_S
             await trio.to_thread.run_sync(self._store.commit, operations)
+            self._hung_s = math.inf
         if small:
             self._usual_s += _SMOOTHING * (time.perf_counter() - begun - self._usual_s)
         self._counts["groups"] += 1

@@ -24,19 +24,21 @@ class Heartbeats:
     """Tells the leader about this server every few seconds.
 
     ``members`` are (id, connection); ``make`` returns the next heartbeat; ``take`` gets each with its reply; ``dial``
-    makes a connection to a member that a leader tells of.
+    makes a connection to a member that a leader tells of. None is sent while the disk ``hangs``: only a server that is
+    silent is given up, and has its copies made elsewhere.
     """
 
     def __init__(
         self, members: Sequence[tuple[int, Connection]], make: Callable[[], api.Heartbeat],
         take: Callable[[api.Heartbeat, api.HeartbeatReply], None], *, interval_s: float,
-        dial: Optional[Callable[[api.MemberAddress], Connection]] = None,
+        dial: Optional[Callable[[api.MemberAddress], Connection]] = None, hangs: Callable[[], bool] = lambda: False,
     ) -> None:
         assert members
         self._members = dict(members)
         self._make = make
         self._take = take
         self._dial = dial
+        self._hangs = hangs
         self._nursery: Optional[trio.Nursery] = None
         self._interval_s = interval_s
         self._woken = trio.Event()
@@ -66,6 +68,8 @@ class Heartbeats:
         """Send one heartbeat, to one member after the other until the leader answers. Return whether it did.
 
         STATE_DIFFERS, before this server was ever registered: its blocks are not of the leader's volume."""
+        if self._hangs():
+            return self._silent("the disk does not answer: this server counts as down until it does")
         tried: set[int] = set()
         problem = ""
         while len(tried) < len(self._members):
@@ -87,8 +91,11 @@ class Heartbeats:
             self._take(heartbeat, reply.body)
             self._meet(reply.body.members)
             return True
+        return self._silent(f"no metadata leader answers ({problem})")
+
+    def _silent(self, why: str) -> bool:
         if self._answered is not False:
-            _log.warning("no metadata leader answers (%s)", problem)
+            _log.warning("%s", why)
         self._answered = False
         return False
 

@@ -215,7 +215,9 @@ async def _serve_store(place: Place, life: Lifecycle, store: BlockStore, transpo
         public_keys[entry.address] = entry.public_key
         return connect(entry.address, api.METADATA_FOR_SERVERS)
 
-    heartbeats = Heartbeats(members, registration.heartbeat, registration.take, interval_s=interval_s, dial=meet)
+    heartbeats = Heartbeats(
+        members, registration.heartbeat, registration.take, interval_s=interval_s, dial=meet, hangs=committer.hangs
+    )
     registration.again = table.behind = heartbeats.wake
     healing = Healing(
         store, committer, peers.connection, own=lambda: registration.server, finished=heartbeats.wake, table=table

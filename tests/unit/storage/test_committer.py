@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import cast
 
 import pytest
 import trio
 import trio.testing
 
-from node.wire.limits import STORE_GROUP_BYTES_MAX
+from node.wire.limits import STORE_GROUP_BYTES_MAX, STORE_HUNG_S
+from storage.api import Heartbeat
 from storage.records import Kind
 from storage.server.committer import Committer
+from storage.server.heartbeat import Heartbeats
 from storage.store import BlockStore, Operation
+from tests.unit.storage.test_heartbeat import STATUS, Member, leader
 
 
 class Store:
@@ -22,6 +25,7 @@ class Store:
     def __init__(self) -> None:
         self.groups: list[tuple[bool, int]] = []  # on the loop, operations
         self.pause_s = 0.0
+        self.meanwhile: Callable[[], object] = lambda: None
         self.checkpoint_due = self.checkpoint_wanted = False
         self.checkpoints = 0
         self._loop = threading.get_ident()
@@ -32,6 +36,7 @@ class Store:
 
     def commit(self, operations: Sequence[Operation]) -> None:
         self._now_s += self.pause_s
+        self.meanwhile()
         self.groups.append((threading.get_ident() == self._loop, len(operations)))
 
     def checkpoint(self) -> None:
@@ -78,6 +83,17 @@ async def test_a_slow_disk_leaves_the_loop(nursery: trio.Nursery, store: Store) 
     for _ in range(60):
         await commit(committer, 1000)
     assert store.groups[-1] == (True, 1)
+
+
+async def test_a_server_is_silent_while_its_disk_hangs(nursery: trio.Nursery, store: Store) -> None:
+    committer, member = Committer(cast(BlockStore, store)), Member(leader)
+    beats = Heartbeats([(1, member)], lambda: Heartbeat(STATUS), lambda *_: None, interval_s=2, hangs=committer.hangs)
+    store.meanwhile = lambda: trio.from_thread.run(beats.beat)
+    await nursery.start(committer.run)
+    for pause_s, heard in ((STORE_HUNG_S - 1, 1), (STORE_HUNG_S + 1, 0)):
+        store.pause_s, member.asked = pause_s, 0
+        await commit(committer, 1 << 20)
+        assert member.asked == heard and await beats.beat()
 
 
 async def test_what_waits_is_grouped_up_to_a_bound(nursery: trio.Nursery) -> None:
