@@ -89,7 +89,9 @@ def _server(
     if isinstance(answer, ServerStatus):
         used, blocks, capacity_bytes = answer.used_bytes, answer.blocks, answer.capacity_bytes
         # It runs. Whether it serves is the leader's decision; without a leader its own word must do.
-        state = record.state if record is not None and alive else "joining" if leader else answer.state
+        state = "joining" if leader else answer.state
+        if record is not None and (alive or record.state in ("suspect", "out")):
+            state = record.state
         if answer.state != "serving" and state == "serving":
             state = answer.state
     elif answer is None and record is not None and alive:

@@ -69,7 +69,7 @@ class Heartbeats:
 
         STATE_DIFFERS, before this server was ever registered: its blocks are not of the leader's volume."""
         if self._hangs():
-            return self._silent("the disk does not answer: this server counts as down until it does")
+            return self._silent("the disk does not answer: no heartbeats are sent until it does")
         tried: set[int] = set()
         problem = ""
         while len(tried) < len(self._members):

@@ -116,6 +116,15 @@ def test_a_server_that_runs_but_is_not_registered_is_joining() -> None:
     assert report["health"] == "degraded"
 
 
+def test_a_server_that_runs_but_has_fallen_silent_is_not_joining() -> None:
+    for state in ("suspect", "out"):
+        answers = healthy()
+        servers = record(1, state=state, alive=False), record(2)
+        answers.members["metadata-1"] = msgspec.structs.replace(answers.members["metadata-1"], servers=servers)
+        report = report_of(CONFIG, answers)
+        assert (report["servers"][0]["state"], report["health"]) == (state, "degraded")
+
+
 def test_without_a_leader_the_cluster_is_down_and_what_nobody_knows_is_null() -> None:
     answers = healthy()
     answers.members = {"metadata-1": GONE, "metadata-2": member(2, "candidate")}
