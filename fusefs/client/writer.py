@@ -114,8 +114,14 @@ class _Item:
         undecided = self.lasting is not None and 0 <= self.spare < self.chances
         if self.closed or (self.needed > 0 and (self.chances >= self.needed or undecided)):
             return
-        if self.needed > 0:
-            assert error is not None
+        assert self.needed <= 0 or error is not None
+        self.close(error if self.needed > 0 else None)
+
+    def close(self, error: Optional[FsError]) -> None:
+        """Its round waits for no more answers about it."""
+        if self.closed:
+            return
+        if error is not None:
             self.round.failed.append((self.encoded, error))
         self.closed = True
         self.round.open -= 1
@@ -355,7 +361,10 @@ class Writer:
             if failure is not None:
                 item.refused(failure)
             elif codes[index]:
-                item.refused(_error_of(codes[index], self._placement.name_of(server)))
+                refusal = _error_of(codes[index], self._placement.name_of(server))
+                if refusal.code is Code.STALE_EPOCH and item.round.pg_epoch == request.pg_epoch:
+                    item.close(refusal)  # no commit by that row is taken, whatever a server says that may hang
+                item.refused(refusal)
             else:
                 item.stored(epoch)
         self._pump(route)

@@ -117,6 +117,28 @@ async def test_what_a_server_that_is_behind_took_is_put_again(autojump_clock: ob
         await volume.release(handle)
 
 
+async def test_a_put_by_an_old_row_does_not_wait_for_a_server_that_hangs(autojump_clock: object) -> None:
+    """One refuses and one takes it, so the third would decide; but whatever it says, the block is put again."""
+    world = World(servers=4, replicas=3)
+    move(world, (1, 2, 3))
+    tell(world, (1, 2, 3, 4))
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+        await volume.write(handle, 0, b"old")
+        await volume.fsync(handle)
+        await trio.testing.wait_all_tasks_blocked()
+        epoch, begun = world.machine.pg_epoch, trio.current_time()
+        move(world, (1, 2, 4), filling=(4,))
+        tell(world, (1,), since=epoch)
+        world.stores[3].before.append(Gate(lambda request: isinstance(request, storage.Put)))
+        await volume.write(handle, 0, b"data")
+        await volume.fsync(handle)
+        assert trio.current_time() == begun
+        await trio.testing.wait_all_tasks_blocked()
+        assert holders(world, b"data") == [1, 2, 4]
+        await volume.release(handle)
+
+
 async def test_a_row_that_changes_between_put_and_commit(autojump_clock: object) -> None:
     """Nobody could tell in time: the commit is refused, and the second one has copies in the new row."""
     world = World(servers=6, replicas=3)
