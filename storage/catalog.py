@@ -20,9 +20,9 @@ import lmdb
 import msgspec
 from msgspec.structs import replace
 
-from node.host.disk import FatalDiskError
 from node.host.lmdbfile import is_cut_off, read_through
 from node.host.seal import seal, unseal
+from node.wire.errors import FatalDiskError
 from node.wire.limits import CATALOG_MAP_BYTES
 from storage.entry import Entry, State, Usage, counts, unpack_entry
 from storage.order import BUCKETS, bucket_of, key_of

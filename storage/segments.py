@@ -15,8 +15,8 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Optional
 
-from node.host.disk import PASSING, Disk, DiskFile, FatalDiskError
-from node.wire.errors import Code, FsError
+from node.host.disk import PASSING, Disk, DiskFile
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import (
     SEGMENT_AHEAD_BYTES, SEGMENT_AHEAD_SHARE, STORE_GROUP_BYTES_MAX, STORE_OPEN_SEGMENTS_MAX, WRITTEN_CACHED_BYTES,
     WRITTEN_STEP_BYTES,

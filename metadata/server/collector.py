@@ -48,7 +48,7 @@ from metadata.store.disk import File
 from node.host.logging import get_logger
 from node.host.tasks import Tasks
 from node.rpc.server import Call
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import (
     GC_CALL_S, GC_COUNT_MAX, GC_LOOK_S, GC_PAGE_BLOCKS, GC_PAGES_PER_ROUND_MAX, PUT_BLOCKS_MAX, SERVER_SILENT_S,
 )
@@ -156,6 +156,8 @@ class Collector:
             call.reply(await self.collect(call.request.advance))
         except FsError as error:
             call.fail(error)
+        except FatalDiskError:
+            raise
         except Exception:
             log.exception("garbage collection failed")
             call.fail(FsError(Code.IO, "the garbage collection failed unexpectedly"))

@@ -12,7 +12,7 @@ from pathlib import Path
 import trio
 
 from metadata.server.member import MetadataMember, Place
-from metadata.store.disk import FatalDiskError, RealDisk
+from metadata.store.disk import RealDisk
 from node.host import notify
 from node.host.cluster import load_cluster
 from node.host.daemon import Lifecycle, describe_when_asked, run_daemon
@@ -21,7 +21,7 @@ from node.host.lock import LivenessLock
 from node.host.logging import get_logger, setup_logging
 from node.host.paths import data_directory
 from node.rpc.context import Transport
-from node.wire.errors import FsError
+from node.wire.errors import FatalDiskError, FsError
 
 PROGRAM = "fusefs-meta"
 SWITCH_INTERVAL_S = 1e-3  # the loop gets the interpreter back soon from the thread that loads a snapshot

@@ -32,9 +32,8 @@ from metadata.server.stable import Stable
 from metadata.server.ticker import Ticker
 from metadata.server.waiting import Done, Proposals, Reads
 from metadata.state.machine import Machine, Outcome
-from metadata.store.disk import FatalDiskError
 from node.host.logging import get_logger
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import (
     RAFT_TICK_S, READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX, UNAPPLIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX,
 )

@@ -20,12 +20,8 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Protocol
 
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.types import Buffer
-
-
-class FatalDiskError(Exception):
-    """The disk broke a promise. Whoever catches this ends the process, without writing anything more."""
 
 
 class File(Protocol):

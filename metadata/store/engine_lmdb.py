@@ -27,10 +27,10 @@ import lmdb
 from xxhash import xxh3_128
 
 from metadata.state.tables import KEY_BYTES_MAX
-from metadata.store.disk import Disk, FatalDiskError, prepare_file, publish_file, read_file, write_file
+from metadata.store.disk import Disk, prepare_file, publish_file, read_file, write_file
 from node.host.lmdbfile import is_cut_off, read_through
 from node.host.seal import seal, seal_path, unseal
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import STATE_LOAD_ITEMS, STATE_MAP_BYTES, STATE_MARGIN_BYTES
 
 _CURRENT = "CURRENT"

@@ -20,7 +20,7 @@ from metadata.raft.messages import ConfState, Entry, HardState, SnapshotMeta
 from metadata.raft.storage import ENTRY_OVERHEAD_BYTES, Compacted, Unavailable
 from metadata.store import record as rec
 from metadata.store.batches import Batches
-from metadata.store.disk import Disk, FatalDiskError
+from metadata.store.disk import Disk
 from metadata.store.index import LogIndex
 from metadata.store.newest import go_on_without, noted_newest
 from metadata.store.record import Mark, RecordKind
@@ -28,7 +28,7 @@ from metadata.store.replay import Cut, Damaged, Replay, encode_segment, replay
 from metadata.store.reserve import Reserve
 from metadata.store.scan import TEMPORARY, segment_numbers, segment_path
 from metadata.store.segment import SegmentWriter
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import (
     LOG_CACHE_BYTES,
     LOG_RECORD_BYTES,

@@ -28,10 +28,6 @@ PASSING = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, err
 """Errors that say nothing about the disk: the process, or the machine, has too little of something at the moment."""
 
 
-class FatalDiskError(Exception):
-    """The disk broke a promise (a failed sync). Whoever catches this ends the process and writes nothing more."""
-
-
 class DiskFile(Protocol):
     """One open file. ``pread`` may be called from several threads at once; the others from one at a time."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import os
 
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 
 
 class Exit(enum.IntEnum):
@@ -63,7 +63,7 @@ def describe(error: BaseException) -> str | None:
         return None if None in lines else "; ".join(dict.fromkeys(line for line in lines if line))
     if isinstance(error, FsError):
         return error.detail or error.code.name.lower().replace("_", " ")
-    if isinstance(error, UsageError):
+    if isinstance(error, (UsageError, FatalDiskError)):
         return str(error)
     if isinstance(error, OSError) and error.errno is not None:
         reason = error.strerror or os.strerror(error.errno)

@@ -21,7 +21,7 @@ from node.rpc.security import Security
 from node.wire import frames, hello
 from node.wire.catalogue import Catalogue, Method
 from node.wire.codec import StructDecoder, encode
-from node.wire.errors import Code, FsError, ProtocolError
+from node.wire.errors import Code, FatalDiskError, FsError, ProtocolError
 from node.wire.frames import Header, Kind
 from node.wire.limits import CREDIT_ACK_BYTES, CREDIT_BYTES, IN_FLIGHT_PER_PEER_MAX, PEER_SWEEP_S, PEERS_MAX
 from node.wire.types import Buffer
@@ -292,6 +292,8 @@ class Server:
             pending = handler(call)
         except FsError as error:
             self._failed(call, error)
+        except FatalDiskError:
+            raise
         except Exception:
             self._crashed(call)
         else:
@@ -310,6 +312,8 @@ class Server:
             await pending
         except FsError as error:
             self._failed(call, error)
+        except FatalDiskError:
+            raise
         except Exception:
             self._crashed(call)
         self._consumed(call)

@@ -140,3 +140,8 @@ class ProtocolError(FsError):
 
     def __init__(self, detail: str) -> None:  # noqa: B042  never pickled
         super().__init__(Code.PROTOCOL, detail)
+
+
+class FatalDiskError(Exception):
+    """The disk broke a promise: a sync failed, or a database is damaged. It is no answer to a request: the process
+    ends, without writing anything more, and its next start finds out what is left."""

@@ -14,8 +14,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from node.host.disk import Disk, FatalDiskError, SystemDisk
-from node.wire.errors import Code
+from node.host.disk import Disk, SystemDisk
+from node.wire.errors import Code, FatalDiskError
 from storage.catalog import Catalog, Entry, LmdbCatalog, MemoryCatalog, State, Summary
 from storage.order import BUCKETS, bucket_of, buckets_of, group_of, key_of
 from storage.store import BlockStore, StoreOptions

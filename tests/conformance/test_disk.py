@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from metadata.store.disk import Disk, FatalDiskError, RealDisk, read_file, write_file
+from metadata.store.disk import Disk, RealDisk, read_file, write_file
 from metadata.store.reserve import Reserve
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from tests.sim.disk import FaultDisk, PowerCut
 
 

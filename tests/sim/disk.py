@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from random import Random
 
-from metadata.store.disk import Disk, FatalDiskError, File
-from node.wire.errors import Code, FsError
+from metadata.store.disk import Disk, File
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.types import Buffer
 
 SECTOR_BYTES = 512

@@ -23,8 +23,7 @@ from metadata.raft.storage import Compacted
 from metadata.server.node import Hooks
 from metadata.server.wire import SnapshotPosition
 from metadata.state.command import CommandKind, Format, encode_command
-from metadata.store.disk import FatalDiskError
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from tests.sim.checkers import Safety, Violation
 from tests.sim.disk import PowerCut
 from tests.sim.member import CLUSTER, Member, SimNode

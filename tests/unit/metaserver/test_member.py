@@ -12,9 +12,9 @@ import trio
 from metadata import api
 from metadata.server.roster import Directory, MemberRecord
 from metadata.store import layout
-from metadata.store.disk import FatalDiskError, File, RealDisk
+from metadata.store.disk import File, RealDisk
 from node.host.identity import own_identity
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import SESSION_EXPIRY_S, SESSION_LEASE_S
 from node.wire.types import Buffer
 from storage.api import Heartbeat, ServerStatus

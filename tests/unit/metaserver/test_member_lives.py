@@ -23,10 +23,10 @@ from metadata import api
 from metadata.server.member import PEERS
 from metadata.server.node import Node
 from metadata.server.roster import members_of
-from metadata.store.disk import FatalDiskError, File, RealDisk
+from metadata.store.disk import File, RealDisk
 from metadata.store.scan import segment_numbers, segment_path
 from node.host.cluster import Member
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.types import Buffer
 from tests.harness import LONG, seed
 from tests.seeded import run_seeded

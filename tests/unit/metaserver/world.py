@@ -14,11 +14,11 @@ import trio
 from metadata import api
 from metadata.raft.core import Role
 from metadata.server.member import MetadataMember, Place
-from metadata.store.disk import Disk, FatalDiskError, RealDisk
+from metadata.store.disk import Disk, RealDisk
 from node.host.cluster import ChunkServer, ClusterConfig, Member
 from node.rpc.client import Connection, Reply
 from node.rpc.memory import MemoryTransport
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 
 CLUSTER_ID = "00112233445566778899aabbccddeeff"
 

@@ -13,9 +13,8 @@ import pytest
 import trio
 import trio.testing
 
-from node.host.disk import FatalDiskError
 from node.rpc.client import Connection, Reply
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import (
     GET_RANGES_MAX, LOCATE_BLOCKS_MAX, PUT_BLOCKS_MAX, ROW_SERVERS_MAX, STORE_PENDING_BYTES_MAX,
 )

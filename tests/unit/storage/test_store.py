@@ -10,8 +10,7 @@ from random import Random
 
 import pytest
 
-from node.host.disk import FatalDiskError
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import PIECE_BYTES
 from storage.catalog import MemoryCatalog, State
 from storage.records import RECORD_HEADER_BYTES, SEGMENT_COPY_BYTES, SEGMENT_HEADER_BYTES

@@ -16,8 +16,7 @@ from unittest import mock
 
 import pytest
 
-from node.host.disk import FatalDiskError
-from node.wire.errors import Code
+from node.wire.errors import Code, FatalDiskError
 from node.wire.limits import COMPACTION_AGAIN_S
 from storage.catalog import MemoryCatalog
 from storage.cleaning import Cleaner

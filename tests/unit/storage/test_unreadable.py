@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 
-from node.host.disk import FatalDiskError
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import COMPACTION_AGAIN_S
 from storage.catalog import MemoryCatalog
 from storage.cleaning import Cleaner

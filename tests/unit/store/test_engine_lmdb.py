@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from metadata.store.disk import FatalDiskError, File, RealDisk
+from metadata.store.disk import File, RealDisk
 from metadata.store.engine_lmdb import LmdbEngine
 from node.host.seal import unseal
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 
 MIB = 1 << 20
 

@@ -10,9 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from metadata.raft.messages import ConfState, Entry, HardState, SnapshotMeta
-from metadata.store.disk import FatalDiskError
 from metadata.store.log import LogStore
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import LOG_RESERVE_BYTES
 from tests.sim.disk import FaultDisk, PowerCut
 

@@ -13,11 +13,10 @@ import pytest
 
 from metadata.raft.messages import ConfState, Entry, HardState, SnapshotMeta
 from metadata.store import record as rec
-from metadata.store.disk import FatalDiskError
 from metadata.store.log import LogStore
 from metadata.store.replay import Damaged
 from metadata.store.scan import segment_numbers, segment_path, stable_end
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import LOG_RESERVE_BYTES
 from tests.harness import LONG, seed
 from tests.sim.disk import SECTOR_BYTES, FaultDisk, PowerCut

@@ -10,13 +10,13 @@ from random import Random
 import pytest
 
 from metadata.raft.messages import ConfState, Entry, EntryKind, HardState, SnapshotMeta
-from metadata.store.disk import FatalDiskError, RealDisk
+from metadata.store.disk import RealDisk
 from metadata.store.engine_lmdb import LmdbEngine
 from metadata.store.engine_memory import MemoryEngine
 from metadata.store.log import LogStore, reconcile
 from metadata.store.replay import Damaged
 from metadata.store.snapshot import SnapshotName, SnapshotSource, SnapshotSpool
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from tests.sim.disk import SECTOR_BYTES, FaultDisk, PowerCut
 
 CLUSTER = bytes(16)
