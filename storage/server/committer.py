@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import math
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from typing import Optional, TypeVar
 
 import trio
 
@@ -17,6 +19,7 @@ from storage.store import BlockStore, Operation
 INLINE_BYTES_MAX = 256 * KIB
 INLINE_S_MAX = 0.002
 _SMOOTHING = 0.2
+_T = TypeVar("_T")
 
 
 @dataclass(slots=True)
@@ -43,7 +46,7 @@ class Committer:
         self._idle.set()
         self._checkpoint = trio.Event()
         self._usual_s = 0.0  # how long small groups took lately
-        self._hung_s = math.inf  # when the group that is being written is overdue
+        self._overdue_s: dict[int, float] = {}  # by thread, of what it is doing
         self._counts = {"groups": 0, "inline": 0, "batches": 0, "operations": 0}
 
     def submit(self, operations: Sequence[Operation], done: Callable[[], None]) -> None:
@@ -55,8 +58,20 @@ class Committer:
             self._idle = trio.Event()
 
     def hangs(self) -> bool:
-        """Whether the disk has had the group that is being written for more than STORE_HUNG_S."""
-        return time.perf_counter() > self._hung_s
+        """Whether the disk has had anything that is ``watched`` for more than STORE_HUNG_S."""
+        return any(time.perf_counter() > overdue_s for overdue_s in self._overdue_s.copy().values())
+
+    async def watched(self, work: Callable[[], _T], limiter: Optional[trio.CapacityLimiter] = None) -> _T:
+        """Do bounded work of the disk's in a thread. The wait for that thread does not count."""
+
+        def timed() -> _T:
+            self._overdue_s[threading.get_ident()] = time.perf_counter() + STORE_HUNG_S
+            try:
+                return work()
+            finally:
+                del self._overdue_s[threading.get_ident()]
+
+        return await trio.to_thread.run_sync(timed, limiter=limiter)
 
     async def flush(self) -> None:
         """Return when everything submitted so far is committed."""
@@ -92,9 +107,7 @@ class Committer:
             self._counts["inline"] += 1
             self._store.commit(operations)
         else:
-            self._hung_s = begun + STORE_HUNG_S
-            await trio.to_thread.run_sync(self._store.commit, operations)
-            self._hung_s = math.inf
+            await self.watched(partial(self._store.commit, operations))
         if small:
             self._usual_s += _SMOOTHING * (time.perf_counter() - begun - self._usual_s)
         self._counts["groups"] += 1

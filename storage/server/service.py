@@ -145,7 +145,7 @@ class Service:
             self._store.check_copies(verified)
             return verified
 
-        operations = await trio.to_thread.run_sync(checked, limiter=self._verifying)
+        operations = await self._committer.watched(checked, self._verifying)
         stored = trio.Event()
         self._committer.submit(operations, stored.set)
         await stored.wait()
@@ -349,7 +349,7 @@ class Service:
     async def _get_large(self, call: Call) -> None:
         small = sum(map(self._estimate, call.request.ranges)) <= _INLINE_GET_BYTES
         work = partial(self._fetch_timed if small else self._fetch_all, call.request.ranges)
-        self._get_done(call, await trio.to_thread.run_sync(work, limiter=self._fetching))
+        self._get_done(call, await self._committer.watched(work, self._fetching))
 
     def _fetch_timed(self, ranges: Sequence[api.BlockRange]) -> list[tuple[int, bytes]]:
         """As _fetch_all, for few bytes: on the loop while that takes less than handing it to a thread."""

@@ -85,6 +85,22 @@ async def test_a_server_that_lacks_descriptors_lists_its_blocks_later() -> None:
         assert (await server.client.call(request)).body.blocks == (api.name_block(plain(1)),)
 
 
+async def test_a_disk_that_hangs_in_a_read_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    data, read, hung = plain(1, 1 << 20), Segments.read, []
+    async with chunk_servers() as (server,):
+
+        def overdue(*arguments: Any) -> Any:
+            hung.append(server.committer.hangs())
+            return read(*arguments)
+
+        await send(server.client, [data])
+        monkeypatch.setattr("storage.server.committer.STORE_HUNG_S", -1)
+        monkeypatch.setattr(Segments, "read", overdue)
+        await send(server.client, [data])
+        await get(server.client, api.BlockRange(api.name_block(data)))
+        assert len(hung) >= 2 and all(hung) and not server.committer.hangs()
+
+
 async def test_puts_that_wait_share_a_sync() -> None:
     async with chunk_servers() as (server,):
         before = server.disk.syncs
