@@ -9,10 +9,11 @@ damaged or of another store, the store reads all of them.
 from __future__ import annotations
 
 import errno
+import heapq
 import shutil
-import struct
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn, Optional, Protocol
 
@@ -20,21 +21,23 @@ import lmdb
 import msgspec
 from msgspec.structs import replace
 
+from node.host import lmdbrows
 from node.host.lmdbfile import is_cut_off, read_through
 from node.host.seal import seal, unseal
 from node.wire.errors import FatalDiskError
 from node.wire.limits import CATALOG_MAP_BYTES
 from storage.entry import Entry, State, Usage, counts, unpack_entry
 from storage.order import BUCKETS, bucket_of, key_of
-from storage.tally import Row, Tally, add_row, delta
+from storage.tally import Tally, add_row, delta
 
-__all__ = ["Catalog", "Entry", "LmdbCatalog", "MemoryCatalog", "ScrubState", "State", "Summary", "counts"]
+__all__ = ["Catalog", "Entry", "LmdbCatalog", "MemoryCatalog", "ScrubState", "State", "Summary", "counts", "discard"]
 
-VERSION = 3
+VERSION = 4
+_WITHOUT_CHECKSUMS = 3
 EVERYTHING = range(BUCKETS)
 _STEP_ENTRIES = 2048  # more of them at once leave more pages free in the file
 
-_DAMAGE = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.PanicError, struct.error)
+_DAMAGE = (*lmdbrows.DAMAGE, lmdb.PanicError)
 
 
 def _counts(value: Optional[bytes]) -> bool:
@@ -173,10 +176,15 @@ class MemoryCatalog:
         self._changed.clear()
 
 
+def discard(directory: Path) -> None:
+    """See to it that the next start reads the segments instead of the catalog in this directory."""
+    (directory / "data.mdb").unlink(missing_ok=True)
+
+
 class LmdbCatalog:
     """The catalog in an LMDB environment, fully synced at each flush; the only code here that knows lmdb.
 
-    A catalog that LMDB cannot open, or of another version, is removed: it holds nothing that the segments do not.
+    One that is found damaged, or of an unknown version, is removed: it holds nothing that the segments do not.
     """
 
     def __init__(self, directory: Path, *, map_bytes: int = CATALOG_MAP_BYTES) -> None:
@@ -191,7 +199,7 @@ class LmdbCatalog:
         self._frozen: Optional[Summary] = None
         try:
             self._open()
-        except (*_DAMAGE, lmdb.VersionMismatchError, msgspec.MsgspecError):
+        except (*_DAMAGE, msgspec.MsgspecError, UnicodeDecodeError):
             shutil.rmtree(directory)
             self._open()
 
@@ -213,16 +221,35 @@ class LmdbCatalog:
             self._blocks = self._environment.open_db(b"blocks")
             self._about = self._environment.open_db(b"about")
             self._groups = self._environment.open_db(b"groups")
+            self._upgrade()
             with self._environment.begin() as transaction:
-                summary = transaction.get(b"summary", db=self._about)
-                with transaction.cursor(db=self._groups) as cursor:  # now: what is damaged is built anew only here
-                    self._tally = Tally((bucket_of(bytes(key)), value) for key, value in cursor)
+                summary = lmdbrows.get(transaction.cursor(self._about), b"summary")
+                lmdbrows.check_small(transaction.cursor(self._blocks), transaction.stat(self._blocks)["entries"])
+                groups = lmdbrows.every(transaction.cursor(self._groups), transaction.stat(self._groups)["entries"])
+                self._tally = Tally((bucket_of(key), value) for key, value in groups)
             self._summary = msgspec.msgpack.decode(summary, type=Summary) if summary else Summary()
             if self._summary.version != VERSION:
                 raise msgspec.ValidationError(f"catalog version {self._summary.version}")
         except BaseException:
             self._environment.close()
             raise
+
+    def _upgrade(self) -> None:
+        """Give checksums to a catalog that has none, at once; that spares reading all segments."""
+        with self._environment.begin() as transaction:
+            kept = transaction.get(b"summary", db=self._about)
+        if kept is None or lmdbrows.is_whole(b"summary", kept):
+            return
+        summary = msgspec.msgpack.decode(kept, type=Summary)
+        if summary.version == _WITHOUT_CHECKSUMS:
+            with suppress(lmdb.Error), self._environment.begin(write=True) as transaction:  # else it is built anew
+                for cursor in map(transaction.cursor, (self._blocks, self._groups)):
+                    for key, value in cursor:
+                        lmdbrows.put(cursor, key, value)
+                self._put_summary(transaction, replace(summary, version=VERSION))
+
+    def _put_summary(self, transaction: Any, summary: Summary) -> None:
+        lmdbrows.put(transaction.cursor(self._about), b"summary", msgspec.msgpack.encode(summary))
 
     def summary(self) -> Summary:
         return self._summary
@@ -235,7 +262,7 @@ class LmdbCatalog:
                 return unpack_entry(value) if value is not None else None
         try:
             with self._environment.begin() as transaction:
-                value = transaction.get(key, db=self._blocks)
+                value = lmdbrows.get(transaction.cursor(self._blocks), key)
             return unpack_entry(value) if value is not None else None
         except _DAMAGE as error:
             self._distrust(error)
@@ -280,31 +307,28 @@ class LmdbCatalog:
         for at in range(0, len(order), _STEP_ENTRIES):
             last = at + _STEP_ENTRIES >= len(order)
             with self._environment.begin(write=True) as transaction:
+                entries, groups = transaction.cursor(self._blocks), transaction.cursor(self._groups)
                 for key in order[at : at + _STEP_ENTRIES]:
                     value = self._old[key]
-                    before = transaction.get(key, db=self._blocks)
+                    before = lmdbrows.get(entries, key)
                     blocks += _counts(value) - _counts(before)
                     old = unpack_entry(before) if before else None
                     new = unpack_entry(value) if value else None
                     if steps:
                         usage.change(old, new)
-                    self._count(transaction, key, delta(key_of(key), old, new))
+                    if (change := delta(key_of(key), old, new)) is not None:
+                        lmdbrows.put(groups, key[:2], add_row(lmdbrows.get(groups, key[:2]), change))
                     if value is None:
-                        transaction.delete(key, db=self._blocks)
+                        lmdbrows.delete(entries, key)
                     else:
-                        transaction.put(key, value, db=self._blocks)
+                        lmdbrows.put(entries, key, value)
                 reached = summary if last else replace(self._summary, blocks=blocks, usage=usage.snapshot())
-                transaction.put(b"summary", msgspec.msgpack.encode(reached), db=self._about)
+                self._put_summary(transaction, reached)
             self._summary = reached
         if not order:
             with self._environment.begin(write=True) as transaction:
-                transaction.put(b"summary", msgspec.msgpack.encode(summary), db=self._about)
+                self._put_summary(transaction, summary)
             self._summary = summary
-
-    def _count(self, transaction: Any, key: bytes, change: Optional[Row]) -> None:
-        if change is not None:
-            row = transaction.get(key[:2], db=self._groups)
-            transaction.put(key[:2], add_row(row, change), db=self._groups)
 
     def clear(self) -> None:
         with self._flushing:
@@ -323,31 +347,19 @@ class LmdbCatalog:
             self._distrust(error)
 
     def _merged(
-        self, low: bytes, high: Optional[bytes], updates: list[tuple[bytes, Optional[bytes]]]
+        self, low: bytes, high: Optional[bytes], updates: dict[bytes, Optional[bytes]]
     ) -> Iterator[tuple[bytes, Entry]]:
         with self._environment.begin(db=self._blocks) as transaction, transaction.cursor() as cursor:
-            found = cursor.set_range(low)
-            while found or updates:
-                key = cursor.key() if found else b""
-                if found and high is not None and key >= high:
-                    found = False
-                    continue
-                if updates and (not found or updates[-1][0] <= key):
-                    if found and updates[-1][0] == key:
-                        found = cursor.next()
-                    key, value = updates.pop()
-                    if value is not None:
-                        yield key_of(key), unpack_entry(value)
-                    continue
-                yield key_of(key), unpack_entry(cursor.value())
-                found = cursor.next()
+            kept = (row for row in lmdbrows.rising(cursor, low, high) if row[0] not in updates)
+            newer = sorted((key, value) for key, value in updates.items() if value is not None)
+            for key, value in heapq.merge(kept, newer):
+                yield key_of(key), unpack_entry(value)
 
-    def _updates(self, low: bytes, high: Optional[bytes]) -> list[tuple[bytes, Optional[bytes]]]:
-        """Return what is not yet in LMDB of a range of keys, falling."""
+    def _updates(self, low: bytes, high: Optional[bytes]) -> dict[bytes, Optional[bytes]]:
+        """Return what is not yet in LMDB of a range of keys."""
         new, old = self._new.copy(), self._old  # in this order: nothing slips through while a flush begins
         merged = {**old.copy(), **new}
-        within = [item for item in merged.items() if low <= item[0] and (high is None or item[0] < high)]
-        return sorted(within, key=lambda item: item[0], reverse=True)
+        return {key: value for key, value in merged.items() if low <= key and (high is None or key < high)}
 
     def tally(self) -> Tally:
         return self._tally
@@ -357,7 +369,6 @@ class LmdbCatalog:
         seal(self._directory / "data.mdb")
 
     def _distrust(self, error: Exception) -> NoReturn:
-        """The file turns out to be damaged: see to it that the next start reads the segments instead."""
-        (self._directory / "data.mdb").unlink(missing_ok=True)
+        discard(self._directory)
         what = f"catalog {self._directory} is damaged ({error}); the next start builds it anew"
         raise FatalDiskError(what) from error

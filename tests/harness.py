@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import mmap
 import os
 import random
 import re
@@ -292,6 +293,15 @@ def _command_line(pid: int) -> str:
         return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
     except OSError:
         return ""
+
+
+def rot(path: Path, part: bytes) -> None:
+    """Flip a bit wherever these bytes are in a file, in place."""
+    with open(path, "r+b") as file, mmap.mmap(file.fileno(), 0) as content:
+        assert (at := content.find(part)) >= 0
+        while at >= 0:
+            content[at] ^= 0x40
+            at = content.find(part, at + 1)
 
 
 def children(pid: int) -> list[int]:

@@ -24,6 +24,7 @@ UNUSED = "ASYNC9,ASYNC300"  # those that are off by default, and one about async
 # Without any of these words a function has nothing that a rule of flake8-async is about
 CONCERNED = re.compile(r"async|trio|yield|except|finally|nursery|cancel|scope", re.IGNORECASE)
 PACKAGES = ("node", "storage", "metadata", "fusefs")
+LMDB = ("metadata/store/engine_lmdb.py", "storage/catalog.py", "node/host/lmdbrows.py")
 PURE = (
     "node/wire/", "metadata/raft/", "metadata/state/",
     "metadata/rows.py", "metadata/balance.py", "metadata/placement.py",
@@ -106,7 +107,7 @@ def test_only_one_file_owns_each_engine() -> None:
             imports = {line.split()[1].split(".")[0] for line in lines}
             assert "zmq" not in imports or name.startswith("node/rpc/"), name
             assert "pyfuse3" not in imports or name.startswith("fusefs/mount/"), name
-            assert "lmdb" not in imports or name in ("metadata/store/engine_lmdb.py", "storage/catalog.py"), name
+            assert "lmdb" not in imports or name in LMDB, name
             if name.startswith(PURE):
                 assert not imports & {"trio", "zmq", "lmdb", "os", "time", "random", "socket"}, name
 

@@ -41,6 +41,10 @@ class ConfState(msgspec.Struct, frozen=True, array_like=True):
     learners_next: tuple[int, ...] = ()  # voters of the outgoing half that become learners when it is left
     auto_leave: bool = False
 
+    def has_only(self, voter: int) -> bool:
+        """Whether this one votes, and no other."""
+        return {*self.voters, *self.outgoing} == {voter}
+
 
 class ConfChangeKind(enum.IntEnum):
     ADD_VOTER = 0

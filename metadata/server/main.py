@@ -7,16 +7,20 @@ import os
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import trio
 
 from metadata.server.member import MetadataMember, Place
 from metadata.store.disk import RealDisk
+from metadata.store.engine_lmdb import note_damage
+from metadata.store.layout import state_path
 from node.host import notify
 from node.host.cluster import load_cluster
 from node.host.daemon import Lifecycle, describe_when_asked, run_daemon
 from node.host.exitcodes import Exit
+from node.host.lmdbrows import deaths_noted
 from node.host.lock import LivenessLock
 from node.host.logging import get_logger, setup_logging
 from node.host.paths import data_directory
@@ -31,7 +35,10 @@ log = get_logger(__name__)
 async def serve(place: Place, life: Lifecycle) -> None:
     """Recover, serve until asked to stop, make everything durable."""
     data_directory(place.data)
-    with LivenessLock(place.data / "lock", f"metadata member {place.own.name}"):
+    with (
+        LivenessLock(place.data / "lock", f"metadata member {place.own.name}"),
+        deaths_noted(place.data, partial(note_damage, RealDisk(), state_path(str(place.data)))),
+    ):
         try:
             async with Transport() as transport:
                 await _serve(place, life, transport)

@@ -35,6 +35,7 @@ from metadata.raft.core import Config, RawNode, Role
 from metadata.raft.messages import ConfState
 from metadata.server import wire
 from metadata.server.audits import Audits
+from metadata.server.backups import Backups
 from metadata.server.collector import Collector, NodeGroup
 from metadata.server.epoch_age import kept_in
 from metadata.server.healer import Healer
@@ -115,6 +116,7 @@ class MetadataMember:
         self.reporter: Optional[Reporter] = None
         self.membership: Optional[Membership] = None
         self.audits: Optional[Audits] = None
+        self.backups: Optional[Backups] = None
         self.chunk_servers: Optional[ChunkServers] = None
         self.collector: Optional[Collector] = None
         self.mover: Optional[Mover] = None
@@ -200,7 +202,8 @@ class MetadataMember:
                 await nursery.start(self.node.run)
                 await nursery.start(self.leader.run)
                 assert self.chunk_servers is not None and self.collector is not None and self.healer is not None
-                assert self.mover is not None
+                assert self.mover is not None and self.backups is not None
+                await nursery.start(self.backups.run)
                 await nursery.start(self.chunk_servers.run)
                 age_path = f"{self._data}/{EPOCH_AGE}"
                 await nursery.start(self.collector.run, opened.enter_context(kept_in(self._disk, age_path)))
@@ -273,7 +276,7 @@ class MetadataMember:
                     f"{self._data} is the data of member {directory.identity.member}, not of {self.place.own.name} "
                     f"(member {self.place.own.id}): give each member its own --data",
                 )
-            stable = Recovery(self._disk, directory, config).open(self._trailing)
+            stable, self.backups = Recovery(self._disk, directory, config).open(self._trailing)
             receiver = None
             try:
                 receiver = self._build(stable, directory)
@@ -516,8 +519,8 @@ class MetadataMember:
                 found |= self.healer.statistics()
                 if self.node.settled:  # others do not know
                     found["under_replicated_blocks"] = self.healer.under_replicated()
-        if self.audits is not None:
-            found |= self.audits.statistics()
+        if self.audits is not None and self.backups is not None:
+            found |= self.audits.statistics() | self.backups.statistics()
         return found
 
 

@@ -11,13 +11,15 @@ from contextlib import ExitStack, suppress
 
 from metadata.raft import membership
 from metadata.raft.messages import ConfState, EntryKind, SnapshotMeta
+from metadata.server.backups import Backups
 from metadata.server.stable import Stable, committed_of
 from metadata.store.disk import Disk
-from metadata.store.engine_lmdb import LmdbEngine
+from metadata.store.engine_lmdb import LmdbEngine, is_whole_copy
 from metadata.store.layout import MemberDirectory
 from metadata.store.log import LogStore
 from metadata.store.newest import go_on_without
 from metadata.store.replay import Damaged
+from metadata.store.rescue import rescue
 from node.host.cluster import ClusterConfig
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
@@ -34,7 +36,7 @@ class Recovery:
         self._config = config
         self._own = directory.identity.member
 
-    def open(self, trailing: int) -> Stable:
+    def open(self, trailing: int) -> tuple[Stable, Backups]:
         """Return log and state, in step and durable. STATE_DAMAGED where something is lost that nobody can bring back.
         What others can is marked as lost (``LogStore.damaged``)."""
         options = self._config.metadata
@@ -47,33 +49,46 @@ class Recovery:
                 store, engine, commit_entries=options.commit_entries, commit_s=options.commit_interval,
                 trailing=trailing, own=self._own,
             )  # fmt: skip
+            if self._directory.outdated:
+                self._directory.upgraded(self._disk)
             failed.pop_all()
         log.info("recovered", applied=stable.applied, last=store.last_index(), voters=stable.conf.voters)
-        return stable
-
-    def _alone_in(self, conf: ConfState) -> bool:
-        return {*conf.voters, *conf.outgoing} == {self._own}
+        return stable, Backups(self._disk, self._directory, stable, engine)
 
     # --- the log ---------------------------------------------------------------------------------------------
 
     def _log(self) -> LogStore:
-        """The only voter goes on with a damaged log where its state holds all that there ever was."""
+        """The only voter goes on with a damaged log where its state holds all that is lost."""
         try:
             return self._open_log(sole_voter=True)
-        except Damaged as damage:
-            state = self._committed()
-            if self._alone_in(state.conf) if state is not None else len(self._config.members) == 1:
-                if damage.offset < 0:
-                    damage.detail += f"; {go_on_without(self._directory.log_path)}"
-                if state is None or damage.last == (0, 0) or (state.term, state.index) < damage.last:
-                    raise
-                log.warning("the log is damaged, and begins anew: the state has everything", reason=damage.detail)
-            elif damage.last == (0, 0):
-                damage.detail += "; remove this member from the cluster and add a new one"
+        except FsError as error:
+            if not isinstance(error, Damaged) and error.code is not Code.IO:
                 raise
-            else:
-                log.error("the log lost entries: this member does not lead before it has them again", reason=damage)
+            state = self._committed()
+            if state is not None and state.conf.has_only(self._own) and self._rescue(state):
+                log.warning("the log is damaged, and begins behind the state: nothing is lost", reason=error.detail)
+                return self._open_log(sole_voter=True)
+            if not isinstance(error, Damaged):
+                raise
+            self._bear(error, state)
         return self._open_log(sole_voter=False)
+
+    def _rescue(self, state: SnapshotMeta) -> bool:
+        return rescue(self._disk, self._directory.log_path, self._directory.identity.cluster_id, state)
+
+    def _bear(self, damage: Damaged, state: SnapshotMeta | None) -> None:
+        """Raise it, unless all that is behind it can be had elsewhere."""
+        if state.conf.has_only(self._own) if state is not None else len(self._config.members) == 1:
+            if damage.offset < 0:
+                damage.detail += f"; {go_on_without(self._directory.log_path)}"
+            if state is None or damage.last == (0, 0) or (state.term, state.index) < damage.last:
+                raise damage
+            log.warning("the log is damaged, and begins anew: the state has everything", reason=damage.detail)
+        elif damage.last == (0, 0):
+            damage.detail += "; remove this member from the cluster and add a new one"
+            raise damage
+        else:
+            log.error("the log lost entries: this member does not lead before it has them again", reason=damage)
 
     def _open_log(self, *, sole_voter: bool) -> LogStore:
         path, cluster_id = self._directory.log_path, self._directory.identity.cluster_id
@@ -95,51 +110,67 @@ class Recovery:
     # --- the state -------------------------------------------------------------------------------------------
 
     def _state(self, store: LogStore) -> LmdbEngine:
-        """One that is damaged or gone is made anew: from the log where that has everything, else by the others."""
+        """One that is damaged or gone is made anew: from a log that has everything, a backup, or by the others."""
         try:
             engine = self._open_state() if store.whole else self._open_begun_state()
         except FsError as error:
             if error.code is not Code.STATE_DAMAGED:
                 raise
             log.error("the state is damaged", reason=error.detail)
-            if not store.whole and any(map(self._alone_in, _memberships(store))):
-                return self._only_state()
+            if not store.whole and any(conf.has_only(self._own) for conf in _memberships(store)):
+                return self._from_backup(store) or self._only_state()
             return self._state_anew(store)
         if not store.damaged:
             self._disk.remove_directory(self._directory.damaged_state_path)
         return engine
 
+    def _from_backup(self, store: LogStore) -> LmdbEngine | None:
+        """The backup becomes the state, where it is whole and the log goes on from there. That takes no room."""
+        directory = self._directory
+        index = max(directory.backups(self._disk), default=0)
+        if not store.continues(index) or not is_whole_copy(directory.backup_path(index)):
+            return None
+        log.warning("the state is made anew from its backup and the log", entries=store.last_index() - index)
+        self._set_aside()
+        self._disk.rename(directory.backup_path(index), directory.state_path)
+        return self._open_state()
+
     def _only_state(self) -> LmdbEngine:
         try:
-            return self._open_begun_state(only_copy=True)
+            engine = self._open_begun_state(doubtful=True)
         except FsError as error:
             error.detail += ", and no other voter has one"
             raise
+        log.critical("there is no other state, and no backup: copy the files out of this volume")
+        return engine
 
-    def _state_anew(self, store: LogStore) -> LmdbEngine:
-        """The damaged one is kept until a start finds all well: what has befallen it may have befallen the others too.
-        It goes first, so that a crash in between leaves a state that is gone, and a log that says so."""
+    def _set_aside(self) -> None:
+        """A damaged state is kept until a start finds all well: what has befallen it may have befallen others too."""
         directory = self._directory
         if self._disk.exists(directory.state_path):
             self._disk.remove_directory(directory.damaged_state_path)
             self._disk.rename(directory.state_path, directory.damaged_state_path)
             self._disk.sync_directory(directory.path)
+
+    def _state_anew(self, store: LogStore) -> LmdbEngine:
+        """The damaged one goes first: a crash in between leaves a state that is gone, and a log that says so."""
+        self._set_aside()
         if not store.whole:
             log.warning("this member takes its state anew from the others, and does not lead before it has it")
             store.lose_all()
         return self._open_state()
 
-    def _open_begun_state(self, *, only_copy: bool = False) -> LmdbEngine:
+    def _open_begun_state(self, *, doubtful: bool = False) -> LmdbEngine:
         if self._disk.exists(self._directory.state_path):
-            engine = self._open_state(only_copy=only_copy)
+            engine = self._open_state(doubtful=doubtful)
             if committed_of(engine) is not None:
                 return engine
             engine.close()
         raise FsError(Code.STATE_DAMAGED, f"{self._directory.state_path}: the state is gone")
 
-    def _open_state(self, *, only_copy: bool = False) -> LmdbEngine:
-        map_bytes = self._config.metadata.map_bytes
-        return LmdbEngine(self._disk, self._directory.state_path, map_bytes=map_bytes, only_copy=only_copy)
+    def _open_state(self, *, doubtful: bool = False) -> LmdbEngine:
+        path, map_bytes = self._directory.state_path, self._config.metadata.map_bytes
+        return LmdbEngine(self._disk, path, map_bytes=map_bytes, doubtful=doubtful, upgrade=self._directory.outdated)
 
 
 def _memberships(store: LogStore) -> Iterator[ConfState]:

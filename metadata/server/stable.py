@@ -54,6 +54,8 @@ class Stable:
         self.engine = engine
         self.full = False  # the last attempt to write met a full disk
         self.commits = 0
+        self.held_back = False  # the log would be shorter but for ``keep_behind``
+        self._kept_behind: int | None = None
         self._commit_entries = commit_entries
         self._commit_s = commit_s
         self._trailing = trailing
@@ -146,13 +148,21 @@ class Stable:
         self._uncommitted = 0
         self._committed = SnapshotMeta(self.applied, self._term, self.conf)
 
+    def keep_behind(self, index: int | None) -> None:
+        """Keep all entries behind this one, unless the disk runs full; None: only those that trail the state."""
+        self._kept_behind = index
+        if self.held_back:
+            self._compact()
+
     def _compact(self) -> None:
-        droppable = self._committed.index - self._trailing - self.store.first_index()
-        if droppable >= min(COMPACT_STEP_ENTRIES, max(self._trailing, 1)):
-            self._drop(self._trailing)
-        large = min(self._trail.droppable(), self._committed.index)
-        if large >= self.store.first_index():
-            self._drop(self._committed.index - large)
+        committed, first = self._committed.index, self.store.first_index()
+        last = min(self._trail.droppable(), committed)  # to be dropped
+        if committed - self._trailing - first >= min(COMPACT_STEP_ENTRIES, max(self._trailing, 1)):
+            last = max(last, committed - self._trailing)
+        allowed = last if self._kept_behind is None else min(last, self._kept_behind)
+        self.held_back = allowed < last
+        if allowed >= first:
+            self._drop(committed - allowed)
 
     def _make_room(self) -> None:
         """The disk is full: drop all of the log that the state holds durably, and take the reserve back if possible."""

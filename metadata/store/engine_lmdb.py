@@ -6,7 +6,7 @@ so a crash at any point leaves exactly the last commit.
 
 The directory holds ``CURRENT``, which names one environment, and that environment, sealed while it is closed; any other
 file there is the remains of a replacement that did not finish or had just finished. But for ``DAMAGED``: with it the
-state is not opened.
+state is opened only where there is no other. Rows have checksums (``node.host.lmdbrows``).
 
 Memory: dirty pages of the open transaction are private memory, 4 KiB each; everything else is page cache. The owner
 commits by ``dirty``.
@@ -15,27 +15,28 @@ commits by ``dirty``.
 from __future__ import annotations
 
 import errno
+import os
 import re
 import struct
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import lmdb
 from xxhash import xxh3_128
 
 from metadata.state.tables import KEY_BYTES_MAX
 from metadata.store.disk import Disk, prepare_file, publish_file, read_file, write_file
+from node.host import lmdbrows
 from node.host.lmdbfile import is_cut_off, read_through
-from node.host.seal import seal, seal_path, unseal
+from node.host.seal import is_as_sealed, seal, seal_path, unseal, write_seal
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import STATE_LOAD_ITEMS, STATE_MAP_BYTES, STATE_MARGIN_BYTES
 
 _CURRENT = "CURRENT"
 _DAMAGED = "DAMAGED"  # what was found wrong with the state while it was in use
-_DAMAGE = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError)
 _LENGTHS = struct.Struct("<II")
 _FILE = re.compile(r"state-\d{8}\.mdb")
 _PAGE_BYTES = 4096
@@ -51,17 +52,16 @@ class LmdbView:
         self._transaction = transaction
 
     def get(self, key: bytes) -> bytes | None:
-        value: bytes | None = self._transaction.get(key)
-        return value
+        with self._transaction.cursor() as cursor:
+            return lmdbrows.get(cursor, key)
 
     def items(self, low: bytes = b"", high: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
+        return lmdbrows.rising(self._transaction.cursor(), low, high) if low or high is not None else self.every()
+
+    def every(self) -> Generator[tuple[bytes, bytes], None, None]:
+        """Walk all rows, and verify that none is missing."""
         with self._transaction.cursor() as cursor:
-            if not (cursor.set_range(low) if low else cursor.first()):
-                return
-            for key, value in cursor.iternext():
-                if high is not None and key >= high:
-                    return
-                yield key, value
+            yield from lmdbrows.every(cursor, self._transaction.stat()["entries"])
 
 
 class _Environment:
@@ -76,7 +76,7 @@ class _Environment:
             self.lmdb = lmdb.open(
                 path, map_size=map_bytes, subdir=False, max_dbs=0, sync=sync, metasync=sync, mode=0o600, meminit=False
             )
-        except _DAMAGE as error:
+        except lmdbrows.DAMAGE as error:
             raise FsError(Code.STATE_DAMAGED, f"{path}: the state is damaged: {error}") from error
         except lmdb.Error as error:
             raise FsError(Code.IO, f"{path}: the state cannot be opened: {error}") from error
@@ -87,6 +87,19 @@ class _Environment:
     def map_bytes(self) -> int:
         return int(self.lmdb.info()["map_size"])
 
+    def copy(self, directory: str) -> None:
+        path = Path(directory, _name(1))
+        try:
+            path.touch(0o600)
+            with open(path, "wb") as file:
+                lmdbrows.copy(self.lmdb, file.fileno())
+                os.fdatasync(file.fileno())
+            write_seal(path)
+        except lmdbrows.DAMAGE:
+            raise
+        except (lmdb.Error, OSError) as error:
+            raise FsError(Code.IO, f"{path}: {error}") from error
+
     def retire(self) -> None:
         self.retired = True
         if not self.views:
@@ -95,11 +108,26 @@ class _Environment:
             self.disk.remove(f"{self.path}-lock")
 
 
-def _check(file: Path, *, only_copy: bool) -> None:
+def _name(number: int) -> str:
+    return f"state-{number:08d}.mdb"
+
+
+def note_damage(disk: Disk, path: str, found: str) -> None:
+    """See to it that the next start does without the state in ``path``, where it can."""
+    with suppress(FsError):  # there is none; or no room, and the next start meets it again
+        write_file(disk, f"{path}/{_DAMAGED}", found.encode())
+
+
+def is_whole_copy(path: str) -> bool:
+    """Whether a directory holds what ``LmdbEngine.copying`` has put there. Reads all of it; any thread."""
+    return is_as_sealed(Path(path, _name(1)))
+
+
+def _check(file: Path, *, doubtful: bool) -> None:
     """Raise STATE_DAMAGED for a file that LMDB might open although it is not what it was."""
     hint = f" (remove {seal_path(file).name} beside it to take it as it is)" if seal_path(file).exists() else ""
     try:
-        if not only_copy:
+        if not doubtful:
             read_through(file, Path(f"{file}-lock"))
         if is_cut_off(file):
             raise FsError(Code.STATE_DAMAGED, f"{file}: the state has lost its end")
@@ -114,9 +142,14 @@ def _check(file: Path, *, only_copy: bool) -> None:
 class LmdbEngine:
     """An Engine on LMDB. FatalDiskError from any method: the process has to end, the log replays what is missing."""
 
-    def __init__(self, disk: Disk, path: str, *, map_bytes: int = STATE_MAP_BYTES, only_copy: bool = False) -> None:
-        """Open the state in directory ``path``, or begin an empty one. STATE_DAMAGED where it cannot be read.
-        The ``only_copy`` is not searched for bad sectors: most of it may be of use, and SIGBUS tells of the rest."""
+    def __init__(
+        self, disk: Disk, path: str, *, map_bytes: int = STATE_MAP_BYTES, doubtful: bool = False, upgrade: bool = False
+    ) -> None:
+        """Open the state in directory ``path``, or begin an empty one. STATE_DAMAGED where it is known or found to be.
+
+        One that is ``doubtful`` is taken all the same, for want of another: most of it may be of use, and what is not
+        raises an error of LMDB's. With ``upgrade`` one without checksums gets them, for which it needs room twice."""
+        self.doubtful = doubtful
         self._disk = disk
         self._path = path
         self._map_bytes = map_bytes
@@ -127,12 +160,12 @@ class LmdbEngine:
         disk.make_directory(path)
         disk.sync_directory(path.rpartition("/")[0])
         disk.sync_directory(path)  # what CURRENT names now it may name only until the next loss of power
-        if disk.exists(f"{path}/{_DAMAGED}"):
+        if disk.exists(f"{path}/{_DAMAGED}") and not doubtful:
             found = read_file(disk, f"{path}/{_DAMAGED}").decode(errors="replace")
             raise FsError(Code.STATE_DAMAGED, f"{path}: the state is damaged: {found}")
         self._number = self._read_current()
         if self._number:
-            _check(Path(path, self._name(self._number)), only_copy=only_copy)
+            _check(Path(path, _name(self._number)), doubtful=doubtful)
         self._remove_others()
         if self._number == 0:
             self._environment = self._open(1, map_bytes)
@@ -141,67 +174,58 @@ class LmdbEngine:
         else:
             self._environment = self._open(self._number, map_bytes)
         self._map_bytes = self._environment.map_bytes()
-        self._grow()
-        self._begin()
+        try:
+            self._take_up(upgrade)
+        except BaseException:
+            self._environment.lmdb.close()
+            raise
+
+    def _take_up(self, upgrade: bool) -> None:
+        try:
+            self._grow()
+            self._begin()
+            if upgrade and self._cursor.first() and not lmdbrows.is_whole(*self._cursor.item()):
+                self.replace(self._cursor.iternext())
+            elif not self.doubtful:
+                lmdbrows.check_small(self._cursor, self._transaction.stat()["entries"])
+        except lmdbrows.DAMAGE as error:
+            raise FsError(Code.STATE_DAMAGED, f"{self._environment.path}: the state is damaged: {error}") from error
 
     # --- tables -----------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
         assert 0 < len(key) <= KEY_BYTES_MAX, len(key)
         try:
-            value: bytes | None = self._get(key)
+            return lmdbrows.get(self._cursor, key)
         except lmdb.Error as error:
-            raise self._fatal("get", error) from error
-        return value
+            self._fail("get", error)
 
     def put(self, key: bytes, value: bytes) -> None:
         assert 0 < len(key) <= KEY_BYTES_MAX, len(key)
         try:
-            self._put(key, value)
+            lmdbrows.put(self._cursor, key, value)
         except lmdb.Error as error:
-            raise self._fatal("put", error) from error
+            self._fail("put", error)
         self.dirty += 1
         self._dirty_bytes += len(value)
 
     def delete(self, key: bytes) -> bool:
         assert 0 < len(key) <= KEY_BYTES_MAX, len(key)
         try:
-            deleted: bool = self._delete(key)
+            deleted = lmdbrows.delete(self._cursor, key)
         except lmdb.Error as error:
-            raise self._fatal("delete", error) from error
+            self._fail("delete", error)
         self.dirty += deleted
         return deleted
 
     def range(self, low: bytes, high: bytes, limit: int = 0, *, reverse: bool = False) -> list[tuple[bytes, bytes]]:
         if low >= high:
             return []
+        rows = lmdbrows.falling(self._cursor, low, high) if reverse else lmdbrows.rising(self._cursor, low, high)
         try:
-            return self._range(low, high, limit, reverse)
+            return list(islice(rows, limit or None))
         except lmdb.Error as error:
-            raise self._fatal("range", error) from error
-
-    def _range(self, low: bytes, high: bytes, limit: int, reverse: bool) -> list[tuple[bytes, bytes]]:
-        cursor = self._cursor
-        found: list[tuple[bytes, bytes]] = []
-        if reverse:
-            if not (cursor.prev() if cursor.set_range(high) else cursor.last()):
-                return found
-            for item in cursor.iterprev():
-                if item[0] < low:
-                    break
-                found.append(item)
-                if len(found) == limit:
-                    break
-            return found
-        if not (cursor.set_range(low) if low else cursor.first()):
-            return found
-        for item in cursor.iternext():
-            if item[0] >= high:
-                break
-            found.append(item)
-            if len(found) == limit:
-                break
-        return found
+            self._fail("range", error)
 
     # --- engine -----------------------------------------------------------------------------------------------
 
@@ -216,7 +240,7 @@ class LmdbEngine:
                 raise FsError(Code.NO_SPACE, f"{self._path}: {room} bytes free, a commit may need {needed}")
             self._transaction.commit()
         except lmdb.Error as error:
-            raise self._fatal("commit", error) from error
+            self._fail("commit", error)
         self._commits += 1
         self._grow()
         self._begin()
@@ -228,6 +252,8 @@ class LmdbEngine:
         environment.views += 1
         try:
             yield LmdbView(transaction)
+        except lmdbrows.DAMAGE as error:
+            self._fail("snapshot", error)
         finally:
             transaction.abort()
             environment.views -= 1
@@ -280,7 +306,7 @@ class LmdbEngine:
         self._transaction.abort()
         self._environment.lmdb.close()
         if not self._failed:
-            seal(Path(self._path, self._name(self._number)))
+            seal(Path(self._path, _name(self._number)))
 
     def statistics(self) -> dict[str, int]:
         """As in Engine; also ``dirty_bytes`` of values put, ``used_bytes`` of the file, ``map_bytes`` its limit."""
@@ -293,15 +319,36 @@ class LmdbEngine:
             "map_bytes": self._map_bytes,
         }
 
+    # --- copies -----------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def copying(self) -> Iterator[Callable[[str], None]]:
+        """Give what copies the last commit into an empty directory, durably and sealed, in any thread. An engine can be
+        opened on that. NO_SPACE where it would take more than half of the room; IO where it is not written."""
+        environment = self._environment
+        room = self._disk.free_bytes(self._path)
+        if room < 2 * environment.used_bytes() + STATE_MARGIN_BYTES:
+            raise FsError(Code.NO_SPACE, f"{self._path}: only {room} bytes are free")
+        with self.snapshot():
+            yield environment.copy
+
+    @contextmanager
+    def copy_at(self, path: str) -> Iterator[LmdbView]:
+        """Give a view of a copy that was just made. Damage that is met in it counts as that of this state."""
+        try:
+            with lmdb.open(f"{path}/{_name(1)}", subdir=False, readonly=True, lock=False) as copy, copy.begin() as read:
+                yield LmdbView(read)
+        except lmdbrows.DAMAGE as error:
+            self._fail("copy", error)
+        except lmdb.Error as error:
+            raise FsError(Code.IO, str(error)) from error
+
     # --- inside -----------------------------------------------------------------------------------------------
 
     def _begin(self) -> None:
         transaction = self._environment.lmdb.begin(write=True)
         self._transaction: Any = transaction
         self._cursor: Any = transaction.cursor()
-        self._get: Callable[[bytes], Any] = transaction.get
-        self._put: Callable[[bytes, bytes], Any] = transaction.put
-        self._delete: Callable[[bytes], Any] = transaction.delete
         self.dirty = 0
         self._dirty_bytes = 0
 
@@ -320,18 +367,18 @@ class LmdbEngine:
             self._map_bytes *= 2
             environment.lmdb.set_mapsize(self._map_bytes)
 
-    def _fatal(self, what: str, error: Exception) -> FatalDiskError:
+    def _fail(self, what: str, error: Exception) -> NoReturn:
         self._failed = True
-        if isinstance(error, _DAMAGE):  # the next start must not meet it again
-            write_file(self._disk, f"{self._path}/{_DAMAGED}", str(error).encode())
-        return FatalDiskError(f"{self._path}/{self._name(self._number)}: {what}: {error}")
-
-    @staticmethod
-    def _name(number: int) -> str:
-        return f"state-{number:08d}.mdb"
+        said = f"{self._environment.path}: {what}: {error}"
+        if isinstance(error, lmdbrows.DAMAGE):
+            if self.doubtful:
+                raise error  # it fails one request: no start would do better
+            note_damage(self._disk, self._path, str(error))
+            said += "; the next start makes the state anew"
+        raise FatalDiskError(said) from error
 
     def _open(self, number: int, map_bytes: int, *, sync: bool = True) -> _Environment:
-        environment = _Environment(self._disk, f"{self._path}/{self._name(number)}", map_bytes, sync=sync)
+        environment = _Environment(self._disk, f"{self._path}/{_name(number)}", map_bytes, sync=sync)
         try:
             self._disk.sync_directory(self._path)
         except FatalDiskError:
@@ -348,7 +395,7 @@ class LmdbEngine:
             if int(content) not in numbers:
                 raise FsError(Code.STATE_DAMAGED, f"{path}: names state {int(content)}, which is missing")
             return int(content)
-        held = [number for number in numbers if Path(self._path, self._name(number)).stat().st_size > _EMPTY_BYTES]
+        held = [number for number in numbers if Path(self._path, _name(number)).stat().st_size > _EMPTY_BYTES]
         if not held:
             return 0  # an interrupted beginning has left nothing, or one that holds nothing
         if len(held) > 1:
@@ -359,7 +406,7 @@ class LmdbEngine:
     def _remove_others(self) -> None:
         """Remove every environment but the current one and those that a view still reads."""
         self._retired = [environment for environment in self._retired if environment.views]
-        keep = {self._name(self._number), *(environment.path.rpartition("/")[2] for environment in self._retired)}
+        keep = {_name(self._number), *(environment.path.rpartition("/")[2] for environment in self._retired)}
         for name in self._disk.list(self._path):
             if name.startswith("state-") and name.removesuffix("-lock") not in keep:
                 self._disk.remove(f"{self._path}/{name}")
@@ -374,7 +421,7 @@ class LmdbEngine:
             while batch := list(islice(remaining, STATE_LOAD_ITEMS)):
                 with environment.lmdb.begin(write=True) as transaction:
                     for key, value in batch:
-                        if not transaction.put(key, value, append=True):
+                        if not transaction.put(key, lmdbrows.stored(key, value), append=True):
                             raise FsError(Code.IO, f"{environment.path}: keys do not rise at {key!r}")
                         _count_in(digest, key, value)
                 count += len(batch)
@@ -397,11 +444,12 @@ def _count_in(digest: xxh3_128, key: bytes, value: bytes) -> None:
     digest.update(value)
 
 
-def _digest_of(environment: _Environment) -> tuple[bytes, int]:
-    """Read a whole state back."""
+def _digest_of(environment: _Environment) -> tuple[bytes, int] | None:
+    """Read a whole state back; None where it is damaged."""
     digest, count = xxh3_128(), 0
-    with environment.lmdb.begin(write=False) as transaction:
-        for key, value in LmdbView(transaction).items():
+    with suppress(*lmdbrows.DAMAGE), environment.lmdb.begin(write=False) as transaction:
+        for key, value in LmdbView(transaction).every():
             _count_in(digest, key, value)
             count += 1
-    return digest.digest(), count
+        return digest.digest(), count
+    return None

@@ -6,6 +6,8 @@
     IDENTITY    who this is; written last, so its presence means that the rest was created completely
     log/        the Raft log (``log.py``)
     state/      the applied state (``engine_lmdb.py``)
+    backup-N/   of the only voter: the state as of entry N (``metadata.server.backups``); 0 while it is being made
+    CRASH       the stack of a process that a signal has killed, until the next start
     damaged/    a state that was found damaged, until a start finds all well again
     incoming    a snapshot on its way in (``snapshot.py``)
 
@@ -28,7 +30,8 @@ from metadata.store.log import LogStore
 from metadata.store.scan import segment_numbers
 from node.wire.errors import Code, FsError
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2  # 1: the rows of the state have no checksums
+_BACKUP = "backup-"
 _IDENTITY = "IDENTITY"
 
 
@@ -62,7 +65,7 @@ class MemberDirectory:
     @property
     def state_path(self) -> str:
         """Where the applied state is."""
-        return f"{self.path}/state"
+        return state_path(self.path)
 
     @property
     def damaged_state_path(self) -> str:
@@ -73,6 +76,29 @@ class MemberDirectory:
     def spool_path(self) -> str:
         """Where a snapshot on its way in is kept."""
         return f"{self.path}/incoming"
+
+    def backup_path(self, index: int) -> str:
+        """Where the backup of the state as of this entry is."""
+        return f"{self.path}/{_BACKUP}{index}"
+
+    def backups(self, disk: Disk) -> list[int]:
+        """The last entry of each backup that is here."""
+        names = [name.removeprefix(_BACKUP) for name in disk.list(self.path) if name.startswith(_BACKUP)]
+        return [int(name) for name in names if name.isdecimal()]
+
+    @property
+    def outdated(self) -> bool:
+        """Whether it had an older format when it was opened."""
+        return self.identity.format < FORMAT_VERSION
+
+    def upgraded(self, disk: Disk) -> None:
+        """Everything in it has the present format now: older releases refuse it."""
+        _write_identity(disk, self.path, msgspec.structs.replace(self.identity, format=FORMAT_VERSION))
+
+
+def state_path(path: str) -> str:
+    """Where the applied state of the member in ``path`` is."""
+    return f"{path}/state"
 
 
 def _sealed(identity: Identity) -> Identity:
@@ -91,7 +117,7 @@ def check_vacant(disk: Disk, path: str) -> None:
     if exists(disk, path):
         raise FsError(Code.EXISTS, f"{path}: a member is here already")
     log_path = f"{path}/log"
-    if disk.exists(log_path) and segment_numbers(disk, log_path) not in ([], [1]) or disk.exists(f"{path}/state"):
+    if disk.exists(log_path) and segment_numbers(disk, log_path) not in ([], [1]) or disk.exists(state_path(path)):
         raise FsError(Code.STATE_DAMAGED, f"{path}: holds data, but no {_IDENTITY}")
 
 
@@ -111,9 +137,13 @@ def create(
         log_path = f"{path}/log"
         disk.remove_directory(log_path)
         LogStore.create(disk, log_path, cluster_id=cluster_id, conf=conf)
-        identity = _sealed(Identity(FORMAT_VERSION, cluster_id.hex(), member, incarnation.hex()))
-        write_file(disk, f"{path}/{_IDENTITY}", msgspec.json.format(msgspec.json.encode(identity)) + b"\n")
-        return identity
+        return _write_identity(disk, path, Identity(FORMAT_VERSION, cluster_id.hex(), member, incarnation.hex()))
+
+
+def _write_identity(disk: Disk, path: str, identity: Identity) -> Identity:
+    identity = _sealed(identity)
+    write_file(disk, f"{path}/{_IDENTITY}", msgspec.json.format(msgspec.json.encode(identity)) + b"\n")
+    return identity
 
 
 def read_identity(disk: Disk, path: str) -> Identity:

@@ -306,6 +306,10 @@ class LogStore:
         """Whether all entries that there ever were are here, with the first membership."""
         return self._index.first == 1 and self._mark.snapshot.index == 0
 
+    def continues(self, index: int) -> bool:
+        """Whether there is such an entry, or was, and all behind it are here."""
+        return max(1, self._index.first - 1) <= index <= self._index.last
+
     @property
     def first_conf(self) -> ConfState:
         """The membership that the group began with; an empty one where this log does not tell."""

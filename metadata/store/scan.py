@@ -14,7 +14,7 @@ The decision on an illegible record at X of the newest segment (elsewhere it alw
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -70,7 +70,9 @@ def read_segment(disk: Disk, path: str, number: int, length: int | None = None) 
         file.close()
 
 
-def read_chain(disk: Disk, path: str, cluster_id: bytes) -> list[Segment]:
+def read_chain(
+    disk: Disk, path: str, cluster_id: bytes, read: Callable[[Disk, str, int, int], memoryview] = read_segment
+) -> list[Segment]:
     """Return the segments in use, oldest first. UNSUPPORTED_VERSION or FOREIGN_CLUSTER where one is not for us."""
     present = segment_numbers(disk, path)
     segment = Segment(present[-1], None, True)
@@ -78,7 +80,7 @@ def read_chain(disk: Disk, path: str, cluster_id: bytes) -> list[Segment]:
     while True:
         chain.append(segment)
         number = segment.number
-        head = read_segment(disk, path, number, rec.BASE_BYTES_MAX)
+        head = read(disk, path, number, rec.BASE_BYTES_MAX)
         rec.check_file_header(bytes(head[: rec.FILE_HEADER_BYTES]), segment_path(path, number), number, cluster_id)
         record = read_base(head, number)
         older = [n for n in present if n < number]

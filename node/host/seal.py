@@ -1,7 +1,7 @@
-"""Whether a database has changed while nobody had it open: LMDB has no checksums, and a flipped bit is a wrong answer.
+"""Whether a database has changed while nobody had it open, also where the checksums of its rows do not reach.
 
 Whoever closes one in order seals it: the digest of the file lies beside it, until it is opened again. One that was not
-closed in order, or is large, has no seal, and nobody can tell.
+closed in order, or is large, has no seal.
 """
 
 from __future__ import annotations
@@ -25,8 +25,20 @@ def seal(path: Path) -> None:
     """Seal a file that nobody will change before ``unseal``. A disk that has no room for it leaves it without."""
     with contextlib.suppress(OSError):
         if path.stat().st_size <= SEALED_BYTES_MAX:
-            digest = _digest(path)
-            replace_file(seal_path(path), digest + xxh3_64_digest(digest), 0o600)
+            write_seal(path)
+
+
+def write_seal(path: Path) -> None:
+    """Seal a file of any size, durably. OSError."""
+    replace_file(seal_path(path), _seal_of(path), 0o600)
+
+
+def is_as_sealed(path: Path) -> bool:
+    """Whether a file has a seal, can be read, and is what it was. The seal stays."""
+    try:
+        return seal_path(path).read_bytes() == _seal_of(path)
+    except OSError:
+        return False
 
 
 def unseal(path: Path) -> bool:
@@ -42,6 +54,11 @@ def unseal(path: Path) -> bool:
     sealed.unlink()
     fsync_directory(path.parent)
     return True
+
+
+def _seal_of(path: Path) -> bytes:
+    digest = _digest(path)
+    return digest + xxh3_64_digest(digest)
 
 
 def _digest(path: Path) -> bytes:

@@ -182,6 +182,7 @@ LOG_CACHE_BYTES = 16 * MIB
 LOG_RECORD_BYTES = 1 * MIB  # soft: one entry is never split
 LOG_BUFFER_BYTES = 1 * MIB  # written to the file, unsynced, when as many wait
 LOG_ZERO_BYTES = 1 * MIB  # zeros written ahead in a segment
+LOG_UNREAD_PAGES_MAX = 1024  # that a start reads around: Linux may fail 2 MiB of them for one bad sector
 LOG_OPEN_FILES_MAX = 16
 SNAPSHOT_CHUNK_BYTES = 1 * MIB
 SNAPSHOT_BYTES_PER_S = 64 * MIB  # leaves the others their share of the network and the disk
@@ -195,6 +196,12 @@ STATE_COMMIT_CHANGES = 16_384  # rows: a dirty page is 4 KiB of private memory
 STATE_MAP_BYTES = 64 * GIB
 STATE_LOAD_ITEMS = 10_000  # a transaction, while a snapshot is loaded
 SEALED_BYTES_MAX = 256 * MIB  # of a database: a larger one is not read through at each start and end
+CHECKED_ROWS_MAX = 200_000  # a database of up to so many is verified at each start
+BACKUP_LOOK_S = 1.0  # whether the only voter needs a new backup of its state
+BACKUP_AGE_S = 24 * 3600.0
+BACKUP_AGAIN_S = 60.0  # after one that failed
+BACKUP_REST = 10  # times as long as one has taken passes before the next; the log grows meanwhile
+BACKUP_STEP_ROWS = 512  # verified in one turn of the loop
 STATE_MARGIN_BYTES = 4 * MIB  # left free on disk beyond what a commit may need
 
 # Placement

@@ -20,6 +20,7 @@ from node.host.cluster import ChunkServer, ClusterConfig, load_cluster
 from node.host.daemon import Lifecycle, describe_when_asked, run_daemon
 from node.host.disk import SystemDisk
 from node.host.keys import client_security, process_keys, server_security
+from node.host.lmdbrows import deaths_noted
 from node.host.lock import LivenessLock
 from node.host.logging import setup_logging
 from node.host.memory import keep_freed_buffers
@@ -34,7 +35,7 @@ from node.wire.limits import (
     BUFFER_BYTES_MAX, BUFFERS_KEPT_BYTES, SEGMENT_BYTES_MIN, STORE_SEGMENTS_MIN,
 )
 from storage import api
-from storage.catalog import LmdbCatalog
+from storage.catalog import LmdbCatalog, discard
 from storage.cleaning import Cleaner
 from storage.scrubbing import Scrubber
 from storage.segments import is_segment
@@ -162,7 +163,10 @@ def open_store(place: Place) -> BlockStore:
 async def serve(place: Place, life: Lifecycle) -> None:
     """Recover, serve until asked to stop, then finish what was begun."""
     data_directory(place.data)
-    with LivenessLock(place.data / "lock", f"chunk server {place.entry.name}"):
+    with (
+        LivenessLock(place.data / "lock", f"chunk server {place.entry.name}"),
+        deaths_noted(place.data, lambda _: discard(place.data / "catalog")),
+    ):
         store = await _recover(place)
         async with Transport() as transport:
             await _serve_store(place, life, store, transport)

@@ -16,6 +16,7 @@ import pytest
 
 from metadata.state import keys
 from metadata.state.records import decode_inode, encode
+from node.host import lmdbrows
 from node.host.cluster import load_cluster
 from node.host.seal import unseal
 from tests.harness import FUSEFS, Cluster, free_port, need_fuse, run, wait_for, write_synced
@@ -247,8 +248,8 @@ def spoil(state: Path) -> None:
     assert unseal(path)
     with lmdb.open(str(path), subdir=False, max_dbs=0) as environment:
         with environment.begin(write=True) as transaction:
-            value = transaction.get(keys.inode(1))
+            value = lmdbrows.get(transaction.cursor(), keys.inode(1))
             assert value is not None
             inode = decode_inode(value)
             inode.btime_ns ^= 1
-            assert transaction.put(keys.inode(1), encode(inode))
+            lmdbrows.put(transaction.cursor(), keys.inode(1), encode(inode))

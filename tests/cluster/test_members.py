@@ -271,8 +271,8 @@ def newer_config(members: Members) -> str:
 
 def newer_data(members: Members) -> str:
     identity = members.path.parent / "metadata-1" / "IDENTITY"
-    identity.write_text(identity.read_text().replace('"format": 1', '"format": 2'))
-    return "format 2"
+    identity.write_text(identity.read_text().replace('"format": 2', '"format": 3'))
+    return "format 3"
 
 
 def damaged_log(members: Members) -> str:

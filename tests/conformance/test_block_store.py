@@ -14,6 +14,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from node.host import lmdbrows
 from node.host.disk import Disk, SystemDisk
 from node.wire.errors import Code, FatalDiskError
 from storage.catalog import Catalog, Entry, LmdbCatalog, MemoryCatalog, State, Summary
@@ -286,6 +287,24 @@ def test_an_lmdb_catalog_found_damaged_is_not_used_again(tmp_path: Path, find: C
     assert not (path / "data.mdb").exists()
 
 
+def test_a_catalog_without_checksums_gets_them(tmp_path: Path) -> None:
+    catalog = LmdbCatalog(tmp_path, map_bytes=1 << 24)
+    entries = {name(number): entry(number) for number in range(3000)}
+    for block, one in entries.items():
+        catalog.set(block, one)
+    catalog.freeze(msgspec.structs.replace(summary(1), version=3))
+    catalog.flush()
+    with catalog._environment.begin(write=True) as transaction:
+        for database in (catalog._blocks, catalog._groups, catalog._about):
+            for key, value in list(lmdbrows.rising(transaction.cursor(database))):
+                transaction.put(key, value, db=database)
+    for _ in range(2):
+        catalog.close()
+        catalog = LmdbCatalog(tmp_path, map_bytes=1 << 24)
+        assert catalog.summary() == summary(1) and dict(catalog.scan()) == entries
+    catalog.close()
+
+
 def test_a_catalog_that_is_full_keeps_everything(tmp_path: Path) -> None:
     catalog = LmdbCatalog(tmp_path / "catalog", map_bytes=1 << 16)
     for number in range(3000):
@@ -418,10 +437,10 @@ def test_a_crash_between_the_steps_of_a_flush(tmp_path: Path, monkeypatch: pytes
         steps.append(half)
         real(self, order[:half], self._summary)  # the old position, half of the new entries
         with self._environment.begin(db=self._blocks) as transaction:
-            blocks = sum(value[-1] != 2 for _, value in transaction.cursor())
+            blocks = sum(value[-1] != 2 for _, value in lmdbrows.rising(transaction.cursor()))
         with self._environment.begin(write=True) as transaction:
             about = msgspec.structs.replace(self._summary, blocks=blocks)
-            transaction.put(b"summary", msgspec.msgpack.encode(about), db=self._about)
+            self._put_summary(transaction, about)
         raise PowerLoss
 
     monkeypatch.setattr(LmdbCatalog, "_write", crash)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import mmap
 import os
 import shutil
 import struct
@@ -13,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import need_fuse, run, wait_for
+from tests.harness import need_fuse, rot, run, wait_for
 
 _SHUTDOWN, _WITHOUT_FLUSH = 0x8004587D, 2  # ioctl_xfs_goingdown(2); ext4 has it too
 
@@ -40,11 +39,7 @@ class LoopDisk:
     def rot(self, part: bytes) -> None:
         """Flip a bit wherever these bytes are on the device. btrfs answers EIO there, others hand it out."""
         run("sync", "-f", self.path)
-        with open(self.image, "r+b") as file, mmap.mmap(file.fileno(), 0) as device:
-            assert (at := device.find(part)) >= 0
-            while at >= 0:
-                device[at] ^= 0x40
-                at = device.find(part, at + 1)
+        rot(self.image, part)
 
 
 @contextlib.contextmanager

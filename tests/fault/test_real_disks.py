@@ -7,10 +7,11 @@ import os
 from pathlib import Path
 
 import pytest
+from blake3 import blake3
 
 from tests.fault.disks import loop_disk
 from tests.fault.test_honest_failure import MIB
-from tests.harness import Cluster, cluster, wait_for, write_synced
+from tests.harness import Cluster, cluster, need_fuse, rot, wait_for, write_synced
 
 
 def stored(made: Cluster, path: Path, data: bytes) -> None:
@@ -53,6 +54,37 @@ def test_servers_go_on_beside_a_page_that_cannot_be_read(tmp_path: Path, where: 
             with pytest.raises(OSError, match="Input/output error"):
                 path.read_bytes()
             path.write_bytes(data)
+
+
+def test_the_only_member_goes_on_beside_a_page_of_its_log_that_cannot_be_read(tmp_path: Path) -> None:
+    with loop_disk(tmp_path / "disk", "btrfs", "250M") as disk, cluster(disk.path / "data") as made:
+        mount, texts = made.mount(tmp_path / "mnt"), [os.urandom(4000).hex() for _ in range(10)]
+        for index, text in enumerate(texts):
+            write_synced(mount / str(index), text)
+        made.down()
+        segment = max(made.directory.glob("metadata-1/log/*.log"))
+        content = segment.read_bytes()
+        disk.rot(content[content.index(texts[5].encode()) :][7990:8200])  # reaches into the next record: here alone
+        disk.boot()
+        made.up()
+        made.mount(mount)
+        assert "nothing is lost" in made.log("metadata-1") and not segment.exists()
+        assert [(mount / str(index)).read_text() for index in range(10)] == texts
+
+
+def test_bits_that_flip_in_the_databases_before_a_crash_cost_no_file(tmp_path: Path) -> None:
+    need_fuse()
+    with cluster(tmp_path / "data") as made:
+        path, data = tmp_path / "mnt" / "photograph", os.urandom(60_000)
+        stored(made, path, data)
+        made.down()
+        made.up()
+        made.kill_all()
+        for database in made.directory.glob("*/*/[ds]*.mdb"):
+            rot(database, blake3(data).digest()[8:])
+        made.up()
+        made.mount(path.parent)
+        assert path.read_bytes() == data
 
 
 def test_finished_segments_take_no_more_space_than_they_are_long(tmp_path: Path) -> None:

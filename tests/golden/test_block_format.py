@@ -13,7 +13,7 @@ import lz4.block
 import pytest
 from blake3 import blake3
 from msgspec import msgpack
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64_intdigest, xxh32_intdigest
 
 from storage import block
 from storage.catalog import LmdbCatalog, MemoryCatalog, State
@@ -126,6 +126,10 @@ def test_a_catalog(tmp_path: Path) -> None:
         databases = {name: environment.open_db(name) for name in (b"blocks", b"groups", b"about")}
         with environment.begin() as transaction:
             raw = {name: dict(transaction.cursor(db=db)) for name, db in databases.items()}
+    for table in raw.values():
+        for key, kept in table.items():
+            table[key] = kept[:-4]
+            assert kept[-4:] == xxh32_intdigest(key + table[key]).to_bytes(4, "big")
     keys = {}
     for name in names:
         bits = "".join(f"{byte:08b}" for byte in name[:8])
@@ -142,6 +146,6 @@ def test_a_catalog(tmp_path: Path) -> None:
     assert rows[keys[damaged][:2]] == (0, 1, 0, 0, 0, 0)
     assert rows[keys[quarantined][:2]] == (0, 0, 0, 0, 0, 0)
     summary = msgpack.decode(raw[b"about"][b"summary"])
-    assert (summary["version"], summary["blocks"], summary["segment"]) == (3, 2, 1)
+    assert (summary["version"], summary["blocks"], summary["segment"]) == (4, 2, 1)
     zeros = {"passes": 0, "damaged": 0, "done_bytes": 0, "begun_s": 0}
     assert summary["scrub"] == {"place": [0, 0], "until": [0, 0], **zeros}

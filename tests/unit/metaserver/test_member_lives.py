@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from random import Random
-from typing import Any
 from unittest import mock
 
 import pytest
@@ -30,7 +29,7 @@ from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.types import Buffer
 from tests.harness import LONG, seed
 from tests.seeded import run_seeded
-from tests.unit.metaserver.world import Running, Session, World, make, world
+from tests.unit.metaserver.world import Running, Session, World, make, without_a_thread, world
 
 LIVES = 1000 if LONG else 12
 STEPS = 30
@@ -101,7 +100,7 @@ class Life:
         kinds: list[Callable[[], Awaitable[None]]] = [
             self.wait, self.end_one, self.end_one, self.end_all, self.revive, self.revive, self.cut, self.fill,
             self.blind, self.break_disk, self.mend, self.transfer, self.add, self.promote, self.remove, self.replace,
-            self.rot, self.rot,
+            self.rot, self.rot, self.rot_alone, self.rot_alone,
         ]  # fmt: skip
         kinds = [self.write, self.revive, *self.rng.sample(kinds, self.rng.randrange(2, len(kinds)))]
         await self.revive()
@@ -266,6 +265,19 @@ class Life:
             self.say(f"  {member.id} {damage.__name__}")
             damage(self.world.path / member.name)
 
+    async def rot_alone(self) -> None:
+        """The only voter loses its state, at any time after it has come to have a backup, or a whole log."""
+        await self.settle()
+        first = self.world.config.members[0]
+        node, backups = self.node(first.id), self.world[first.id].backups
+        assert node is not None and backups is not None
+        if node.stable.conf.has_only(first.id):
+            await self.world.until(lambda: backups.protected and not node.full, SETTLE_S)
+            for step in self.rng.choices((self.write, self.wait), k=self.rng.randrange(5)):
+                await step()
+            await self.end(first.id)
+            self.rng.choice((_cut_state, _remove_state, _remove_directory))(self.world.path / first.name)
+
     def flip_log(self, data: Path) -> None:
         path = str(data / "log")
         self.flip(Path(segment_path(path, self.rng.choice(segment_numbers(RealDisk(), path)))))
@@ -331,12 +343,6 @@ def _remove_directory(data: Path) -> None:
     shutil.rmtree(data / "state")
 
 
-async def _without_a_thread(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Simulated time would run away from one."""
-    await trio.sleep(0.05)
-    return function(*arguments)
-
-
 def live(number: int, path: Path) -> None:
     random = Random(number)
 
@@ -345,7 +351,7 @@ def live(number: int, path: Path) -> None:
             await Life(number, made).live()
 
     path.mkdir()
-    with mock.patch("trio.to_thread.run_sync", _without_a_thread), mock.patch("random.SystemRandom", lambda: random):
+    with mock.patch("trio.to_thread.run_sync", without_a_thread), mock.patch("random.SystemRandom", lambda: random):
         run_seeded(number, main)
     shutil.rmtree(path)
 

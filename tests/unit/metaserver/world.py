@@ -221,5 +221,11 @@ class Session:
         return reply.results[0]
 
 
+async def without_a_thread(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Simulated time would run away from one."""
+    await trio.sleep(0.05)
+    return function(*arguments)
+
+
 def make(name: bytes) -> api.Make:
     return api.Make(1, name, 0o100644, 0, 0)

@@ -113,6 +113,11 @@ async def test_two_members_that_lost_something_elect_the_third(tmp_path: Path) -
         await agreed(made)
 
 
+def lose_backup(made: World) -> None:
+    for backup in made.path.glob("metadata-1/backup-*"):
+        shutil.rmtree(backup)
+
+
 def cut_off(made: World, number: int) -> None:
     """Take its end from the state of a member."""
     (state,) = (made.path / f"metadata-{number}" / "state").glob("*.mdb")
@@ -140,6 +145,7 @@ async def test_a_lost_state_of_the_only_member_is_said_in_one_line(tmp_path: Pat
         assert node is not None
         await made.until(lambda: node.stable.store.first_index() > 1)
         await made.running[1].stop()
+        lose_backup(made)
         (state,) = (tmp_path / "metadata-1" / "state").glob("*.mdb")
         content = state.read_bytes()
         state.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
@@ -159,6 +165,7 @@ async def test_a_state_with_a_bad_sector_is_given_up_only_where_there_is_another
     async with world(tmp_path, members, trailing=5) as made:
         session = await compacted(made, 1)
         await made.running[1].crash()
+        lose_backup(made)
         with mock.patch("metadata.store.engine_lmdb.read_through", side_effect=OSError(errno.EIO, "")):
             await made.start(1)
         await agreed(made)
@@ -171,6 +178,7 @@ async def test_the_only_voter_gives_nothing_up_for_a_learner(tmp_path: Path) -> 
         session = await compacted(made, 1)
         await made.add(2)
         await made.running[1].stop()
+        lose_backup(made)
         seal = change(made, 1)
         with pytest.raises(FsError, match="no other voter has one"), made.make(1)._opened():
             pass

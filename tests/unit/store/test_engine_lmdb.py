@@ -272,7 +272,8 @@ def test_a_state_that_changed_while_it_was_closed_is_refused(tmp_path: Path) -> 
     engine.close()
 
 
-def test_what_was_found_damaged_is_not_opened_again(tmp_path: Path) -> None:
+def test_what_was_found_damaged_is_not_opened_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.host.lmdbrows.CHECKED_ROWS_MAX", 1000)
     engine = LmdbEngine(RealDisk(), f"{tmp_path}/state")
     fill(engine, 0, 2000)
     engine.commit()

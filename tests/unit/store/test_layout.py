@@ -101,7 +101,7 @@ def test_who_is_here_is_checked() -> None:
 def test_a_newer_format_is_named() -> None:
     disk = FaultDisk()
     identity = create(disk)
-    newer = msgspec.json.encode({**msgspec.to_builtins(identity), "format": 2, "more": [1]})
+    newer = msgspec.json.encode({**msgspec.to_builtins(identity), "format": 3, "more": [1]})
     disk.write("/member/IDENTITY", newer)
     with pytest.raises(FsError) as caught:
         layout.read_identity(disk, "/member")

@@ -1,0 +1,158 @@
+"""The only voter outlives damage in its state, in its backup, or in its log."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest import mock
+
+import lmdb
+import pytest
+import trio
+
+from metadata import api
+from metadata.store import layout
+from metadata.store.disk import RealDisk
+from node.host.seal import unseal
+from node.wire.errors import Code, FsError
+from tests.harness import rot
+from tests.unit.metaserver.world import Session, World, make, without_a_thread, world
+from tests.unit.store.test_damaged_member import agreed, compacted, damage
+
+NAME = b"1999 photograph"
+
+
+@pytest.fixture(autouse=True)
+def simulated_time(autojump_clock: object, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("trio.to_thread.run_sync", without_a_thread)
+
+
+def backups(made: World) -> list[Path]:
+    return list(made.path.glob("metadata-1/backup-[1-9]*"))
+
+
+def state_of(made: World, number: int = 1) -> Path:
+    (state,) = made.path.glob(f"metadata-{number}/state/*.mdb")
+    return state
+
+
+async def at_rest(made: World, *numbers: int) -> Session:
+    """Have NAME in the file of each state, and no longer in its log."""
+    await (await Session.open(made)).do(make(NAME))
+    session = await compacted(made, *numbers)
+    await made.until(lambda: not any(made[number].statistics()["state_uncommitted"] for number in numbers))
+    return session
+
+
+async def has(session: Session, *names: bytes) -> bool:
+    return all([isinstance(await session.look(name), api.AttrResult) for name in names])
+
+
+async def test_state_and_backup_are_damaged_one_after_the_other(tmp_path: Path) -> None:
+    async with world(tmp_path, 1, trailing=5) as made:
+        session, names = await at_rest(made, 1), [NAME]
+        for what in ("state", "backup", "state"):
+            for index in range(20):
+                names.append(b"%d of %d" % (index, len(names)))
+                await session.do(make(names[-1]))
+            await made.running[1].crash()
+            (backup,) = backups(made)
+            rot(state_of(made) if what == "state" else next(backup.glob("*.mdb")), NAME)
+            await made.start(1)
+            assert await has(session, *names), what
+            await made.until(lambda backup=backup: backups(made) not in ([], [backup]))
+
+
+async def test_damage_in_what_the_state_has_of_the_log_costs_nothing_behind_it(tmp_path: Path) -> None:
+    async with world(tmp_path, 1) as made:
+        session = await Session.open(made)
+        for index in range(20):
+            await session.do(make(b"%d" % index))
+        await made.until(lambda: not made[1].statistics()["state_uncommitted"])
+        await session.do(make(NAME))
+        await made.running[1].crash()
+        damage(made, 1, 0.7)
+        await made.start(1)
+        assert await has(session, NAME, b"0", b"19")
+        await made.until(lambda: backups(made))
+
+
+async def test_damage_that_nobody_meets_does_not_get_into_the_next_backup(tmp_path: Path) -> None:
+    async with world(tmp_path, 1, trailing=5) as made:
+        session = await at_rest(made, 1)
+        rot(state_of(made), NAME)
+        with mock.patch.object(made[1].backups, "_renew_s", 0), trio.fail_after(30):
+            await made.running[1].ended.wait()
+        assert "copy: a row at" in repr(made.running[1].disk_error)
+        await made.start(1)
+        assert await has(session, NAME, b"39")
+
+
+@pytest.mark.parametrize("members", [1, 3])
+async def test_a_leader_that_meets_damage_ends_without_an_answer(tmp_path: Path, members: int) -> None:
+    async with world(tmp_path, members, trailing=5) as made:
+        session = await at_rest(made, *made.running)
+        leader = await made.leader()
+        rot(state_of(made, leader), NAME)
+
+        async def start_again() -> None:
+            await made.running[leader].ended.wait()
+            await made.start(leader)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(start_again)
+            assert await has(session, NAME)
+        await agreed(made)
+
+
+async def test_without_a_backup_all_is_served_that_is_whole(tmp_path: Path) -> None:
+    async with world(tmp_path, 1, trailing=5) as made:
+        session = await at_rest(made, 1)
+        await made.running[1].stop()
+        assert unseal(state_of(made))
+        for file in tmp_path.rglob("*.mdb"):
+            rot(file, NAME)
+        await made.start(1)
+        with pytest.raises(FsError) as failed:
+            await session.look(NAME)
+        assert failed.value.code is Code.IO and await has(session, b"39") and backups(made)
+
+
+async def test_the_log_does_not_grow_for_a_backup_that_finds_no_room(tmp_path: Path) -> None:
+    async with world(tmp_path, 1, trailing=5) as made:
+        await compacted(made, 1)
+        with mock.patch("node.host.lmdbrows.copy", side_effect=lmdb.DiskError("full")):
+            await compacted(made, 1)
+            await made.until(lambda: made[1].statistics()["log_first"] > 70)
+        assert not list(tmp_path.glob("metadata-1/backup-*"))
+
+
+async def test_there_is_a_backup_while_there_is_no_other_voter(tmp_path: Path) -> None:
+    async with world(tmp_path, 1, trailing=5) as made:
+        await compacted(made, 1)
+        await made.add(2)
+        await made.start(2)
+        await agreed(made)
+        assert backups(made)
+        await made.promote(2)
+        await made.until(lambda: not backups(made))
+        await made.remove(2)
+        await made.until(lambda: backups(made))
+
+
+async def test_a_state_without_checksums_gets_them(tmp_path: Path) -> None:
+    data = str(tmp_path / "metadata-1")
+    async with world(tmp_path, 1, trailing=5, start=False) as made:
+        with mock.patch.object(layout, "FORMAT_VERSION", 1):
+            await made.start(1)
+        session = await at_rest(made, 1)
+        await made.running[1].stop()
+        assert unseal(state_of(made))
+        with lmdb.open(str(state_of(made)), subdir=False) as environment, environment.begin(write=True) as transaction:
+            for key, kept in list(transaction.cursor()):
+                transaction.put(key, kept[:-4])
+        with mock.patch.object(layout.MemberDirectory, "upgraded"), made.make(1)._opened():
+            pass  # as if the power had failed before that
+        assert not (tmp_path / "metadata-1" / "damaged").exists()
+        await made.start(1)
+        assert await has(session, NAME, b"39") and not (tmp_path / "metadata-1" / "damaged").exists()
+        assert layout.read_identity(RealDisk(), data).format == layout.FORMAT_VERSION
