@@ -28,11 +28,13 @@ def names_under_the_lock() -> None:
     import fusefs.mount.interpose  # noqa: F401  first: before pyfuse3
     from fusefs.mount.entries import KernelNames
 
-    real, until_s = KernelNames._void, [0.0]
+    real = KernelNames._void
+    until_s: dict[int, float] = {}  # by directory: each attempt at a scene has its own
 
     async def void(self: KernelNames, parents: Collection[int]) -> bool:
-        until_s[0] = until_s[0] or time.monotonic() + LOCKED_S
-        return time.monotonic() >= until_s[0] and await real(self, parents)
+        now_s = time.monotonic()
+        ends_s = [until_s.setdefault(parent, now_s + LOCKED_S) for parent in parents]
+        return now_s >= max(ends_s) and await real(self, parents)
 
     KernelNames._void = void  # type: ignore[method-assign]
 
