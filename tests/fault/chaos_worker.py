@@ -20,6 +20,7 @@ import sqlite3
 import struct
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -145,6 +146,27 @@ class Worker(Sharing, Changing):
                 program.kill()
         if program.returncode:
             raise OSError(f"{command[:4]} exited with {program.returncode}: {said[-300:]!r}")
+
+    @contextlib.contextmanager
+    def in_library(self) -> Iterator[None]:
+        """Time what makes many calls unknown to Python as ``run`` times a program."""
+        ended = threading.Event()
+
+        def watch(counters: int) -> None:
+            calls = b""
+            while not ended.wait(1.0):
+                if calls != (now := os.pread(counters, PAGE, 0)):
+                    calls = now
+                    self.gets_on(self.kind)
+
+        with open("/proc/thread-self/io", "rb") as file:  # here: an open in the watcher would pass for getting on
+            watcher = threading.Thread(target=watch, args=(file.fileno(),))
+            watcher.start()
+            try:
+                yield
+            finally:
+                ended.set()
+                watcher.join()
 
     @contextlib.contextmanager
     def watched(self, what: str) -> Iterator[None]:
@@ -287,7 +309,8 @@ class Worker(Sharing, Changing):
     def sqlite(self) -> None:
         """Both mounts insert into one table."""
         try:
-            with contextlib.closing(sqlite3.connect(self.top / "sqlite", timeout=HUNG_S, isolation_level=None)) as base:
+            base = sqlite3.connect(self.top / "sqlite", timeout=HUNG_S, isolation_level=None)
+            with self.in_library(), contextlib.closing(base):
                 base.execute("CREATE TABLE IF NOT EXISTS t (number, serial, text, PRIMARY KEY (number, serial))")
                 for _ in range(3):
                     self.serial += 1
