@@ -71,7 +71,7 @@ class Config:
     max_inflight_messages: int = limits.RAFT_INFLIGHT_MESSAGES_MAX
     max_inflight_bytes: int = limits.RAFT_INFLIGHT_BYTES_MAX  # 0: no bound
     max_uncommitted_bytes: int = limits.RAFT_UNCOMMITTED_BYTES_MAX
-    max_apply_bytes: int = limits.RAFT_INFLIGHT_BYTES_MAX  # handed out to be applied, at least one entry
+    max_apply_bytes: int = limits.RAFT_APPLY_BYTES_MAX  # handed out to be applied, at least one entry
     pre_vote: bool = True
     check_quorum: bool = True
     read_mode: ReadMode = ReadMode.READ_INDEX

@@ -34,6 +34,7 @@ class Backups:
         self._engine = engine
         self._index = max(filter(stable.store.continues, directory.backups(disk)), default=0)  # its last entry, if any
         self._renew_s = trio.current_time() + BACKUP_AGE_S
+        self._paused_s = 0.0  # of the time that the last one has taken: on a busy member nearly all
         stable.keep_behind(self._index if self._wanted else None)
 
     @property
@@ -62,7 +63,7 @@ class Backups:
 
     async def _look(self) -> float:
         """Do what is due; return for how many seconds to rest."""
-        began_s = trio.current_time()
+        began_s, self._paused_s = trio.current_time(), 0.0
         if not self._wanted:
             self._do_without()
         elif self.protected and not self._stable.held_back and began_s < self._renew_s:
@@ -77,7 +78,8 @@ class Backups:
             self._renew_s = began_s + BACKUP_AGE_S
             self._stable.keep_behind(self._index)
             log.info("the state is backed up", index=self._index, took_s=round(trio.current_time() - began_s, 3))
-        return BACKUP_REST * (trio.current_time() - began_s)
+        took_s = trio.current_time() - began_s
+        return BACKUP_REST * (took_s - self._paused_s) - took_s
 
     async def _make(self) -> int:
         """Return the last entry of a new backup, which is durable and verified."""
@@ -91,7 +93,9 @@ class Backups:
                     began_s = trio.current_time()
                     if not list(islice(rows, BACKUP_STEP_ROWS)):
                         break
-                    await trio.sleep(trio.current_time() - began_s)
+                    ended_s = trio.current_time()
+                    await trio.sleep(ended_s - began_s)
+                    self._paused_s += trio.current_time() - ended_s
                 held = committed_of(view)
         except FsError:
             self._disk.remove_directory(new)

@@ -63,7 +63,8 @@ async def _serve(place: Place, life: Lifecycle, transport: Transport) -> None:
             await nursery.start(serve_http, place.config.metadata.http, metrics, lambda: None, member.unready)
         await nursery.start(describe_when_asked, member.statistics)
         async with trio.open_nursery() as serving:
-            await serving.start(member.run, life.stopping)
+            with notify.patience():
+                await serving.start(member.run, life.stopping)
             life.ready(f"serving {place.own.address}")
             log.info("serving", member=place.own.name, address=place.own.address)
         nursery.cancel_scope.cancel()

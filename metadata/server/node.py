@@ -267,6 +267,9 @@ class Node:
             self._handle(self.core.ready())
             if self._stuck is not None:
                 return
+            if self.stable.laden:  # a long replay must leave time for ticks, and keep what it has done
+                self._woken = True
+                break
         else:
             self._woken = True
         self.stable.maintain(now_s)

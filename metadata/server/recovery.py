@@ -23,6 +23,7 @@ from metadata.store.rescue import rescue
 from node.host.cluster import ClusterConfig
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
+from node.wire.limits import RAFT_APPLY_BYTES_MAX
 
 log = get_logger(__name__)
 
@@ -177,11 +178,13 @@ def _memberships(store: LogStore) -> Iterator[ConfState]:
     """Yield each membership that may be in force, by the log alone: the last that is committed, and those behind it."""
     hard, first = store.initial_state()
     conf = membership.restore(first)
-    for index in range(store.snapshot().index + 1, store.last_index() + 1):
-        (entry,) = store.entries(index, index + 1, 0)
-        if entry.kind == EntryKind.CONF:
-            if index > hard.commit:
-                yield conf.state()
-            with suppress(membership.ConfChangeInvalid):
-                conf = membership.change(conf, membership.decode_change(entry.data))
+    index = store.snapshot().index
+    while index < store.last_index():
+        for entry in store.entries(index + 1, store.last_index() + 1, RAFT_APPLY_BYTES_MAX):
+            index = entry.index
+            if entry.kind == EntryKind.CONF:
+                if index > hard.commit:
+                    yield conf.state()
+                with suppress(membership.ConfChangeInvalid):
+                    conf = membership.change(conf, membership.decode_change(entry.data))
     yield conf.state()

@@ -115,15 +115,16 @@ class Stable:
         self.applied, self._term = index, term
         self._uncommitted += count
 
+    @property
+    def laden(self) -> bool:
+        """Whether so much was applied that it is to be committed before more is."""
+        return self._uncommitted >= self._commit_entries or self.engine.dirty >= STATE_COMMIT_CHANGES
+
     def maintain(self, now_s: float) -> None:
         """Commit the state and compact the log when it is time."""
         if not self._uncommitted:
             self._commit_due_s = now_s + self._commit_s
-        elif (
-            now_s >= self._commit_due_s
-            or self._uncommitted >= self._commit_entries
-            or self.engine.dirty >= STATE_COMMIT_CHANGES
-        ):
+        elif now_s >= self._commit_due_s or self.laden:
             self.commit()
             self._commit_due_s = now_s + self._commit_s
             self._compact()

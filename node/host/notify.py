@@ -5,6 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import threading
+import time
+from collections.abc import Iterator
+
+from node.wire.limits import STARTING_SILENT_MAX, STARTING_TELL_S
 
 
 def ready(status_text: str = "") -> None:
@@ -27,9 +32,26 @@ def watchdog() -> None:
     _send("WATCHDOG=1")
 
 
-def extend_timeout(seconds: float) -> None:
-    """Starting or stopping takes longer: the manager's time-out is at least ``seconds`` from now."""
-    _send(f"EXTEND_TIMEOUT_USEC={round(seconds * 1e6)}")
+@contextlib.contextmanager
+def patience(every_s: float = STARTING_TELL_S) -> Iterator[None]:
+    """Have the manager wait for this block as long as its thread gets on: not where it hangs on a disk."""
+    worked = time.pthread_getcpuclockid(threading.get_ident())
+    ended = threading.Event()
+
+    def ask() -> None:
+        before_ns = 0
+        while not ended.wait(every_s):
+            if (now_ns := time.clock_gettime_ns(worked)) > before_ns:
+                before_ns = now_ns
+                _send(f"EXTEND_TIMEOUT_USEC={round(STARTING_SILENT_MAX * every_s * 1e6)}")
+
+    asking = threading.Thread(target=ask, name="patience", daemon=True)
+    asking.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        asking.join()
 
 
 def watchdog_interval_s() -> float | None:

@@ -53,7 +53,6 @@ from storage.store import BlockStore, StoreOptions
 
 PROGRAM = "fusefs-chunk"
 SWITCH_INTERVAL_S = 1e-4  # the disk thread must get the interpreter back at once when a sync returns
-_RECOVERY_PING_S = 10.0
 _log = logging.getLogger(__name__)
 
 
@@ -174,20 +173,11 @@ async def serve(place: Place, life: Lifecycle) -> None:
 
 
 async def _recover(place: Place) -> BlockStore:
-    """Open the store in a thread, and have the service manager wait as long as it takes."""
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(_ask_for_patience)
-        store = await trio.to_thread.run_sync(open_store, place, abandon_on_cancel=True)
-        nursery.cancel_scope.cancel()
+    """Open the store in a thread, and have the service manager wait for it."""
+    store = await trio.to_thread.run_sync(notify.patience()(open_store), place, abandon_on_cancel=True)
     found, used = store.recovery, format_size(store.used_bytes)
     _log.info("%d blocks, %s; %d records were scanned", store.block_count, used, found.records)
     return store
-
-
-async def _ask_for_patience() -> None:
-    while True:
-        notify.extend_timeout(3 * _RECOVERY_PING_S)
-        await trio.sleep(_RECOVERY_PING_S)
 
 
 async def _serve_store(place: Place, life: Lifecycle, store: BlockStore, transport: Transport) -> None:

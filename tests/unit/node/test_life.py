@@ -7,10 +7,12 @@ import json
 import logging
 import os
 import resource
+import select
 import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,6 +24,7 @@ from node.host.exitcodes import UsageError
 from node.host.http import serve_http
 from node.host.logging import get_logger, setup_logging
 from node.host.metrics import Metrics
+from tests.harness import wait_for
 
 DAEMON = """
 import sys, trio
@@ -189,8 +192,18 @@ def test_the_service_manager_is_told(manager: socket.socket) -> None:
     assert manager.recv(500) == b"STOPPING=1"
     notify.watchdog()
     assert manager.recv(500) == b"WATCHDOG=1"
-    notify.extend_timeout(2.5)
-    assert manager.recv(500) == b"EXTEND_TIMEOUT_USEC=2500000"
+
+
+def test_a_start_is_waited_for_only_while_it_gets_on(manager: socket.socket) -> None:
+    with notify.patience(0.01):
+        manager.settimeout(0)
+        wait_for(lambda: select.select([manager], [], [], 0)[0], 10, "a request for more time")
+        time.sleep(0.5)
+        said = []
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                said.append(manager.recv(500))
+    assert set(said) == {b"EXTEND_TIMEOUT_USEC=60000"} and len(said) < 8
 
 
 def test_a_daemon_says_ready_and_stopping(manager: socket.socket) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from unittest import mock
 
@@ -22,7 +23,7 @@ NAME = b"1999 photograph"
 
 
 @pytest.fixture(autouse=True)
-def simulated_time(autojump_clock: object, monkeypatch: pytest.MonkeyPatch) -> None:
+def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("trio.to_thread.run_sync", without_a_thread)
 
 
@@ -47,7 +48,7 @@ async def has(session: Session, *names: bytes) -> bool:
     return all([isinstance(await session.look(name), api.AttrResult) for name in names])
 
 
-async def test_state_and_backup_are_damaged_one_after_the_other(tmp_path: Path) -> None:
+async def test_state_and_backup_are_damaged_one_after_the_other(tmp_path: Path, autojump_clock: object) -> None:
     async with world(tmp_path, 1, trailing=5) as made:
         session, names = await at_rest(made, 1), [NAME]
         for what in ("state", "backup", "state"):
@@ -62,7 +63,9 @@ async def test_state_and_backup_are_damaged_one_after_the_other(tmp_path: Path) 
             await made.until(lambda backup=backup: backups(made) not in ([], [backup]))
 
 
-async def test_damage_in_what_the_state_has_of_the_log_costs_nothing_behind_it(tmp_path: Path) -> None:
+async def test_damage_in_what_the_state_has_of_the_log_costs_nothing_behind_it(
+    tmp_path: Path, autojump_clock: object
+) -> None:
     async with world(tmp_path, 1) as made:
         session = await Session.open(made)
         for index in range(20):
@@ -76,7 +79,25 @@ async def test_damage_in_what_the_state_has_of_the_log_costs_nothing_behind_it(t
         await made.until(lambda: backups(made))
 
 
-async def test_damage_that_nobody_meets_does_not_get_into_the_next_backup(tmp_path: Path) -> None:
+async def test_a_long_log_is_replayed_in_short_turns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """In one, the watchdog would end it before anything is committed, at every start."""
+    monkeypatch.setattr("metadata.server.stable.STATE_COMMIT_CHANGES", 1000)
+    async with world(tmp_path, 1) as made:
+        session = await Session.open(made)
+        for first in range(0, 5000, 100):
+            await session.do(*(make(b"%0250d" % index) for index in range(first, first + 100)))
+        await made.running[1].crash()
+        shutil.rmtree(state_of(made).parent)
+        await made.start(1)
+        assert await has(session, b"%0250d" % 4999)
+        assert made[1].statistics()["state_commits"] >= 5
+
+
+async def test_damage_that_nobody_meets_does_not_get_into_the_next_backup(
+    tmp_path: Path, autojump_clock: object
+) -> None:
     async with world(tmp_path, 1, trailing=5) as made:
         session = await at_rest(made, 1)
         rot(state_of(made), NAME)
@@ -88,7 +109,9 @@ async def test_damage_that_nobody_meets_does_not_get_into_the_next_backup(tmp_pa
 
 
 @pytest.mark.parametrize("members", [1, 3])
-async def test_a_leader_that_meets_damage_ends_without_an_answer(tmp_path: Path, members: int) -> None:
+async def test_a_leader_that_meets_damage_ends_without_an_answer(
+    tmp_path: Path, members: int, autojump_clock: object
+) -> None:
     async with world(tmp_path, members, trailing=5) as made:
         session = await at_rest(made, *made.running)
         leader = await made.leader()
@@ -104,7 +127,7 @@ async def test_a_leader_that_meets_damage_ends_without_an_answer(tmp_path: Path,
         await agreed(made)
 
 
-async def test_without_a_backup_all_is_served_that_is_whole(tmp_path: Path) -> None:
+async def test_without_a_backup_all_is_served_that_is_whole(tmp_path: Path, autojump_clock: object) -> None:
     async with world(tmp_path, 1, trailing=5) as made:
         session = await at_rest(made, 1)
         await made.running[1].stop()
@@ -117,7 +140,7 @@ async def test_without_a_backup_all_is_served_that_is_whole(tmp_path: Path) -> N
         assert failed.value.code is Code.IO and await has(session, b"39") and backups(made)
 
 
-async def test_the_log_does_not_grow_for_a_backup_that_finds_no_room(tmp_path: Path) -> None:
+async def test_the_log_does_not_grow_for_a_backup_that_finds_no_room(tmp_path: Path, autojump_clock: object) -> None:
     async with world(tmp_path, 1, trailing=5) as made:
         await compacted(made, 1)
         with mock.patch("node.host.lmdbrows.copy", side_effect=lmdb.DiskError("full")):
@@ -126,7 +149,7 @@ async def test_the_log_does_not_grow_for_a_backup_that_finds_no_room(tmp_path: P
         assert not list(tmp_path.glob("metadata-1/backup-*"))
 
 
-async def test_there_is_a_backup_while_there_is_no_other_voter(tmp_path: Path) -> None:
+async def test_there_is_a_backup_while_there_is_no_other_voter(tmp_path: Path, autojump_clock: object) -> None:
     async with world(tmp_path, 1, trailing=5) as made:
         await compacted(made, 1)
         await made.add(2)
@@ -139,7 +162,7 @@ async def test_there_is_a_backup_while_there_is_no_other_voter(tmp_path: Path) -
         await made.until(lambda: backups(made))
 
 
-async def test_a_state_without_checksums_gets_them(tmp_path: Path) -> None:
+async def test_a_state_without_checksums_gets_them(tmp_path: Path, autojump_clock: object) -> None:
     data = str(tmp_path / "metadata-1")
     async with world(tmp_path, 1, trailing=5, start=False) as made:
         with mock.patch.object(layout, "FORMAT_VERSION", 1):
