@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import mmap
 import os
 import random
 import re
@@ -297,10 +296,11 @@ def _command_line(pid: int) -> str:
 
 def rot(path: Path, part: bytes) -> None:
     """Flip a bit wherever these bytes are in a file, in place."""
-    with open(path, "r+b") as file, mmap.mmap(file.fileno(), 0) as content:
+    with open(path, "r+b") as file:
+        content = file.read()
         assert (at := content.find(part)) >= 0
         while at >= 0:
-            content[at] ^= 0x40
+            os.pwrite(file.fileno(), bytes([content[at] ^ 0x40]), at)
             at = content.find(part, at + 1)
 
 
