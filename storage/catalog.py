@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import heapq
 import shutil
+import struct
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -37,7 +38,8 @@ _WITHOUT_CHECKSUMS = 3
 EVERYTHING = range(BUCKETS)
 _STEP_ENTRIES = 2048  # more of them at once leave more pages free in the file
 
-_DAMAGE = (*lmdbrows.DAMAGE, lmdb.PanicError)
+# LMDB's own record of a named database has no checksum: it is not found, or leads to the rows of another one
+_DAMAGE = (*lmdbrows.DAMAGE, lmdb.PanicError, lmdb.NotFoundError, lmdb.BadDbiError, lmdb.BadTxnError, struct.error)
 
 
 def _counts(value: Optional[bytes]) -> bool:
@@ -218,12 +220,15 @@ class LmdbCatalog:
             str(self._directory), map_size=self._map_bytes, max_dbs=3, max_spare_txns=4, mode=0o600, meminit=False,
         )
         try:
-            self._blocks = self._environment.open_db(b"blocks")
-            self._about = self._environment.open_db(b"about")
-            self._groups = self._environment.open_db(b"groups")
+            new = not self._environment.stat()["entries"]
+            self._blocks = self._environment.open_db(b"blocks", create=new)
+            self._about = self._environment.open_db(b"about", create=new)
+            self._groups = self._environment.open_db(b"groups", create=new)
             self._upgrade()
             with self._environment.begin() as transaction:
                 summary = lmdbrows.get(transaction.cursor(self._about), b"summary")
+                if summary is None and transaction.stat(self._blocks)["entries"]:
+                    raise lmdb.CorruptedError("entries without a summary")
                 lmdbrows.check_small(transaction.cursor(self._blocks), transaction.stat(self._blocks)["entries"])
                 groups = lmdbrows.every(transaction.cursor(self._groups), transaction.stat(self._groups)["entries"])
                 self._tally = Tally((bucket_of(key), value) for key, value in groups)

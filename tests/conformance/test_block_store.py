@@ -20,6 +20,7 @@ from node.wire.errors import Code, FatalDiskError
 from storage.catalog import Catalog, Entry, LmdbCatalog, MemoryCatalog, State, Summary
 from storage.order import BUCKETS, bucket_of, buckets_of, group_of, key_of
 from storage.store import BlockStore, StoreOptions
+from tests.harness import rot
 from storage.tally import Tally
 from tests.unit.storage.faultdisk import FaultDisk, PowerLoss
 from tests.unit.storage.stores import CLUSTER, clock, commit, delete, outcome, plain, put, randomness, read, store_all
@@ -285,6 +286,22 @@ def test_an_lmdb_catalog_found_damaged_is_not_used_again(tmp_path: Path, find: C
         find(catalog)
     catalog.close()
     assert not (path / "data.mdb").exists()
+
+
+@pytest.mark.parametrize("database", [b"about", b"blocks", b"groups"])
+@pytest.mark.parametrize("met", [False, True])
+def test_a_database_whose_name_is_damaged_is_not_taken_for_empty(tmp_path: Path, database: bytes, met: bool) -> None:
+    catalog = LmdbCatalog(tmp_path, map_bytes=1 << 24)
+    flush(catalog)
+    rot(tmp_path / "data.mdb", database + bytes(4))
+    if met:
+        catalog.set(name(2), entry(2))
+        with pytest.raises(FatalDiskError):
+            flush(catalog)
+    catalog.close()
+    catalog = LmdbCatalog(tmp_path, map_bytes=1 << 24)
+    assert (catalog.summary(), list(catalog.scan())) == (Summary(), [])
+    catalog.close()
 
 
 def test_a_catalog_without_checksums_gets_them(tmp_path: Path) -> None:
