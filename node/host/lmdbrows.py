@@ -149,6 +149,7 @@ def deaths_noted(directory: Path, give_up: Callable[[str], None]) -> Iterator[No
         give_up(f"reading it has killed the last process ({killed[1]})")
     with ExitStack() as noting:
         with suppress(OSError):
+            note.touch(0o600)
             faulthandler.enable(noting.enter_context(open(note, "wb")), all_threads=False)
             noting.callback(faulthandler.disable)
         yield
