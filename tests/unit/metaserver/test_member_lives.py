@@ -216,6 +216,7 @@ class Life:
                         return None
             await self.mend()
             await self.revive()
+            await trio.sleep(0.1)  # room is noticed at a tick
         raise AssertionError(f"no answer to {change.__name__} {number}")
 
     async def transfer(self) -> None:

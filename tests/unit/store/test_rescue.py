@@ -6,6 +6,8 @@ from contextlib import suppress
 from random import Random
 from unittest import mock
 
+import pytest
+
 from metadata.raft.messages import SnapshotMeta
 from metadata.store.rescue import rescue
 from metadata.store.scan import segment_numbers, segment_path
@@ -30,6 +32,10 @@ def rescue_beside(disk: FaultDisk, path: str, bad: int, state: SnapshotMeta) -> 
         return rescue(disk, "/log", CLUSTER, state)
 
 
+def segments(disk: FaultDisk) -> dict[int, bytes]:
+    return {number: bytes(disk.read(segment_path("/log", number))) for number in segment_numbers(disk, "/log")}
+
+
 def live(number: int) -> bool:
     disk, states, hard = written(number)
     random, entries = Random(-number), states[-1]
@@ -39,19 +45,21 @@ def live(number: int) -> bool:
     path = segment_path("/log", random.choice(numbers))
     if random.random() < 0.3:
         disk.cut_at = disk.operations + random.randrange(1, 12)
-    rescued = None
+    rescued, before = None, segments(disk)
     with suppress(PowerCut):
         rescued = rescue_beside(disk, path, random.randrange(len(disk.read(path))), state)
+        assert rescued or segments(disk) == before, number
     disk.crash(random)
     log = reopen(disk)
     assert rescued in (None, log.first_index() == state.index + 1), number
-    assert rescued in (None, not set(numbers) & set(segment_numbers(disk, "/log"))), number
+    assert not (rescued and before.keys() & segments(disk)), number
     assert log.entries(state.index + 1, log.last_index() + 1, 1 << 40) == entries[state.index :], number
     found = log.initial_state()[0]
     assert (found.term, found.vote, log.damaged) == (hard.term, hard.vote, False), number
     return bool(rescued)
 
 
+@pytest.mark.timeout(3600 if LONG else 300)
 def test_nothing_is_lost_by_a_rescue_wherever_the_bad_sector_is_and_the_power_fails() -> None:
     first = seed("rescues")
     assert LIVES / 10 < sum(map(live, range(first, first + LIVES))) < LIVES * 3 / 4
