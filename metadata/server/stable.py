@@ -101,7 +101,14 @@ class Stable:
     # --- the state -------------------------------------------------------------------------------------------
 
     def set_conf(self, conf: ConfState, change: ConfChange) -> None:
-        """The applied entry changed the membership, and with it the directory of members."""
+        """The applied entry changed the membership, and with it the directory of members.
+
+        That it is committed is made durable, where there is room: a start would ask voters that may be gone."""
+        try:
+            self.store.sync()
+        except FsError as error:
+            if error.code != Code.NO_SPACE:
+                raise
         directory = following(self.directory, change, self.conf, conf)
         if directory != self.directory:
             self.engine.put(DIRECTORY_KEY, encode_directory(directory))

@@ -1,4 +1,4 @@
-"""The only voter outlives damage in its state, in its backup, or in its log."""
+"""The only voter outlives damage in its state, in its backup, or in its log; and a crash as it becomes that."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import trio
 from metadata import api
 from metadata.store import layout
 from metadata.store.disk import RealDisk
+from metadata.store.log import LogStore
 from node.host.seal import unseal
 from node.wire.errors import Code, FsError
 from tests.harness import rot
@@ -179,3 +180,15 @@ async def test_a_state_without_checksums_gets_them(tmp_path: Path, autojump_cloc
         await made.start(1)
         assert await has(session, NAME, b"39") and not (tmp_path / "metadata-1" / "damaged").exists()
         assert layout.read_identity(RealDisk(), data).format == layout.FORMAT_VERSION
+
+
+async def test_the_voter_that_is_left_does_not_wait_for_a_removed_one(tmp_path: Path, autojump_clock: object) -> None:
+    async with world(tmp_path, 2) as made:
+        await (await Session.open(made)).do(make(NAME))
+        leader = await made.leader()
+        await made.ask(api.ChangeMembers("remove", f"metadata-{3 - leader}"))
+        with mock.patch.object(LogStore, "close", LogStore._close_files):  # as at kill -9: nothing more is written
+            for number in (leader, 3 - leader):
+                await made.running[number].crash()
+        await made.start(leader)
+        assert await has(await Session.open(made), NAME)
