@@ -104,11 +104,8 @@ class Stable:
         """The applied entry changed the membership, and with it the directory of members.
 
         That it is committed is made durable, where there is room: a start would ask voters that may be gone."""
-        try:
+        with _unless_full():
             self.store.sync()
-        except FsError as error:
-            if error.code != Code.NO_SPACE:
-                raise
         directory = following(self.directory, change, self.conf, conf)
         if directory != self.directory:
             self.engine.put(DIRECTORY_KEY, encode_directory(directory))
@@ -181,12 +178,9 @@ class Stable:
             log.info("the log has its reserve of space back")
 
     def _drop(self, trailing: int) -> None:
-        try:
+        with _unless_full():
             self.store.compact(self._committed, trailing)
             self._trail.dropped(self._committed.index - trailing)
-        except FsError as error:
-            if error.code != Code.NO_SPACE:
-                raise
 
     @contextmanager
     def view(self) -> Iterator[tuple[SnapshotMeta, SnapshotView]]:
@@ -210,6 +204,16 @@ class Stable:
             **{f"log_{name}": value for name, value in self.store.statistics().items()},
             **{f"state_{name}": value for name, value in self.engine.statistics().items()},
         }
+
+
+@contextmanager
+def _unless_full() -> Iterator[None]:
+    """For what may be left undone where the disk has no room."""
+    try:
+        yield
+    except FsError as error:
+        if error.code != Code.NO_SPACE:
+            raise
 
 
 def _directory_of(state: Tables) -> Directory:

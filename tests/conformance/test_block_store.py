@@ -20,8 +20,8 @@ from node.wire.errors import Code, FatalDiskError
 from storage.catalog import Catalog, Entry, LmdbCatalog, MemoryCatalog, State, Summary
 from storage.order import BUCKETS, bucket_of, buckets_of, group_of, key_of
 from storage.store import BlockStore, StoreOptions
-from tests.harness import rot
 from storage.tally import Tally
+from tests.harness import rot
 from tests.unit.storage.faultdisk import FaultDisk, PowerLoss
 from tests.unit.storage.stores import CLUSTER, clock, commit, delete, outcome, plain, put, randomness, read, store_all
 from tests.unit.storage.stores import touch
