@@ -247,8 +247,8 @@ class MetadataMember:
             await self.peers.admitted()
         started()
         self._formable.set()
-        if not self.peers.has_met_all:
-            log.info("waiting for the other members before the first log is begun", members=members)
+        if self.peers.awaited:
+            log.info("waiting for the other members before the first log is begun", members=self.peers.awaited)
         await self.peers.admitted()
         layout.create(
             self._disk,
@@ -361,6 +361,7 @@ class MetadataMember:
             node,
             stable.store.first_conf,
             later=lambda member: came_later(member, stable.directory, stable.conf),
+            standing=lambda: wire.Standing(stable.applied, stable.conf) if stable.conf.voters else None,
             source=stable.view,
             receiver=receiver,
             lost=stable.store.damaged,

@@ -18,6 +18,7 @@ import trio
 
 from metadata.raft.messages import ConfState, Kind, Message, SnapshotMeta
 from metadata.server.pins import Pins
+from metadata.server.roster import members_of
 from metadata.server.snapshots import Receiver, stream_snapshot
 from metadata.server.wire import (
     CATALOGUE,
@@ -26,6 +27,7 @@ from metadata.server.wire import (
     GreetReply,
     OfferSnapshot,
     SnapshotPiece,
+    Standing,
     StateDigest,
     decode_messages,
     encode_messages,
@@ -110,6 +112,8 @@ class Peers:
         self._source: Optional[SnapshotSource] = None
         self._receiver: Optional[Receiver] = None
         self._later: Callable[[int], bool] = lambda member: False
+        self._standing: Callable[[], Optional[Standing]] = lambda: None
+        self._told: Optional[Standing] = None  # the newest that a peer has answered with
         self._lost = False
         self._tasks = Tasks()
         self._met: set[int] = set()  # peers that greeted back, in this run
@@ -126,13 +130,13 @@ class Peers:
         server.register(methods[StateDigest], self._on_digest)
 
     def attach(
-        self, node: Steps, first: ConfState, *, later: Callable[[int], bool], source: SnapshotSource,
-        receiver: Receiver, lost: bool,
+        self, node: Steps, first: ConfState, *, later: Callable[[int], bool],
+        standing: Callable[[], Optional[Standing]], source: SnapshotSource, receiver: Receiver, lost: bool,
     ) -> None:
         """From now on this member has a log, which began with ``first``, and takes part. ``later``: whether a member is
         no founder. ``lost``: this one lost entries."""
         self._node, self.first, self._source, self._receiver = node, first, source, receiver
-        self._later, self._lost = later, lost
+        self._later, self._standing, self._lost = later, standing, lost
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the connections and introduce this member until cancelled. Raises where a peer says it was wiped."""
@@ -180,20 +184,23 @@ class Peers:
         """Return when enough peers have answered this member's greeting for it to begin its log.
 
         One without a log does not begin one before: a peer might know its id by another incarnation, that is, as a
-        member that has lost its data. A founder has to hear that from everybody. Of a later one most know: they have
-        its incarnation from the log since it became a voter. And it has to begin with the membership that the others
+        member that has lost its data. A founder has to hear that from everybody. Of a later one most voters know: they
+        have its incarnation from the log since it became one. And it has to begin with the membership that the others
         began with (``first``), which is its own configuration if none has a log; a later one with none at all.
         """
-        while not (self.has_met_most if self.joins else self.has_met_all):
+        while self.awaited:
             await self._meeting.wait()
 
     @property
-    def has_met_most(self) -> bool:
-        return len(self._met & self.peers.keys()) * 2 > len(self.peers)
-
-    @property
-    def has_met_all(self) -> bool:
-        return self._met >= self.peers.keys()
+    def awaited(self) -> list[int]:
+        """Who has not answered yet and counts for ``admitted``; nobody once enough have. That goes by what the others
+        tell: the configuration may name members that are removed by now, or learners that were never started."""
+        asked = set(self.peers)
+        if self._told is not None:
+            conf = self._told.conf
+            asked = {*conf.voters, *conf.outgoing} - {self.member} if self.joins else asked & members_of(conf)
+        missing = asked - self._met
+        return [] if self.joins and len(missing) * 2 < len(asked) else sorted(missing)
 
     # --- greeting --------------------------------------------------------------------------------------------
 
@@ -202,7 +209,8 @@ class Peers:
         while True:
             try:
                 await peer.control.wait_connected()
-                if await self._greet(peer):
+                # Who waits to be admitted asks on: those whom it waits for may be removed meanwhile.
+                if await self._greet(peer) and self._node is not None:
                     await peer.again.wait()
                     peer.again = trio.Event()
                     continue
@@ -228,11 +236,13 @@ class Peers:
         if reply.first is not None and (self.first is None or not self.first.voters):
             self.first = reply.first
         self.joins |= reply.later
+        if reply.standing is not None and (self._told is None or reply.standing.applied > self._told.applied):
+            self._told = reply.standing
+        if known != reply.incarnation and (self._node is not None or peer.member.id not in self._met):
+            log.error("a member came back without its data: remove it and add it under a new id", peer=peer.member.name)
         self._met.add(peer.member.id)
         self._meeting.set()
         self._meeting = trio.Event()
-        if known != reply.incarnation:
-            log.error("a member came back without its data: remove it and add it under a new id", peer=peer.member.name)
         return True
 
     def _on_greet(self, call: Call) -> None:
@@ -247,7 +257,7 @@ class Peers:
         if greet.lost and known == greet.incarnation and self._node is not None:
             self._node.entries_lost(greet.sender)
         first = self.first if self._node is not None else None
-        call.reply(GreetReply(self.member, self.incarnation, known, first, self._later(greet.sender)))
+        call.reply(GreetReply(self.member, self.incarnation, known, first, self._later(greet.sender), self._standing()))
 
     def _introduce(self, greet: Greet) -> None:
         """Somebody whose addition has not reached this member: it may lead by now, and be the one to bring the news."""

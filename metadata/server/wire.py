@@ -41,17 +41,25 @@ class Greet(msgspec.Struct, frozen=True, array_like=True):
     public_key: str = ""
 
 
+class Standing(msgspec.Struct, frozen=True, array_like=True):
+    """The membership as of the entry that a member has applied last."""
+
+    applied: int
+    conf: ConfState
+
+
 class GreetReply(msgspec.Struct, frozen=True, array_like=True):
     """``known`` is the incarnation that the answering member remembers of the sender: where it differs, the sender
     was wiped and may not take part under this id. ``first`` is the membership that the group began with, None where
     the answering member has no log yet, empty where its log does not tell: a log begins with the same one everywhere,
-    or with none. ``later``: the sender is known to be no founder."""
+    or with none. ``later``: the sender is known to be no founder. ``standing``: None where no membership is known."""
 
     member: int
     incarnation: bytes
     known: bytes
     first: Optional[ConfState] = None
     later: bool = False
+    standing: Optional[Standing] = None
 
 
 class OfferSnapshot(msgspec.Struct, frozen=True, array_like=True):

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
+import msgspec
+import pytest
 import trio
 
 from metadata.server.peers import Peers
@@ -13,6 +16,7 @@ from node.rpc.client import Connection
 from node.rpc.memory import MemoryTransport
 from node.rpc.security import Security
 from node.rpc.server import Server
+from tests.unit.metaserver import world as whole
 
 CLUSTER = b"c" * 16
 
@@ -103,3 +107,33 @@ async def test_a_newcomer_begins_when_it_has_met_most_and_a_founder_when_it_has_
             await founder.admitted()
         assert waiting.cancelled_caught, "member 3 may know that this one was wiped"
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("removed", [False, True])
+async def test_a_newcomer_does_not_wait_for_a_learner_that_was_never_started(
+    tmp_path: Path, autojump_clock: Any, removed: bool
+) -> None:
+    async with whole.world(tmp_path) as made:
+        await made.add(2)
+        await made.add(3)
+        await made.start(3)
+        if removed:
+            await made.remove(2)
+        await made.until(lambda: made[3].node is not None)
+
+
+async def test_a_newcomer_waits_for_most_voters_as_they_are_by_now(tmp_path: Path, autojump_clock: Any) -> None:
+    async with whole.world(tmp_path, 2) as made:
+        await made.add(3)
+        await made.start(3)
+        await made.add(4)
+        right = made.config
+        first, second, *others = right.members
+        astray = msgspec.structs.replace(second, peer_address="ipc://nowhere")
+        made.config = msgspec.structs.replace(right, members=(first, astray, *others))
+        await made.start(4)
+        made.config = right
+        await trio.sleep(10)
+        assert made[4].node is None, "member 2 may know that this one was wiped, and a learner does not stand in for it"
+        await made.remove(2)
+        await made.until(lambda: made[4].node is not None)
