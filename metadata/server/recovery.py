@@ -52,9 +52,10 @@ class Recovery:
             )  # fmt: skip
             if self._directory.outdated:
                 self._directory.upgraded(self._disk)
+            backups = Backups(self._disk, self._directory, stable, engine)
             failed.pop_all()
         log.info("recovered", applied=stable.applied, last=store.last_index(), voters=stable.conf.voters)
-        return stable, Backups(self._disk, self._directory, stable, engine)
+        return stable, backups
 
     # --- the log ---------------------------------------------------------------------------------------------
 
@@ -121,8 +122,12 @@ class Recovery:
             if not store.whole and any(conf.has_only(self._own) for conf in _memberships(store)):
                 return self._from_backup(store) or self._only_state()
             return self._state_anew(store)
-        if not store.damaged:
-            self._disk.remove_directory(self._directory.damaged_state_path)
+        try:
+            if not store.damaged:
+                self._disk.remove_directory(self._directory.damaged_state_path)
+        except BaseException:
+            engine.close()
+            raise
         return engine
 
     def _from_backup(self, store: LogStore) -> LmdbEngine | None:

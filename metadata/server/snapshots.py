@@ -185,10 +185,9 @@ class Receiver:
 
     def discard(self) -> None:
         """It is installed, or of no use: forget it."""
-        if self._spool is not None:
-            self._spool.discard()
-            self._spool = None
-        self._loaded = None
+        spool, self._spool, self._loaded = self._spool, None, None  # first: if this fails, its file is closed already
+        if spool is not None:
+            spool.discard()
 
     def close(self) -> None:
         """Close the file; what it holds can be continued."""

@@ -167,14 +167,12 @@ class LmdbEngine:
         if self._number:
             _check(Path(path, _name(self._number)), doubtful=doubtful)
         self._remove_others()
-        if self._number == 0:
-            self._environment = self._open(1, map_bytes)
-            write_file(disk, f"{path}/{_CURRENT}", b"1\n")
-            self._number = 1
-        else:
-            self._environment = self._open(self._number, map_bytes)
+        self._environment = self._open(self._number or 1, map_bytes)
         self._map_bytes = self._environment.map_bytes()
         try:
+            if self._number == 0:
+                write_file(disk, f"{path}/{_CURRENT}", b"1\n")
+                self._number = 1
             self._take_up(upgrade)
         except BaseException:
             self._environment.lmdb.close()
