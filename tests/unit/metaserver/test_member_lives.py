@@ -1,16 +1,19 @@
 """Seeded lives of whole members, with their directories, LMDB and greetings: what the simulator leaves out.
 
-Members are added, promoted and removed, stopped, killed and cut off; their disks run full, fail a sync, or read nothing
-for a moment; and all but one may find their logs or their states damaged. Each life has only some of these, so
-that what is rare in the mix of all is common in one (Groce et al., "Swarm Testing", 2012).
+Members are added, promoted and removed, stopped and cut off; they are killed or lose power, also between any two
+changes of their files; their disks run full, fail a sync, or read nothing for a moment; and all but one may find their
+logs or their states damaged. Each life has only some of these, so that what is rare in the mix of all is common in one
+(Groce et al., "Swarm Testing", 2012).
 """
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 from unittest import mock
@@ -22,69 +25,26 @@ from metadata import api
 from metadata.server.member import PEERS
 from metadata.server.node import Node
 from metadata.server.roster import members_of
-from metadata.store.disk import File, RealDisk
+from metadata.store.disk import RealDisk
+from metadata.store.log import LogStore
 from metadata.store.scan import segment_numbers, segment_path
 from node.host.cluster import Member
 from node.wire.errors import Code, FatalDiskError, FsError
-from node.wire.types import Buffer
 from tests.harness import LONG, seed
 from tests.seeded import run_seeded
+from tests.unit.metaserver.moody import INJECTED, MoodyDisk
 from tests.unit.metaserver.world import Running, Session, World, make, without_a_thread, world
 
 LIVES = 1000 if LONG else 12
 STEPS = 30
 MEMBERS_MAX = 5
 SETTLE_S = 90.0
-INJECTED = "injected"
-
-
-class MoodyDisk(RealDisk):
-    """Real files that are never synced, because no power fails here; what the fields say fails."""
-
-    def __init__(self) -> None:
-        self.full = self.blind = self.broken = False
-
-    def open(self, path: str, *, create: bool = False) -> File:
-        return MoodyFile(self, super().open(path, create=create))
-
-    def sync_directory(self, path: str) -> None:
-        self.sync()
-
-    def free_bytes(self, path: str) -> int:
-        return 0 if self.full else 1 << 40
-
-    def sync(self) -> None:
-        if self.broken:
-            raise FatalDiskError(INJECTED)
-
-    def refuse(self, when: bool, code: Code) -> None:
-        if when:
-            raise FsError(code, INJECTED)
-
-
-class MoodyFile:
-    def __init__(self, disk: MoodyDisk, file: File) -> None:
-        self._disk, self._file = disk, file
-        self.truncate, self.size, self.close = file.truncate, file.size, file.close
-
-    def pread(self, length: int, offset: int) -> bytes:
-        self._disk.refuse(self._disk.blind, Code.IO)
-        return self._file.pread(length, offset)
-
-    def pwrite(self, data: Buffer, offset: int) -> None:
-        self._disk.refuse(self._disk.full and offset + len(data) > self.size(), Code.NO_SPACE)
-        self._file.pwrite(data, offset)
-
-    def allocate(self, size: int) -> None:
-        self._disk.refuse(self._disk.full and size > self.size(), Code.NO_SPACE)
-        self._file.truncate(max(size, self.size()))
-
-    def datasync(self) -> None:
-        self._disk.sync()
+SEGMENT_BYTES = (2048, 65_536)
 
 
 class Life:
-    """``made``: the names that were acknowledged."""
+    """``made``: the names that were acknowledged. ``vouching``: who gets to close its log however it ends, because that
+    is to rot: nobody can tell a rotten last record from a torn one (Alagappan et al., FAST 2018)."""
 
     def __init__(self, number: int, made: World) -> None:
         self.rng = Random(number)
@@ -95,12 +55,13 @@ class Life:
         self.made: list[bytes] = []
         self.names = 0
         self.flipped: set[Path] = set()
+        self.vouching: set[int] = set()
 
     async def live(self) -> None:
         kinds: list[Callable[[], Awaitable[None]]] = [
             self.wait, self.end_one, self.end_one, self.end_all, self.revive, self.revive, self.cut, self.fill,
             self.blind, self.break_disk, self.mend, self.transfer, self.add, self.promote, self.remove, self.replace,
-            self.rot, self.rot, self.rot_alone, self.rot_alone,
+            self.rot, self.rot, self.rot_alone, self.rot_alone, self.doom, self.doom_all, self.stumble,
         ]  # fmt: skip
         kinds = [self.write, self.revive, *self.rng.sample(kinds, self.rng.randrange(2, len(kinds)))]
         await self.revive()
@@ -125,6 +86,10 @@ class Life:
         self.say(f"  {member.id}")
         return member
 
+    def is_down(self, member: Member) -> bool:
+        running = self.world.running.get(member.id)
+        return running is None or running.ended.is_set()
+
     def node(self, number: int) -> Node | None:
         running = self.world.running.get(number)
         return None if running is None or running.ended.is_set() else running.member.node
@@ -135,6 +100,7 @@ class Life:
             whole = made.make(member.id)
         except (FsError, FatalDiskError) as error:
             assert INJECTED in str(error)
+            self.bury(member)
             return
         running = made.running[member.id] = Running(whole)
         started = trio.Event()
@@ -150,11 +116,49 @@ class Life:
             self.say(f"  {number} ends: {errors!r}")
             if errors.subgroup(lambda error: isinstance(error, FsError) and INJECTED not in error.detail):
                 raise
+        self.bury(running.member.place.own)
+
+    def bury(self, member: Member) -> None:
+        """Leave of a member that was killed what its disk may have."""
+        disk, data = self.disks[member.id], self.world.path / member.name
+        if disk.changes_left <= 0:
+            disk.changes_left = math.inf
+            _remove_seal(data)
+            power = self.rng.random() < 0.5
+            self.say(f"  {member.id} {'loses power' if power else 'is killed'}")
+            if power:
+                disk.lose_power(data, self.rng)
 
     async def end(self, number: int) -> None:
         running = self.world.running.get(number)
-        if running is not None:
-            await (running.stop() if self.rng.random() < 0.5 else running.crash())
+        if running is None or running.ended.is_set():
+            return
+        if self.rng.random() < 0.5:
+            await running.stop()
+        elif number in self.vouching:
+            await running.crash()
+            _remove_seal(self.world.path / running.member.place.own.name)
+        else:
+            self.disks[number].changes_left = 0
+            await running.crash()
+
+    async def doom(self) -> None:
+        self.disks[self.any_member().id].changes_left = self.rng.randrange(self.rng.choice((4, 16, 64)))
+
+    async def doom_all(self) -> None:
+        """Several end in the middle of the same work."""
+        for member in self.world.config.members:
+            self.disks[member.id].changes_left = self.rng.randrange(12)
+        await self.rng.choice((self.write, self.write, self.add, self.promote, self.remove, self.transfer))()
+
+    async def stumble(self) -> None:
+        """Those that do not run are killed again and again while they start, or soon after."""
+        for member in self.world.config.members:
+            for _ in range(3):
+                if self.is_down(member):
+                    self.disks[member.id].changes_left = self.rng.randrange(40)
+                    await self.start(member)
+                    await self.wait()
 
     async def end_one(self) -> None:
         await self.end(self.any_member().id)
@@ -165,8 +169,7 @@ class Life:
 
     async def revive(self) -> None:
         for member in self.world.config.members:
-            running = self.world.running.get(member.id)
-            if running is None or running.ended.is_set():
+            if self.is_down(member):
                 await self.start(member)
 
     # --- work and weather -------------------------------------------------------------------------------------
@@ -200,7 +203,7 @@ class Life:
         for member in self.world.config.members:
             self.world.transport.heal(member.peer_address)
         for disk in self.disks.values():
-            disk.full = disk.blind = disk.broken = False
+            disk.mend()
 
     # --- the operator -----------------------------------------------------------------------------------------
 
@@ -255,14 +258,19 @@ class Life:
         spared = self.rng.choice(node.stable.conf.voters)
         others = [member for member in members if member.id != spared]
         victims = self.rng.sample(others, self.rng.randint(min(1, len(others)), len(others)))
+        kinds = (self.flip_log, self.flip_peers, _cut_state, _remove_state, _remove_directory)
+        damages = {member.id: self.rng.choice(kinds) for member in victims}
+        self.vouching = {number for number, damage in damages.items() if damage == self.flip_log}
         if len(victims) == 1 and len(node.stable.conf.voters) > 2:
             await self.end(victims[0].id)
         else:
             for running in self.world.running.values():
                 running.scope.cancel()
             await self.end_all()
+        self.vouching = set()
         for member in victims:
-            damage = self.rng.choice((self.flip_log, self.flip_peers, _cut_state, _remove_state, _remove_directory))
+            damage = damages[member.id]
+            self.disks[member.id].unsynced.clear()  # what rots is on the disk
             self.say(f"  {member.id} {damage.__name__}")
             damage(self.world.path / member.name)
 
@@ -330,6 +338,11 @@ class Life:
         await self.world.ask(api.CloseSession(session.ident))
 
 
+def _remove_seal(data: Path) -> None:
+    for seal in data.glob("state/*-seal"):
+        seal.unlink()
+
+
 def _cut_state(data: Path) -> None:
     (state,) = (data / "state").glob("*.mdb")
     os.truncate(state, 4096)
@@ -352,7 +365,11 @@ def live(number: int, path: Path) -> None:
             await Life(number, made).live()
 
     path.mkdir()
-    with mock.patch("trio.to_thread.run_sync", without_a_thread), mock.patch("random.SystemRandom", lambda: random):
+    with (
+        mock.patch("trio.to_thread.run_sync", without_a_thread),
+        mock.patch("random.SystemRandom", lambda: random),
+        mock.patch.object(LogStore, "open", partial(LogStore.open, segment_bytes=SEGMENT_BYTES[number % 2])),
+    ):
         run_seeded(number, main)
     shutil.rmtree(path)
 
