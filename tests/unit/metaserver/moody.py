@@ -10,9 +10,9 @@ from random import Random
 from metadata.store.disk import File, RealDisk
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.types import Buffer
+from tests.sim.disk import SECTOR_BYTES
 
 INJECTED = "injected"
-SECTOR_BYTES = 512
 
 
 class MoodyDisk(RealDisk):

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import os
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -43,8 +43,7 @@ SEGMENT_BYTES = (2048, 65_536)
 
 
 class Life:
-    """``made``: the names that were acknowledged. ``vouching``: who gets to close its log however it ends, because that
-    is to rot: nobody can tell a rotten last record from a torn one (Alagappan et al., FAST 2018)."""
+    """``made``: the names that were acknowledged."""
 
     def __init__(self, number: int, made: World) -> None:
         self.rng = Random(number)
@@ -55,7 +54,6 @@ class Life:
         self.made: list[bytes] = []
         self.names = 0
         self.flipped: set[Path] = set()
-        self.vouching: set[int] = set()
 
     async def live(self) -> None:
         kinds: list[Callable[[], Awaitable[None]]] = [
@@ -86,13 +84,12 @@ class Life:
         self.say(f"  {member.id}")
         return member
 
-    def is_down(self, member: Member) -> bool:
-        running = self.world.running.get(member.id)
+    def is_down(self, number: int) -> bool:
+        running = self.world.running.get(number)
         return running is None or running.ended.is_set()
 
     def node(self, number: int) -> Node | None:
-        running = self.world.running.get(number)
-        return None if running is None or running.ended.is_set() else running.member.node
+        return None if self.is_down(number) else self.world[number].node
 
     async def start(self, member: Member) -> None:
         made = self.world
@@ -129,13 +126,14 @@ class Life:
             if power:
                 disk.lose_power(data, self.rng)
 
-    async def end(self, number: int) -> None:
-        running = self.world.running.get(number)
-        if running is None or running.ended.is_set():
+    async def end(self, number: int, vouching: Container[int] = ()) -> None:
+        """Stop or kill a member. One of ``vouching`` gets to close its log either way."""
+        if self.is_down(number):
             return
+        running = self.world.running[number]
         if self.rng.random() < 0.5:
             await running.stop()
-        elif number in self.vouching:
+        elif number in vouching:
             await running.crash()
             _remove_seal(self.world.path / running.member.place.own.name)
         else:
@@ -155,7 +153,7 @@ class Life:
         """Those that do not run are killed again and again while they start, or soon after."""
         for member in self.world.config.members:
             for _ in range(3):
-                if self.is_down(member):
+                if self.is_down(member.id):
                     self.disks[member.id].changes_left = self.rng.randrange(40)
                     await self.start(member)
                     await self.wait()
@@ -163,13 +161,13 @@ class Life:
     async def end_one(self) -> None:
         await self.end(self.any_member().id)
 
-    async def end_all(self) -> None:
+    async def end_all(self, vouching: Container[int] = ()) -> None:
         for member in self.world.config.members:
-            await self.end(member.id)
+            await self.end(member.id, vouching)
 
     async def revive(self) -> None:
         for member in self.world.config.members:
-            if self.is_down(member):
+            if self.is_down(member.id):
                 await self.start(member)
 
     # --- work and weather -------------------------------------------------------------------------------------
@@ -260,14 +258,14 @@ class Life:
         victims = self.rng.sample(others, self.rng.randint(min(1, len(others)), len(others)))
         kinds = (self.flip_log, self.flip_peers, _cut_state, _remove_state, _remove_directory)
         damages = {member.id: self.rng.choice(kinds) for member in victims}
-        self.vouching = {number for number, damage in damages.items() if damage == self.flip_log}
+        # Nobody can tell a rotten last record from a torn one (Alagappan et al., FAST 2018).
+        vouching = {number for number, damage in damages.items() if damage == self.flip_log}
         if len(victims) == 1 and len(node.stable.conf.voters) > 2:
-            await self.end(victims[0].id)
+            await self.end(victims[0].id, vouching)
         else:
             for running in self.world.running.values():
                 running.scope.cancel()
-            await self.end_all()
-        self.vouching = set()
+            await self.end_all(vouching)
         for member in victims:
             damage = damages[member.id]
             self.disks[member.id].unsynced.clear()  # what rots is on the disk
