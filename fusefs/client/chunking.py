@@ -1,7 +1,7 @@
 """Byte ranges of a file and the blocks they fall into. Pure.
 
 A file is cut into chunks of BLOCK_BYTES_MAX at fixed offsets; no extent crosses a cut. A *run* is a stretch of dirty
-bytes without a gap inside one chunk: it becomes one block.
+bytes without a gap inside one chunk: it becomes one extent.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ def spans(offset: int, length: int) -> Iterator[tuple[int, int]]:
         offset = stop
 
 
-def extents_of(offset: int, block: bytes, length: int, block_offset: int = 0) -> list[Extent]:
-    """Place a block, or its bytes from ``block_offset``, at ``offset``: an extent for each chunk that it touches."""
-    if 0 < length - block_offset <= BLOCK_BYTES_MAX - offset % BLOCK_BYTES_MAX:  # as all do but appended ones
-        return [Extent(offset, length - block_offset, block, block_offset, length)]
+def extents_of(offset: int, end: int, block: bytes, block_length: int, block_offset: int = 0) -> list[Extent]:
+    """Place the bytes of a block from ``block_offset`` on at [offset, end): an extent for each chunk they touch."""
+    if 0 < end - offset <= BLOCK_BYTES_MAX - offset % BLOCK_BYTES_MAX:  # as all do but appended ones
+        return [Extent(offset, end - offset, block, block_offset, block_length)]
     return [
-        Extent(start, stop - start, block, block_offset + start - offset, length)
-        for start, stop in spans(offset, length - block_offset)
+        Extent(start, stop - start, block, block_offset + start - offset, block_length)
+        for start, stop in spans(offset, end - offset)
     ]
 
 

@@ -73,8 +73,7 @@ class Committer:
         for group in groups:
             if group.data:
                 group.data = []
-                group.encoded = await self._codec.encode([run.parts for run in group.runs])
-                await self._store([group], deadline)
+                await self.put_together([group], deadline)
 
     async def put_again(self, groups: Sequence[Group], refusal: Code, deadline: float) -> bool:
         """The service has refused a commit of these. Put them where that helps, and return whether it does."""
@@ -110,18 +109,19 @@ class Committer:
 
     async def put_together(self, groups: Sequence[Group], deadline: float) -> None:
         """Make the blocks of groups durable, of any files."""
-        encoded = await self._codec.encode([run.parts for group in groups for run in group.runs])
-        at = 0
-        for group in groups:
-            group.encoded, at = encoded[at : at + len(group.runs)], at + len(group.runs)
+        packed = [group.packs() for group in groups]
+        plain = [[part for run in pack for part in run.parts] for packs in packed for pack in packs]
+        blocks = iter(await self._codec.encode(plain))
+        for group, packs in zip(groups, packed):
+            group.take(packs, blocks)
             self._keep(group)
         await self._store(groups, deadline)
 
     def _keep(self, group: Group) -> None:
         """Remember what a small file consists of: who has just written it copies or reads it soon."""
-        run = group.runs[0]
-        if run.start == 0 and run.end <= SMALL_BLOCK_BYTES:
-            self._reader.came(group.encoded[0].block, bytes(join(run.parts)))
+        run, encoded = group.runs[0], group.encoded[0]
+        if run.start == 0 and run.end == encoded.length <= SMALL_BLOCK_BYTES:
+            self._reader.came(encoded.block, bytes(join(run.parts)))
 
     async def merge(self, file: File, group: Group, step: Callable[[], float]) -> None:
         """Put crowded chunks whole, old bytes and new, so that the group can be committed along with others. Only where
@@ -153,7 +153,8 @@ class Committer:
         return attr, Run(start, start + sum(map(len, parts)), parts)
 
     async def _store(self, groups: Sequence[Group], deadline: float) -> None:
-        touched = await self._writer.put([encoded for group in groups for encoded in group.encoded], deadline)
+        blocks = {encoded.block: encoded for group in groups for encoded in group.encoded}
+        touched = await self._writer.put(list(blocks.values()), deadline)
         for group in groups:
             group.touched = touched
 
@@ -442,7 +443,7 @@ class Committer:
         self.rewrites += 1
         commit = Commit(
             file.ino,
-            tuple(chunking.extents_of(whole.start, encoded[0].block, encoded[0].length)),
+            tuple(chunking.extents_of(whole.start, whole.end, encoded[0].block, encoded[0].length)),
             whole.end,
             file.mtime_ns,
             touched.epoch,

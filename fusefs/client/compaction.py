@@ -110,11 +110,7 @@ class Compactor:
             plain.append(await self._reader.assemble((), run, run[0].offset, end, deadline))
         encoded = await self._codec.encode(plain)
         touched = await self._writer.put(encoded, deadline)
-        merged = [
-            extent
-            for run, one in zip(runs, encoded)
-            for extent in chunking.extents_of(run[0].offset, one.block, one.length)
-        ]
+        merged = [Extent(run[0].offset, one.length, one.block, 0, one.length) for run, one in zip(runs, encoded)]
         version, pg_epoch = attr.data_version, touched.pg_epoch
         commit = Commit(ino, tuple(merged), 0, 0, touched.epoch, base_version=version, pg_epoch=pg_epoch, merge=True)
         (result,) = await self._session.submit(commit, deadline=deadline)

@@ -1,4 +1,4 @@
-"""Dirty bytes as they travel: runs, which become blocks, and groups of them, which become commits."""
+"""Dirty bytes as they travel: runs, which become extents; packs of them, blocks; and groups, commits."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from fusefs.client.dirty import Piece
 from fusefs.client.writer import Touched
 from metadata.api import Extent
 from node.wire.errors import Code, FsError
-from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, GROUP_BYTES_MAX, PUT_BLOCKS_MAX
+from node.wire.limits import (
+    BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, GROUP_BYTES_MAX, PACK_BYTES_MAX, PACK_RUNS_MAX, PACK_SPAN_BYTES, PUT_BLOCKS_MAX,
+)
 from node.wire.types import Buffer
 
 log = logging.getLogger(__name__)
@@ -26,11 +28,12 @@ _UNTOUCHED = Touched(0, 0)
 
 
 class Run(Struct, eq=False):
-    """Dirty bytes without a gap inside one chunk: they become one block."""
+    """Dirty bytes without a gap inside one chunk: they become one extent."""
 
     start: int
     end: int
     parts: list[Buffer]
+    block_offset: int = 0
 
     @property
     def fills_chunk(self) -> bool:
@@ -43,7 +46,7 @@ class Group:
     def __init__(self, runs: list[Run], generation: int) -> None:
         self.runs = runs
         self.generation = generation
-        self.encoded: list[Encoded] = []
+        self.encoded: list[Encoded] = []  # the block of each run
         self.touched = _UNTOUCHED
         self.data: list[bytes] = []  # of each block, where they travel with the commit
         self.unsure: Optional[list[int]] = None  # chunks where the bound of extents does not settle it
@@ -92,8 +95,32 @@ class Group:
     def extents(self) -> list[Extent]:
         extents: list[Extent] = []
         for run, encoded in zip(self.runs, self.encoded):
-            extents += chunking.extents_of(run.start, encoded.block, encoded.length)
+            extents += chunking.extents_of(run.start, run.end, encoded.block, encoded.length, run.block_offset)
         return extents
+
+    def packs(self) -> list[list[Run]]:
+        """The runs, by the blocks that they are to be put in. Small ones share one: a chunk server does about as much
+        for a block of one page as for one of eight."""
+        packs: list[list[Run]] = []
+        room_bytes = 0
+        for run in self.runs:
+            room_bytes -= run.end - run.start
+            if room_bytes >= 0 and len(packs[-1]) < PACK_RUNS_MAX and run.end - packs[-1][0].start <= PACK_SPAN_BYTES:
+                packs[-1].append(run)
+            else:
+                packs.append([run])
+                room_bytes = PACK_BYTES_MAX - (run.end - run.start)
+        return packs
+
+    def take(self, packs: Iterable[Sequence[Run]], blocks: Iterator[Encoded]) -> None:
+        """Its packs have become the next of these blocks."""
+        self.encoded = []
+        for pack in packs:
+            block, at = next(blocks), 0
+            for run in pack:
+                run.block_offset = at
+                at += run.end - run.start
+                self.encoded.append(block)
 
 
 def runs_of(pieces: Iterable[Piece]) -> Iterator[Run]:
@@ -123,16 +150,16 @@ def one_group(pieces: Sequence[Piece], generation: int) -> Optional[Group]:
             return Group([Run(piece.offset, piece.end, [piece.data])], generation)
     if not 0 < sum([len(piece.data) for piece in pieces]) <= GROUP_BYTES_MAX:
         return None
-    first = next(_packed(runs_of(pieces), generation))
+    first = next(_grouped(runs_of(pieces), generation))
     return first if first.end == pieces[-1].end else None
 
 
 def sparing_groups_of(pieces: Iterable[Piece], generation: int) -> Iterator[Group]:
-    """Pack runs in order into groups of at most GROUP_BYTES_MAX. A chunk in more runs than it can ever have is a group
+    """Gather runs in order into groups of at most GROUP_BYTES_MAX. A chunk in more runs than it can ever have is a group
     that is crowded from the beginning, and of which nothing is put but the whole chunk."""
     for dense, chunks in groupby(by_chunk(runs_of(pieces)), lambda one: len(one[1]) > CHUNK_EXTENTS_MAX):
         if not dense:
-            yield from _packed((run for _, runs in chunks for run in runs), generation)
+            yield from _grouped((run for _, runs in chunks for run in runs), generation)
             continue
         for chunk, runs in chunks:
             group = Group(runs, generation)
@@ -140,7 +167,7 @@ def sparing_groups_of(pieces: Iterable[Piece], generation: int) -> Iterator[Grou
             yield group
 
 
-def _packed(all_runs: Iterable[Run], generation: int) -> Iterator[Group]:
+def _grouped(all_runs: Iterable[Run], generation: int) -> Iterator[Group]:
     runs: list[Run] = []
     size = 0
     for run in all_runs:

@@ -255,6 +255,9 @@ TRANSFER_WAIT_S = 3.0  # the answer to a transfer of leadership waits this long 
 
 # The mount
 GROUP_BYTES_MAX = 4 * MIB  # plaintext that is encoded, put and committed together; one thread hop, one request
+PACK_RUNS_MAX = 8  # small runs that share a block, which is kept and fetched as a whole while one of them is needed
+PACK_BYTES_MAX = 32 * KIB
+PACK_SPAN_BYTES = 32 * MIB  # of the file: who reads it in order still has the block when he comes to its last run
 WINDOW_GROUPS = 7  # of one file: on their way to the chunk servers, or there and not yet committed
 DIRTY_BYTES_MAX = 64 * MIB
 BLOCK_CACHE_BYTES = 64 * MIB

@@ -9,6 +9,7 @@ from fusefs.client.volume import Volume
 from metadata import api
 from metadata.server.fleet import Fleet
 from metadata.state.command import CommandKind, SetServerState
+from node.wire.limits import PACK_SPAN_BYTES
 from node.wire.types import ROOT_INO
 from storage import api as storage
 from tests.sim.gc_world import GcWorld
@@ -213,7 +214,7 @@ async def test_a_missing_block_of_a_refused_commit_is_put_again_and_the_present_
         handle, _ = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
         other = DATA[::-1]
         await volume.write(handle, 0, DATA)
-        await volume.write(handle, 1 << 20, other)
+        await volume.write(handle, PACK_SPAN_BYTES, other)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(volume.fsync, handle)
             await gate.reached.wait()

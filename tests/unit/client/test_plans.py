@@ -90,7 +90,7 @@ def test_spans_cover_a_range_and_cross_no_cut(offset: int, length: int) -> None:
 
 
 def test_a_block_across_a_cut_becomes_two_extents() -> None:
-    parts = chunking.extents_of(BLOCK_BYTES_MAX - 10, b"n" * 32, 30)
+    parts = chunking.extents_of(BLOCK_BYTES_MAX - 10, BLOCK_BYTES_MAX + 20, b"n" * 32, 30)
     assert [(part.offset, part.length, part.block_offset, part.block_length) for part in parts] == [
         (BLOCK_BYTES_MAX - 10, 10, 0, 30),
         (BLOCK_BYTES_MAX, 20, 10, 30),

@@ -642,7 +642,7 @@ async def test_a_lost_block_among_small_ones_is_an_error_that_names_it(caplog: p
         for at in range(0, 100_000, 10_000):
             await volume.write(handle, at, b"%d" % at)
         await volume.flush(handle)
-        lost = world.ops(api.Commit)[0].extents[4].block
+        lost = world.ops(api.Commit)[0].extents[-1].block
         del world.store.blocks[lost]
         with pytest.raises(FsError) as raised:
             await volume.read(handle, 0, 100_000)
