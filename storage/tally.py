@@ -73,7 +73,7 @@ class Tally:
         self._columns: Sequence[array[int]] = [array(code, [0]) * BUCKETS for code in _COLUMNS]
         self._damaged: set[int] = set()
         self._width = 1  # of the groups that were asked for last
-        self._sums: dict[int, Sum] = {}  # of those that have not changed since, by their first bucket
+        self._sums: dict[int, Row] = {}  # of those, by their first bucket; kept up to date
         for bucket, value in rows:
             self._change(bucket, ROW.unpack(value))
 
@@ -92,7 +92,8 @@ class Tally:
         one[bucket] = (one[bucket] + d) & _MASK
         two[bucket] = (two[bucket] + e) & _MASK
         touches[bucket] = (touches[bucket] + f) & _MASK
-        self._sums.pop(bucket - bucket % self._width, None)
+        if (first := bucket - bucket % self._width) in self._sums:
+            self._sums[first] = _add(self._sums[first], change)
         if b:
             (self._damaged.add if damaged[bucket] else self._damaged.discard)(bucket)
 
@@ -103,13 +104,13 @@ class Tally:
             self._width, self._sums = len(buckets), {}
         if buckets.start not in self._sums:
             self._sums[buckets.start] = self._add_up(buckets)
-        return self._sums[buckets.start]
+        blocks, damaged, stored, one, two, touches = self._sums[buckets.start]
+        return Sum(blocks, damaged, stored, _WORDS.pack(one, two, 0)[:16], touches)
 
-    def _add_up(self, buckets: range) -> Sum:
+    def _add_up(self, buckets: range) -> Row:
         part = slice(buckets.start, buckets.stop)
         blocks, damaged, stored, one, two, touches = [sum(column[part]) for column in self._columns]
-        digest = _WORDS.pack(one & _MASK, two & _MASK, 0)[:16]
-        return Sum(blocks, damaged, stored, digest, touches & _MASK)
+        return blocks, damaged, stored, one & _MASK, two & _MASK, touches & _MASK
 
     def with_damage(self) -> list[int]:
         """Return the buckets that have damaged blocks. Any thread."""
