@@ -119,7 +119,6 @@ def overlay(old: Sequence[Extent], new: Sequence[Extent]) -> list[Extent]:
 def amend(old: Sequence[Extent], new: Sequence[Extent]) -> Amended:
     """The same as ``overlay`` where ``old`` is merged already. Only the neighbours of what is new are looked at, so
     that a few among many cost little."""
-    offsets = [extent.offset for extent in old]
     extents: list[Extent] = []
     gone: list[Extent] = []
     come: list[Extent] = []
@@ -134,14 +133,14 @@ def amend(old: Sequence[Extent], new: Sequence[Extent]) -> Amended:
     first = end = 0  # old[first:end] are the neighbours of new[start:number]
     start = 0
     for number, extent in enumerate(new):
-        at = bisect_left(offsets, extent.offset)
+        at = bisect_left(old, extent.offset, key=_offset)
         if at and old[at - 1].offset + old[at - 1].length >= extent.offset:
             at -= 1  # covered in part, or to be merged
         if at > end:
             change(first, end, new[start:number])
             extents += old[end:at]
             first, start = at, number
-        end = max(end, bisect_right(offsets, extent.offset + extent.length))
+        end = max(end, bisect_right(old, extent.offset + extent.length, at, key=_offset))
     change(first, end, new[start:])
     extents += old[end:]
     return Amended(extents, gone, come)

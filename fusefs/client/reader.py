@@ -29,7 +29,7 @@ from fusefs.client.session import Session
 from metadata.api import Attr, Extent, Extents, GetExtents
 from metadata.extents import clip
 from node.wire.errors import Code, FsError
-from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, COMPACT_EXTENTS_MIN
+from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, COMPACT_EXTENTS_MIN, PIECE_BYTES
 from node.wire.types import Buffer
 
 EXTENTS_AHEAD_CHUNKS = 256  # of which a sequential reader learns the extents at once
@@ -153,10 +153,10 @@ class Reader:
             if any(stop > attr.size for _, stop in gaps(pieces, offset, end)):
                 raise Overtaken
         near = [extent for extent in extents if extent.offset < end]
-        if attr.size > BLOCK_BYTES_MAX and near and self._blocks.short.hopes(extents[-1].block):
+        if attr.size > BLOCK_BYTES_MAX and near and self._unlocated(extents):
             self._expect(file.ino, offset, extents)
         segments = plan(pieces, near, offset, end)
-        whole = ahead > 0 or length >= BLOCK_BYTES_MAX // 2
+        whole = ahead > 0 or length >= BLOCK_BYTES_MAX // 2 or (length > PIECE_BYTES and len(near) > 1)
         if ahead:
             later = [extent for extent in extents[len(near) :] if extent.offset < end + ahead_bytes]
             self._blocks.ahead([(extent.block, extent.block_length) for extent in later])
@@ -169,6 +169,13 @@ class Reader:
             raise Missed(error, near) from None
         finally:
             file.fetching -= 1
+
+    def _unlocated(self, extents: Sequence[Extent]) -> bool:
+        """Whether the last large block of these may lie on this host, and nobody has asked where."""
+        for extent in reversed(extents):
+            if extent.block_length > SMALL_BLOCK_BYTES:
+                return self._blocks.short.hopes(extent.block)
+        return False
 
     def _expect(self, ino: int, offset: int, extents: Sequence[Extent]) -> None:
         """A file of some size is read: its large blocks may lie on this host, those around this place as well."""
@@ -358,10 +365,16 @@ class Reader:
                 missed = extents
 
     async def _gather(self, segments: Sequence[Segment], whole: bool, deadline: float) -> list[Buffer]:
-        """Have the bytes of each segment; blocks come in parallel."""
-        wanted = [segment for segment in segments if segment.extent is not None]
-        if len(wanted) > 1 or (wanted and self._take_whole(wanted[0], whole)):
-            self._blocks.want([(one.extent.block, one.extent.block_length) for one in wanted if one.extent is not None])
+        """Have the bytes of each segment. Blocks that come whole do so in parallel; unless all are to, only the pieces
+        of a large one come that are needed."""
+        wanted = [
+            (extent.block, extent.block_length)
+            for segment in segments
+            if (extent := segment.extent) is not None
+            and (whole or extent.block_length <= max(SMALL_BLOCK_BYTES, segment.length))
+        ]
+        if wanted:
+            self._blocks.want(wanted)
         parts: list[Buffer] = []
         for segment in segments:
             extent = segment.extent
@@ -376,12 +389,6 @@ class Reader:
                     )
                 )
         return parts
-
-    @staticmethod
-    def _take_whole(segment: Segment, whole: bool) -> bool:
-        assert segment.extent is not None
-        block_length = segment.extent.block_length
-        return whole or block_length <= SMALL_BLOCK_BYTES or segment.length == block_length
 
     def came(self, block: bytes, plain: bytes) -> None:
         """The bytes of a block that is written here; it may be on no chunk server yet."""

@@ -1,4 +1,4 @@
-"""Small writes to many places share blocks."""
+"""Small writes to many places share blocks; and how what they leave is read."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from fusefs.client.groups import Group, Run
 from fusefs.client.volume import Volume
-from node.wire.limits import KIB, MIB, PACK_BYTES_MAX, PACK_RUNS_MAX, PACK_SPAN_BYTES
+from node.wire.limits import KIB, MIB, PACK_BYTES_MAX, PACK_RUNS_MAX, PACK_SPAN_BYTES, PIECE_BYTES
 from node.wire.types import ROOT_INO
 from storage import api as storage
 from tests.sim.gc_world import GcWorld
@@ -70,3 +70,21 @@ async def test_a_block_stays_for_its_last_page_and_goes_with_it() -> None:
         await volume.syncfs()
         await world.collect(5)
         assert not any(store.live() for store in world.reals)
+
+
+async def test_a_small_read_around_a_new_page_fetches_one_piece_of_the_old_block() -> None:
+    world = World()
+    old, page, at = Random(0).randbytes(MIB), b"n" * PAGE, 5 * PIECE_BYTES
+    async with world.mount() as volume, world.mount() as other:
+        handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        for offset, data in (0, old), (at + PAGE, page):
+            await volume.write(handle, offset, data)
+            await volume.fsync(handle)
+        await volume.release(handle)
+        handle = await other.open(attr.ino, os.O_RDONLY)
+        found = await other.read(handle, at, 3 * PAGE)
+        await other.release(handle)
+    assert found == old[at : at + PAGE] + page + old[at + 2 * PAGE : at + 3 * PAGE]
+    block = storage.name_block(old)
+    asked = [one for get in world.store.gets for one in get.ranges if one.block == block]
+    assert asked == [storage.BlockRange(block, at, PIECE_BYTES)]
