@@ -155,7 +155,7 @@ def one_group(pieces: Sequence[Piece], generation: int) -> Optional[Group]:
 
 
 def sparing_groups_of(pieces: Iterable[Piece], generation: int) -> Iterator[Group]:
-    """Gather runs in order into groups of at most GROUP_BYTES_MAX. A chunk in more runs than it can ever have is a group
+    """Join runs in order into groups of at most GROUP_BYTES_MAX. A chunk in more runs than it can ever have is a group
     that is crowded from the beginning, and of which nothing is put but the whole chunk."""
     for dense, chunks in groupby(by_chunk(runs_of(pieces)), lambda one: len(one[1]) > CHUNK_EXTENTS_MAX):
         if not dense:
