@@ -49,10 +49,8 @@ def test_packs_have_all_runs_in_order_and_keep_their_limits(steps: list[tuple[in
 async def test_pages_travel_in_few_blocks_and_are_read_from_their_places() -> None:
     world = World()
     async with world.mount() as volume, world.mount() as other:
-        requests: list[object] = []
-        world.store.before.append(requests.append)
         ino, expected = await scattered(volume, 2 * PACK_RUNS_MAX + 1)
-        assert sum(len(request.blocks) for request in requests if isinstance(request, storage.Put)) == 3
+        assert sum(len(put.blocks) for put in world.store.puts) == 3
         assert await contents(volume, ino) == expected, "by who keeps the beginnings of what he writes"
         assert await contents(other, ino) == expected
     world.check()
