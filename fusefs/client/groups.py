@@ -99,8 +99,8 @@ class Group:
         return extents
 
     def packs(self) -> list[list[Run]]:
-        """The runs, by the blocks that they are to be put in. Small ones share one: a chunk server does about as much
-        for a block of one page as for one of eight."""
+        """The runs, by the blocks that they are to be put in. Small ones share one: each block costs a record, a
+        catalog entry and a count, however small."""
         packs: list[list[Run]] = []
         room_bytes = 0
         for run in self.runs:
