@@ -9,16 +9,17 @@ from pathlib import Path
 import click
 import trio
 
+from fusefs.cli.mounted import mount_of
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Failure, Progress, count
 from fusefs.client.cloning import Cloned, User
 from fusefs.client.connect import open_volume
 from fusefs.client.options import ClientOptions, Cluster, Peer
-from fusefs.mount import table
+from fusefs.mount import syncing, table
 from node.host.cluster import ClusterConfig, load_cluster
-from node.host.exitcodes import Exit
 from node.host.units import format_size
 from node.rpc.security import CurveKeys
+from node.wire.errors import Code, FsError
 
 
 @click.command(short_help="Copy a file or tree in a moment and without space.")
@@ -34,14 +35,14 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     and holes are kept; a symbolic link is cloned as such. Whoever clones has to be allowed to read all of SRC and to
     make DST. Root keeps owners; what others clone and is not theirs becomes theirs, without setuid and setgid.
     """
-    mounts = [_mount_of(source, source), _mount_of(os.path.dirname(os.path.abspath(target)), target)]
+    mounts = [mount_of(source, source), mount_of(os.path.dirname(os.path.abspath(target)), target)]
     paths = [os.path.realpath(table.cluster_of(mount.source)) for mount in mounts]
     if paths[0] != paths[1]:
         raise Failure(f"{source} is on {paths[0]}, {target} on {paths[1]}: a clone stays in one cluster")
     parent, name = os.path.split(os.path.abspath(target))
     _check(source, parent, target, name)
     for mount in {mount.path: mount for mount in mounts}.values():
-        table.sync(mount.path)  # what was written here before belongs to it
+        _flush(mount.path)
     config = load_cluster(Path(paths[0]))
     keys = client_keys(config, Path(paths[0]), key)
     source_ino, parent_ino = os.lstat(source).st_ino, os.stat(parent).st_ino
@@ -57,17 +58,13 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     output.line(f"{target}: {count(done.files, 'file')}{directories}, {format_size(done.bytes)} shared")
 
 
-def _mount_of(path: str, named: str) -> table.Mount:
-    """Return the mount that a path is on."""
+def _flush(path: str) -> None:
+    """What was written here before belongs to the clone."""
     try:
-        device = os.lstat(path).st_dev
-    except FileNotFoundError:
-        raise Failure(f"{path}: no such file or directory", Exit.NOT_FOUND) from None
-    wanted = f"{os.major(device)}:{os.minor(device)}"
-    found = [mount for mount in table.read_table() if mount.device == wanted and mount.type == table.FUSE_TYPE]
-    if not found:
-        raise Failure(f"{named} is not on a fusefs mount")
-    return found[-1]
+        syncing.flush(path)
+    except FsError as error:
+        if error.code is not Code.NOT_SUPPORTED:  # else the clone has what any other mount would see
+            raise
 
 
 def _check(source: str, parent: str, target: str, name: str) -> None:

@@ -22,7 +22,7 @@ INTERRUPTED = 130  # as a shell says it: 128 + SIGINT
 COMMANDS = {  # and the modules that have them
     "clone": "cmd_clone", "down": "cmd_down", "fsck": "cmd_fsck", "gc": "cmd_gc", "member": "cmd_member",
     "mount": "cmd_mount", "profile": "cmd_profile", "rebalance": "cmd_rebalance", "scrub": "cmd_rebalance",
-    "server": "cmd_server", "status": "cmd_status", "umount": "cmd_umount", "up": "cmd_up",
+    "server": "cmd_server", "status": "cmd_status", "sync": "cmd_sync", "umount": "cmd_umount", "up": "cmd_up",
 }  # fmt: skip
 
 

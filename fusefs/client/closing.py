@@ -265,11 +265,12 @@ class Closing:
                 file.exclusive = file.late = False
         return [file.ino for file in self._files if file.exclusive]
 
-    async def sync(self, deadline: float) -> None:
-        """Return when everything that was changed here has arrived, as far as it was leased exclusively."""
+    async def sync(self, deadline: float, *, patient: bool) -> None:
+        """Return when everything that was changed here has arrived, as far as it was leased exclusively. ``patient``
+        as in ``Journal.drain``."""
         for file in self._files:
             self.seal(file)
-        await self._journal.drain(deadline, while_moving=True)
+        await self._journal.drain(deadline, patient=patient, while_moving=True)
 
 
 def _owed(file: File) -> bool:

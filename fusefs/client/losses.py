@@ -28,6 +28,7 @@ class Losses:
     def __init__(self) -> None:
         self._losses: dict[int, _Loss] = {}
         self._silent: set[int] = set()  # those of them since which no program has been told of any
+        self._unsynced: set[int] = set()  # those that neither their writer nor who syncs everything has been told of
         self.on_unheard: Callable[[int], None] = lambda ino: None  # lost with the session, or refused by the service
 
     def __bool__(self) -> bool:
@@ -48,6 +49,7 @@ class Losses:
         self._losses[ino] = loss
         if not loss.heard:
             self._silent.add(ino)
+            self._unsynced.add(ino)
             if loss.error.code is Code.IO:
                 self.on_unheard(ino)
         if len(self._losses) > LOSSES_MAX:
@@ -57,6 +59,7 @@ class Losses:
         """Somebody has been told since, or the file was emptied or removed."""
         self._losses.pop(ino, None)
         self._silent.discard(ino)
+        self._unsynced.discard(ino)
 
     def told(self) -> None:
         """A program is told that something was not written."""
@@ -64,9 +67,20 @@ class Losses:
 
     def untold(self) -> str:
         """For who unmounts: what was lost since a program was last told of anything; empty where nothing was."""
-        if not self._silent:
-            return ""
-        ino, more = min(self._silent), len(self._silent) - 1
+        return self._line(self._silent) if self._silent else ""
+
+    def tell_all(self, *, heard: bool) -> None:
+        """Everything is synced: raise IO for the losses that nobody has heard of, whatever else was told since. Once,
+        where that is ``heard`` for certain."""
+        if self._unsynced:
+            line = self._line(self._unsynced)
+            if heard:
+                self._unsynced.clear()
+                self.told()
+            raise FsError(Code.IO, line if heard else f"{line}; syncfs(2) fails until `fusefs sync` has told of it")
+
+    def _line(self, inos: set[int]) -> str:
+        ino, more = min(inos), len(inos) - 1
         others = f" and {more} more have" if more else " has"
         return f"inode {ino}{others} lost changes, and no program was told: {self._losses[ino].error.detail}"
 
@@ -86,6 +100,7 @@ class Losses:
             self._raise(ino)
 
     def _raise(self, ino: int) -> None:
-        error = self._losses.pop(ino).error
+        error = self._losses[ino].error
+        self.forget(ino)
         self.told()
         raise FsError(error.code, f"inode {ino} has lost what was done to it: {error.detail}")

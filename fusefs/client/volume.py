@@ -494,9 +494,14 @@ class Volume:
         """All that was written and changed through this volume before is durable and visible. Raises the first error,
         tries all. IO: something was lost meanwhile."""
         before = self.times_lost
-        await self._closing.sync(self._session.deadline())
-        await self._writeback.flush_all()
+        await self.flush_all(patient=True)
         self._check_lost(before)
+
+    async def flush_all(self, *, patient: bool = False) -> None:
+        """The same, but what is lost is left to ``losses`` to tell. NO_SPACE at once where the service has no room,
+        unless ``patient``. When cancelled it all goes on."""
+        await self._closing.sync(self._session.deadline(), patient=patient)
+        await self._writeback.flush_all()
 
     def untold(self) -> str:
         """What was lost without any call having failed for it since, in a line; empty where nothing was."""

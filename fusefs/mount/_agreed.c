@@ -7,11 +7,14 @@
 #include "_gather.h"
 
 #include <linux/fuse.h>
+#include <stdbool.h>
 #include <stddef.h>
 #include <sys/uio.h>
 #include <unistd.h>
 
 #define DIRECT_IO_ALLOW_MMAP (1ull << 36) /* Linux 6.6 and later */
+#define HAS_SYNCFS (1ull << 44)           /* offered to root only */
+#define HAS_SYNCFS_MINOR 47
 
 #define BOTH(init) ((init)->flags | ((init)->flags & FUSE_INIT_EXT ? (uint64_t)(init)->flags2 << 32 : 0))
 
@@ -21,17 +24,21 @@ static const uint64_t wanted = DIRECT_IO_ALLOW_MMAP | FUSE_HANDLE_KILLPRIV_V2 | 
 static uint64_t offered; /* of these, in the request that was read last; until the reply */
 static uint64_t agreed;
 static uint32_t minor;
+static bool with_syncs;
 
 static ssize_t io_read(int fd, void *buffer, size_t size, void *userdata)
 {
     ssize_t got = gather_read(fd, buffer, size);
-    const struct fuse_in_header *header = buffer;
+    struct fuse_in_header *header = buffer;
     const struct fuse_init_in *init = (const void *)(header + 1);
 
     (void)userdata;
     if (got >= (ssize_t)(sizeof *header + offsetof(struct fuse_init_in, unused)) && header->opcode == FUSE_INIT) {
         minor = init->minor;
-        offered = wanted & BOTH(init);
+        offered = (wanted | (with_syncs && minor >= HAS_SYNCFS_MINOR ? HAS_SYNCFS : 0)) & BOTH(init);
+    } else if (got >= (ssize_t)(sizeof *header + sizeof(struct fuse_access_in)) && header->opcode == FUSE_SYNCFS) {
+        header->opcode = FUSE_ACCESS;
+        ((struct fuse_access_in *)(header + 1))->mask = MASK_SYNCFS;
     }
     return got;
 }
@@ -64,6 +71,13 @@ void agreed_begin(void)
 {
     offered = agreed = 0;
     minor = 0;
+}
+
+PyObject *take_syncs(PyObject *module, PyObject *wish)
+{
+    (void)module;
+    with_syncs = wish == Py_True;
+    Py_RETURN_NONE;
 }
 
 PyObject *maps_direct(PyObject *module, PyObject *nothing)

@@ -1,6 +1,6 @@
-/* The requests that pyfuse3 has no handler for: locks, fallocate, lseek, copy_file_range, and who flushes; what Python
- * need not be woken for (_quiet.c, _shown.c, _gather.c, _lazy.c); what pyfuse3 cannot say (_listing.c) or does not hand
- * on (_origin.c); and what libfuse 3.14 does not know how to ask the kernel for (_agreed.c).
+/* The requests that pyfuse3 has no handler for: locks, fallocate, lseek, copy_file_range, syncs, and who flushes; what
+ * Python need not be woken for (_quiet.c, _shown.c, _gather.c, _lazy.c); what pyfuse3 cannot say (_listing.c) or does not
+ * hand on (_origin.c); and what libfuse 3.14 does not know how to ask the kernel for (_agreed.c).
  *
  * Loaded with RTLD_GLOBAL before pyfuse3, this library's fuse_session_new is the one that pyfuse3 calls: it adds to the
  * table of operations and calls libfuse's. fuse_session_destroy likewise, because a request must not be answered after
@@ -32,6 +32,8 @@
 #include "_origin.h"
 #include "_quiet.h"
 #include "_shown.h"
+
+#define IOCTL_TYPE 0xF5 /* of those in syncing.py */
 
 /* --- state: one mount in a process, as with pyfuse3 --------------------------------------------------------------- */
 
@@ -140,6 +142,13 @@ static PyObject *request_position(PyObject *object, PyObject *argument)
     return answered(object, req, req ? fuse_reply_lseek(req, offset) : 0);
 }
 
+static PyObject *request_controlled(PyObject *object, PyObject *nothing)
+{
+    fuse_req_t req = take((Request *)object);
+    (void)nothing;
+    return answered(object, req, req ? fuse_reply_ioctl(req, 0, NULL, 0) : 0);
+}
+
 static PyObject *request_lock(PyObject *object, PyObject *arguments)
 {
     int kind;
@@ -218,6 +227,7 @@ static PyMethodDef request_methods[] = {
     {"fail", request_fail, METH_O, "Answer with an errno, 0: success. False where it was answered before."},
     {"count", request_count, METH_O, "Answer with a number of bytes."},
     {"position", request_position, METH_O, "Answer with an offset."},
+    {"controlled", request_controlled, METH_NOARGS, "Answer an ioctl with success."},
     {"lock", request_lock, METH_VARARGS, "Answer with a lock: type, start, length (0: to the end), pid."},
     {"on_interrupt", request_on_interrupt, METH_O, "Have a callable called when whoever asked is interrupted; once."},
     {NULL, NULL, 0, NULL},
@@ -342,6 +352,24 @@ static void op_copy_file_range(fuse_req_t req, fuse_ino_t ino_in, off_t off_in, 
              (unsigned long long)fi_out->fh, (long long)off_out, (unsigned long long)length, flags);
 }
 
+static void op_access(fuse_req_t req, fuse_ino_t ino, int mask)
+{
+    if (mask == MASK_SYNCFS)
+        dispatch(req, "syncfs", "()");
+    else
+        original.access(req, ino, mask);
+}
+
+static void op_ioctl(fuse_req_t req, fuse_ino_t ino, unsigned command, void *argument, struct fuse_file_info *fi,
+                     unsigned flags, const void *in, size_t in_size, size_t out_size)
+{
+    (void)ino, (void)argument, (void)fi, (void)flags, (void)in, (void)in_size, (void)out_size;
+    if (command >> 8 == IOCTL_TYPE)
+        dispatch(req, "ioctl", "(I)", command);
+    else
+        fuse_reply_err(req, ENOSYS); /* as without a handler: isatty(3) asks of every other file */
+}
+
 static void op_flush(fuse_req_t req, fuse_ino_t ino, struct fuse_file_info *fi)
 {
     if (quiet_flush(fi->fh, ino)) {
@@ -412,6 +440,9 @@ struct fuse_session *fuse_session_new(struct fuse_args *args, const struct fuse_
     ops.fallocate = op_fallocate;
     ops.lseek = op_lseek;
     ops.copy_file_range = op_copy_file_range;
+    ops.ioctl = op_ioctl;
+    if (original.access)
+        ops.access = op_access;
     if (original.flush)
         ops.flush = op_flush;
     if (original.lookup)

@@ -35,7 +35,7 @@ class PageDropper:
     async def drop_now(self, ino: int) -> None:
         """Have the pages of one inode dropped; returns when they are gone.
 
-        For handlers of lookup and getattr only, which the kernel calls without holding a page.
+        Only for handlers that the kernel calls without holding a page, as those of lookup and getattr.
         """
         await self.in_thread(lambda: self._drop_all([ino]))
         self._dropped += 1

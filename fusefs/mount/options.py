@@ -39,6 +39,7 @@ class MountOptions:
     cache_names: bool = True
     cache_pages: bool = True
     statahead: bool = True
+    syncfs: bool = True
     write_through: bool = True
     read_only: bool = False
     allow_other: bool | None = None
@@ -80,6 +81,7 @@ class _Found:
         self.leases = ""
         self.pages = ""
         self.statahead = ""
+        self.syncfs = ""
         self.locks = ""
         self.writes = ""
         self.loop = ""
@@ -101,6 +103,8 @@ class _Found:
             self.pages = _one_of(name, value, "on", "off")
         elif equals and name == "statahead":
             self.statahead = _one_of(name, value, "on", "off")
+        elif equals and name == "syncfs":
+            self.syncfs = _one_of(name, value, "on", "off")
         elif equals and name == "locks":
             self.locks = _one_of(name, value, "cluster", "local")
         elif equals and name == "writes":
@@ -138,6 +142,7 @@ class _Found:
             cache_names=self.leases != "attributes",
             cache_pages=self.pages != "off",
             statahead=self.statahead != "off",
+            syncfs=self.syncfs != "off",
             write_through=self.writes != "close",
             read_only=self.flags.get("ro", False),
             allow_other=self.flags.get("allow_other"),

@@ -21,6 +21,8 @@ import trio
 from fusefs.client.space import KEEP_SIZE
 from fusefs.mount.errors import Complaints
 from fusefs.mount.profile import Profile
+from fusefs.mount.syncing import FLUSH, SYNC
+from node.host.identity import is_killed
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
 
@@ -33,6 +35,7 @@ log = get_logger(__name__)
 
 END = (1 << 63) - 1
 COPY_BYTES_MAX = (1 << 32) - (1 << 20)  # the answer has 32 bits
+LOOK_KILLED_S = 0.1
 
 
 class Files(Protocol):
@@ -46,6 +49,9 @@ class Kernel(Protocol):
 
     async def bring(self, ino: int, /) -> None:
         """Have it write back what programs have changed in mapped pages."""
+
+    async def bring_all(self) -> None:
+        """The same for all files; raises where some are not taken."""
 
     async def strip(self, handle: Handle, uid: int, thread: int, /, *, before: bool = False) -> None:
         """Take privileges from a file that a user has changed, or ``before`` he does."""
@@ -92,6 +98,8 @@ class KernelRequests:
             "fallocate": self._fallocate,
             "lseek": self._lseek,
             "copy_file_range": self._copy_file_range,
+            "syncfs": self._syncfs,
+            "ioctl": self._ioctl,
         }
 
     def handle(self, name: str, request: Request, arguments: tuple[Any, ...]) -> None:
@@ -256,6 +264,38 @@ class KernelRequests:
         self._kernel.grown(target.ino, target_offset + copied, request.pid)
         self._profile.operations["copy_file_range"].bytes += copied
         request.count(copied)
+
+    # --- everything -----------------------------------------------------------------------------------------------
+
+    async def _syncfs(self, request: Request) -> None:
+        """sync(2) comes the same way, and tells nobody of an error: so not even a signal may end it early, unless that
+        ends the program, which cannot die before it is answered."""
+        waiting = trio.CancelScope()
+
+        async def watch() -> None:
+            while request.open and not is_killed(request.pid):
+                await trio.sleep(LOOK_KILLED_S)
+            waiting.cancel()
+
+        request.on_interrupt(partial(self._nursery.start_soon, watch))  # told once, of the first signal
+        await self._flush(waiting)
+        self._volume.losses.tell_all(heard=False)
+
+    async def _ioctl(self, request: Request, command: int) -> None:
+        if command not in (FLUSH, SYNC):
+            request.fail(errno.ENOTTY)
+            return
+        await self._flush(_until_interrupted(request))
+        if command == SYNC:
+            self._volume.losses.tell_all(heard=True)
+        request.controlled()
+
+    async def _flush(self, waiting: trio.CancelScope) -> None:
+        with waiting:
+            await self._kernel.bring_all()
+            await self._volume.flush_all()
+        if waiting.cancel_called:  # who is interrupted may not listen any more, and so is told of no loss
+            raise FsError(Code.INTERRUPTED, "not everything is durable yet")
 
 
 def _until_interrupted(request: Request) -> trio.CancelScope:

@@ -24,7 +24,7 @@ import trio
 from fusefs.client.connect import open_volume
 from fusefs.client.options import ClientOptions, Cluster, Peer
 from fusefs.client.volume import Volume
-from fusefs.mount import table, utab
+from fusefs.mount import syncing, table, utab
 from fusefs.mount.arrival import Replies
 from fusefs.mount.caching import KernelCache
 from fusefs.mount.calls import KernelCalls
@@ -161,11 +161,12 @@ async def _serve_volume(
         options = client_options(plan.config, plan.options)
         cluster = cluster_for_client(plan.config)
         async with open_volume(cluster, keys=plan.keys, mount=plan.mount, options=options) as volume:
-            await _Kernel(life, plan, volume).serve(serving, state.socket_path)
+            kernel = _Kernel(life, plan, volume)
+            await kernel.serve(serving, state.socket_path)
             life.ending = True
             log.info("unmounted, flushing", mount=plan.mount)
             await flush(volume)
-            untold = volume.untold()
+            untold = volume.untold() or kernel.lost
     if untold:  # for who unmounts; the process has not failed, and is not to be started again
         log.error("the session is closed, but something was lost before", mount=plan.mount, reason=untold)
         state.leave_failure(untold)
@@ -209,6 +210,7 @@ class _Kernel:
         self._notifier: Notifier | None = None
         self._pruner: Pruner | None = None
         self._device = ""
+        self.lost = ""  # what the kernel could not hand over at the end
         self._guard: Guard | None = None
         self._lister: Lister | None = None
         self._loop_of_ours = Loop() if plan.options.fast_loop else None
@@ -242,11 +244,11 @@ class _Kernel:
             raise
         finally:
             # After the loop nobody answers the kernel, so what is still mounted must go, then its descriptor.
+            if self._guard is not None:
+                self._guard.end()  # or threads of ours, and the unmount beside a sync(2), wait for who waits for us
             if self._is_ours() and not stays:
                 table.unmount(self._plan.mount, lazy=True)
             utab.forget(self._plan.mount)  # now: while this one flushes, another mount may be made there
-            if self._guard is not None:
-                self._guard.end()  # or a thread of ours might wait for somebody who waits for us
             if self._calls.close():
                 pyfuse3.close(unmount=False)
             else:  # that would free what a thread uses; it all goes with the process
@@ -274,6 +276,7 @@ class _Kernel:
         check_fuse()
         if extension is not None:
             extension.take_locks(not self._plan.options.local_locks)
+            extension.take_syncs(self._plan.options.syncfs)
             extension.set_handler(self._too_early)  # before the session is made, else nothing is added to it
         mount_at(self._plan.mount, self._connect)
         descriptor = fuse_descriptor()
@@ -431,6 +434,10 @@ class _Kernel:
         await self._life.wait_stop()
         if await trio.to_thread.run_sync(self._leave, abandon_on_cancel=True):
             # Taken out of the tree but still in use, so the kernel does not end the loop: we do.
+            try:
+                await self._operations.bring_all()
+            except FsError as error:
+                self.lost = error.detail
             pyfuse3.terminate()
 
     def _leave(self) -> bool:
@@ -444,8 +451,8 @@ class _Kernel:
         except OSError as error:
             log.warning("unmounting lazily", mount=path, reason=error.strerror, users=table.users_of(path))
         try:
-            table.sync(path)
-        except OSError as error:
+            syncing.write_pages_back(path)
+        except (OSError, FsError) as error:
             log.warning("flushing before the lazy unmount failed", mount=path, error=str(error))
         table.unmount(path, lazy=True)
         return True

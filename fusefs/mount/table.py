@@ -169,7 +169,8 @@ class Changes:
 def open_abort(device: str) -> int | None:
     """Open what ends the kernel's connection of a mount when something is written to it, even after the connection has
     gone (then nothing happens, whoever has the number by then). None where it cannot be had."""
-    name = f"{device.partition(':')[2]}/abort"
+    major, minor = map(int, device.split(":"))
+    name = f"{major << 20 | minor}/abort"
     try:
         return os.open(f"{_CONNECTIONS}/{name}", os.O_WRONLY | os.O_CLOEXEC)
     except OSError:
@@ -285,15 +286,6 @@ def unmount(path: str, *, lazy: bool = False) -> None:
         text = done.stderr.strip()
         busy = "busy" in text
         raise OSError(errno.EBUSY if busy else errno.EPERM, text or os.strerror(errno.EPERM), path)
-
-
-def sync(path: str) -> None:
-    """Have the kernel write back what it holds of the filesystem mounted at ``path``."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        checked(LIBC.syncfs(fd), path)
-    finally:
-        os.close(fd)
 
 
 def users_of(path: str, users_max: int = 3) -> list[str]:

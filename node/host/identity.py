@@ -9,11 +9,12 @@ a clone of a running kernel, with which nothing tells two processes apart.
 from __future__ import annotations
 
 import os
+import signal
 from functools import cache
 from pathlib import Path
 
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
-STATE, THREADS, STARTED = 0, 17, 19  # of ``stat_fields``
+STATE, THREADS, STARTED, PENDING = 0, 17, 19, 28  # of ``stat_fields``
 
 
 def own_identity() -> str:
@@ -56,6 +57,15 @@ def is_ending(pid: int) -> bool:
     try:
         return stat_fields(pid)[STATE] in ("Z", "X")
     except (OSError, IndexError):
+        return False
+
+
+def is_killed(thread: int) -> bool:
+    """Whether a thread ends as soon as its call returns: Linux marks it with SIGKILL also for a first signal that
+    ends it without a core. False also where that cannot be seen."""
+    try:
+        return bool(_view()) and bool(int(stat_fields(thread)[PENDING]) >> (signal.SIGKILL - 1) & 1)
+    except (OSError, ValueError, IndexError):
         return False
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import mmap
 import os
 import subprocess
 import sysconfig
@@ -40,6 +41,17 @@ def test_a_tree_costs_nothing_twice(volume: Cluster, work: Path) -> None:
         assert copy.lstat().st_mtime_ns == path.lstat().st_mtime_ns and copy.lstat().st_mode == path.lstat().st_mode
     (target / "big").write_bytes(b"else")
     assert (source / "big").stat().st_size == 3 << 20
+
+
+def test_what_no_lease_would_have_brought_is_part_of_it(volume: Cluster, work: Path, tmp_path: Path) -> None:
+    mount = volume.mount(tmp_path / "own", "-o", "leases=off,writes=close")
+    (work / "f").write_bytes(b"old" * 4096)
+    with open(mount / work.name / "f", "r+b", buffering=0) as file, mmap.mmap(file.fileno(), 0) as pages:
+        pages[-3:] = b"map"
+        file.write(b"new")
+        run(FUSEFS, "clone", file.name, mount / work.name / "g")
+    volume.umount(mount)
+    assert (work / "g").read_bytes() == b"new" + b"old" * 4094 + b"map"
 
 
 def test_what_cannot_be_cloned(volume: Cluster, work: Path, tmp_path: Path) -> None:

@@ -245,11 +245,13 @@ class FileHandlers(Handlers):
             if not paged and ((sizes := self.kernel.sizes(handle.ino)).lags or misplaced):
                 sizes.crosses(thread, self._crossings.now_s())
         except FsError as error:
+            self._pages_refused += paged
             self.complaints.gaps.failed(handle.thread, error)
             raise
         finally:
             if held is not None:
                 self.mappable.gives(handle.ino, held)
+        self._pages_taken += paged
         self.profile.operations["write"].bytes += written
         if self.follow is not None and not paged and self.volume.follows(handle, flags):
             if not self._passes_stores(handle) and not self._clearings.impend(handle.ino):

@@ -101,6 +101,22 @@ async def test_who_unmounts_hears_of_it_where_nobody_has(then: str, autojump_clo
         assert volume.untold().startswith(f"inode {ino} has lost") if then == "nothing" else not volume.untold()
 
 
+async def test_who_syncs_everything_hears_of_it_whatever_else_was_told(autojump_clock: object) -> None:
+    async with lost() as (volume, ino):
+        volume.losses.told()
+        for heard in (False, True):
+            with pytest.raises(FsError, match=f"inode {ino} has lost"):
+                volume.losses.tell_all(heard=heard)
+        volume.losses.tell_all(heard=True)
+        assert await attempt(volume, ino, os.O_RDONLY, sync=True) is Code.NO_SPACE, "the file's own users hear it too"
+
+
+async def test_who_syncs_everything_is_not_told_what_who_synced_the_file_was(autojump_clock: object) -> None:
+    async with lost() as (volume, ino):
+        await attempt(volume, ino, os.O_RDONLY, sync=True)
+        volume.losses.tell_all(heard=True)
+
+
 async def test_who_unmounts_is_not_told_what_the_writer_was(autojump_clock: object) -> None:
     async with lost(heard=True) as (volume, _):
         assert not volume.untold()
