@@ -38,11 +38,12 @@ COUNTED_MAX = 1024  # extents and runs; beyond, what is stored is told when it i
 
 
 class Local:
-    """Executes operations on owned inodes. ``now_ns`` stamps them."""
+    """Executes operations on owned inodes. ``now_ns`` stamps them. With ``sync_names`` none that changes a name."""
 
     def __init__(
-        self, leases: Leases, journal: Journal, now_s: Callable[[], float], now_ns: Callable[[], int]
+        self, leases: Leases, journal: Journal, now_s: Callable[[], float], now_ns: Callable[[], int], sync_names: bool
     ) -> None:
+        self._sync_names = sync_names
         self._leases = leases
         self._facts = leases.facts
         self._journal = journal
@@ -62,7 +63,7 @@ class Local:
         return None if self.changing(ino) else self.owned(ino)
 
     def _directory(self, ino: int) -> Optional[Record]:
-        record = self.owned(ino)
+        record = None if self._sync_names else self.owned(ino)
         if record is None or record.attr is None or not stat.S_ISDIR(record.attr.mode) or not record.attr.nlink:
             return None
         return record

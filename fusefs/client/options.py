@@ -42,6 +42,7 @@ class ClientOptions:
     read_only: bool = False  # change nothing, not even the form in which data are stored
     leases: bool = True  # keep names, attributes and extents until they are recalled
     local_names: bool = True  # change what is leased exclusively here, and tell the service later
+    sync_names: bool = False  # but not names: a change of one is durable when it returns
     write_through: bool = True  # a file that others can see: commit before write returns; False: at close and fsync
     log_data_bytes: int = limits.LOG_DATA_COMMIT_BYTES  # of one commit, that may go into the log entry; 0: none
     short_circuit: bool = False  # read blocks of chunk servers on this host from their files

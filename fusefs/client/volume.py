@@ -121,7 +121,9 @@ class Volume:
         self._holds = Holds(self._session, self._files, unwritten, nursery)
         coming = Coming()
         self._prefetch = Prefetch(self._session, nursery, coming)
-        self._local = Local(self._session.leases, self._session.journal, self._session.now_s, now_ns)
+        self._local = Local(
+            self._session.leases, self._session.journal, self._session.now_s, now_ns, options.sync_names
+        )
         turns = Turns(options.request_timeout_s)
         self._closing = closing = Closing(self._session, self._files, self._local, unwritten, turns, now_ns)
         flushing = Flushing(self._files, committer, unwritten, nursery, options.request_timeout_s, closing.erasing)

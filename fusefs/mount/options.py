@@ -13,7 +13,7 @@ from node.wire.limits import DEADLINE_S_MAX
 # Meant for mount(8), fstab and systemd; they reach a helper all the same and change nothing here. The atime variants
 # are among them because the kernel leaves atime to the filesystem, default_permissions because it is always on.
 _IGNORED = frozenset(
-    "defaults rw auto noauto nofail _netdev user users nouser owner group async loud silent mand nomand"
+    "defaults rw auto noauto nofail _netdev user users nouser owner group loud silent mand nomand"
     " atime noatime diratime nodiratime relatime norelatime strictatime nostrictatime lazytime nolazytime"
     " iversion noiversion default_permissions".split()
 )
@@ -128,6 +128,9 @@ class _Found:
             if word in (positive, negative):
                 self.kernel[positive] = word
                 return True
+        if word == "async":
+            self.kernel.pop("sync", None)
+            return True
         if word in _KERNEL_FLAGS:
             self.kernel[word] = word
             return True

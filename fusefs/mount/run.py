@@ -81,7 +81,8 @@ def cluster_for_client(config: ClusterConfig) -> Cluster:
 
 
 def client_options(config: ClusterConfig, options: MountOptions) -> ClientOptions:
-    """Combine the configuration with ``-o``."""
+    """Combine the configuration with ``-o``. Of ``sync`` and ``dirsync`` the kernel sees to write(2) only."""
+    sync = "sync" in options.kernel
     return ClientOptions(
         request_timeout_s=options.timeout_s or config.client.request_timeout,
         dirty_bytes_max=config.client.dirty_bytes,
@@ -93,7 +94,9 @@ def client_options(config: ClusterConfig, options: MountOptions) -> ClientOption
         short_circuit=config.client.short_circuit,
         read_only=options.read_only,
         leases=config.client.leases if options.leases is None else options.leases,
-        write_through=options.write_through,
+        local_names=not sync,
+        sync_names="dirsync" in options.kernel,
+        write_through=options.write_through or sync,
         stop_flush_s=CLOSE_S,
         host=socket.gethostname(),
         process=own_identity(),

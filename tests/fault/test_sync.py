@@ -89,7 +89,7 @@ def stuck(made: Cluster, path: Path) -> Iterator[bytes]:
     """A file that is written and closed, and whose chunk server is stopped."""
     server, data = made.server_pids()["storage-1"], os.urandom(100_000)
     path.parent.mkdir()
-    os.statvfs(path.parent)  # so that the mount knows of room
+    run("sync", path.parent)
     os.kill(server, signal.SIGSTOP)
     try:
         path.write_bytes(data)

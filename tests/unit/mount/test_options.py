@@ -33,6 +33,7 @@ def test_directories_are_listed_ahead_unless_told() -> None:
     assert parse_options(["statahead=on"]) == MountOptions(statahead=True) == MountOptions()
     assert not parse_options(["statahead=off"]).statahead
     assert MountOptions().syncfs and not parse_options(["syncfs=off"]).syncfs
+    assert parse_options(["sync,async"]) == MountOptions() != parse_options(["async,sync"])
 
 
 def test_the_last_word_wins() -> None:
