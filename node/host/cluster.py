@@ -17,7 +17,7 @@ import msgspec
 from node.host.exitcodes import ConfigError
 from node.host.paths import replace_file
 from node.host.tomlwriter import dumps
-from node.host.units import parse_duration, parse_size
+from node.host.units import format_size, parse_duration, parse_size
 from node.wire import limits
 from node.wire.errors import Code, FsError
 
@@ -252,6 +252,7 @@ def _readable(message: str) -> str:
 
 def _check(config: ClusterConfig) -> None:
     """What types cannot say."""
+    _check_tunables(config)
     names: list[str | int] = [entry.name for entry in config.processes]
     numbers: list[str | int] = [member.id for member in config.members]
     for seen, what in ((names, "name"), (numbers, "id")):
@@ -272,6 +273,16 @@ def _check(config: ClusterConfig) -> None:
     for key in (*(entry.public_key for entry in config.processes), *config.clients):
         if len(key) not in (0, 40):
             raise ConfigError(f"{key!r} is not a public key: 40 characters of z85 text")
+
+
+def _check_tunables(config: ClusterConfig) -> None:
+    """Values with which everything would start, and fail later."""
+    if not config.client.dirty_bytes:
+        raise ConfigError("client.dirty_bytes: with 0 nothing can be written; mount with -o sync to keep nothing back")
+    if config.metadata.map_bytes < limits.STATE_MAP_BYTES_MIN:
+        raise ConfigError(f"metadata.map_bytes: must be {format_size(limits.STATE_MAP_BYTES_MIN)} at least")
+    if config.storage.heartbeat_interval > config.metadata.silent:
+        raise ConfigError("storage.heartbeat_interval: is longer than metadata.silent, so servers would seem dead")
 
 
 def _absolute(config: ClusterConfig, base: Path) -> ClusterConfig:

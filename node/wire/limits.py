@@ -195,6 +195,7 @@ STATE_COMMIT_ENTRIES = 4096
 STATE_COMMIT_S = 1.0
 STATE_COMMIT_CHANGES = 16_384  # rows: a dirty page is 4 KiB of private memory
 STATE_MAP_BYTES = 64 * GIB
+STATE_MAP_BYTES_MIN = GIB  # of address space only. It grows between commits, and one must fit into half of it
 STATE_LOAD_ITEMS = 10_000  # a transaction, while a snapshot is loaded
 SEALED_BYTES_MAX = 256 * MIB  # of a database: a larger one is not read through at each start and end
 CHECKED_ROWS_MAX = 200_000  # a database of up to so many is verified at each start
