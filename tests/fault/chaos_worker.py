@@ -296,7 +296,8 @@ class Worker(Sharing, Changing):
         try:
             for _ in range(5):
                 fcntl.flock(fd, fcntl.LOCK_EX)
-                value, least = int(os.pread(fd, PAGE, 0) or b"0"), max(self.told().values(), default=0)
+                least = max(self.told().values(), default=0)  # first: a mount may be fenced with an answer on its way
+                value = int(os.pread(fd, PAGE, 0) or b"0")
                 if value < least:
                     raise Wrong(f"the counter is {value}, and {least} was there before")
                 assert os.pwrite(fd, b"%016d" % (value + 1), 0) == 16
