@@ -255,8 +255,12 @@ class Mappable:
         """Whether pages of the inode are being read."""
         return any(held.fills for held in self._held.get(ino, ()))
 
+    def all_fills(self) -> set[Held]:
+        """What is being read, of any inode."""
+        return {held for all_held in self._held.values() for held in all_held if held.fills}
+
     def fills(self, ino: int) -> set[Held]:
-        """Those of them for which it pays to wait."""
+        """What of one inode is being read, and for which it pays to wait."""
         return {held for held in self._held.get(ino, ()) if held.fills and held.moves()}
 
     def locked(self, ino: int) -> bool:

@@ -273,7 +273,7 @@ class KernelRequests:
         waiting = trio.CancelScope()
 
         async def watch() -> None:
-            while request.open and not is_killed(request.pid):
+            while request.open and not is_killed(request.pid):  # noqa: ASYNC110  nothing tells of it
                 await trio.sleep(LOOK_KILLED_S)
             waiting.cancel()
 

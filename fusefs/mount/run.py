@@ -438,9 +438,10 @@ class _Kernel:
         if await trio.to_thread.run_sync(self._leave, abandon_on_cancel=True):
             # Taken out of the tree but still in use, so the kernel does not end the loop: we do.
             try:
-                await self._operations.bring_all()
-            except FsError as error:
-                self.lost = error.detail
+                with trio.fail_after(STOP_FLUSH_S / 2):  # they may store on and on, and the rest needs time too
+                    await self._operations.bring_all()
+            except (FsError, trio.TooSlowError):
+                self.lost = "mapped pages of programs that still used it could not be written back"
             pyfuse3.terminate()
 
     def _leave(self) -> bool:

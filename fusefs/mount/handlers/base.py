@@ -19,6 +19,7 @@ from fusefs.mount.crossing import Crossings
 from fusefs.mount.errors import Complaints
 from fusefs.mount.groups import is_member
 from fusefs.mount.handles import HandleTable
+from fusefs.mount.handover import Handover
 from fusefs.mount.incapable import Incapable
 from fusefs.mount.kernel import KernelView
 from fusefs.mount.lengthening import Extend, ForgetPages, Lengthening
@@ -29,7 +30,6 @@ from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
 from fusefs.mount.whereabouts import Whereabouts
 from metadata.api import Attr
-from node.wire.errors import Code, FsError
 from node.wire.limits import REQUEST_TIMEOUT_S
 from node.wire.types import Buffer
 
@@ -62,7 +62,7 @@ class Handlers(pyfuse3.Operations):
         self._going: dict[int, trio.Event] = {}  # pages that are being dropped, by the number of their being stale
         self.mappable = Mappable()
         self._lengthening = Lengthening(dropper, self._crossings, self.mappable)
-        self._pages_taken = self._pages_refused = 0  # requests by which the kernel has written mapped pages back
+        self._handover = Handover(self.mappable, dropper, lambda: self._crossings.idle(), lambda: self.profile.count)
         self.busy = Busy()
         self.profile = Profile()
         self.cache: KernelCache | None = None
@@ -119,27 +119,8 @@ class Handlers(pyfuse3.Operations):
             await self._dropper.drop_now(ino)
 
     async def bring_all(self) -> None:
-        """The same for all inodes, however long it takes while pages come: no recall waits for this. Else TIMEOUT; IO
-        where some were refused. Only to drop pages makes the kernel wait for them, so the clean ones go too."""
-        refused, done = self._pages_refused, 0
-
-        async def watch() -> None:
-            before = -1
-            while before != (before := done + self._pages_taken):
-                await trio.sleep(self.timeout_s)
-            nursery.cancel_scope.cancel()
-
-        inos = self.mappable.changeable()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(watch)
-            for ino in inos:
-                await self._dropper.drop_now(ino)
-                done += 1
-            nursery.cancel_scope.cancel()
-        if done < len(inos):
-            raise FsError(Code.TIMEOUT, "mapped pages could not be written back in time")
-        if refused != self._pages_refused:
-            raise FsError(Code.IO, "mapped pages could not be written back")
+        """The same for all inodes; raises as ``Handover.everything``."""
+        await self._handover.everything(self.timeout_s)
 
     async def _drop(self, attr: Attr) -> None:
         """Return when the pages are gone that the kernel has now, and these attributes may be sent. Only for requests

@@ -212,12 +212,16 @@ class FileHandlers(Handlers):
     @handler
     async def write(self, fh: int, off: int, buf: bytes) -> int:
         handle = self.files[fh]
-        self.complaints.endured.again(handle.ino)
         paged = self.paged is not None and self.paged()  # before anything is awaited
+        if not paged:  # nobody has waited for those, and the kernel does not bring them again
+            self.complaints.endured.again(handle.ino)
         uid, thread, flags = (handle.uid, 0, handle.flags) if self.writer is None else self.writer()
         if not (handle.direct or paged) and self._clearings.spoil(handle.ino, off, buf, thread):
             raise FsError(Code.INTERRUPTED, "the file was given another size meanwhile")
         held = None if handle.direct or paged else self.mappable.holds(handle.ino, off, off + len(buf), fills=False)
+        written, mapped = 0, paged or self.paged is None
+        if mapped:
+            self._handover.comes()
         try:
             strips = not paged and (handle.direct or self.paged is not None)  # else it may hold up a recall
             if strips:
@@ -245,13 +249,13 @@ class FileHandlers(Handlers):
             if not paged and ((sizes := self.kernel.sizes(handle.ino)).lags or misplaced):
                 sizes.crosses(thread, self._crossings.now_s())
         except FsError as error:
-            self._pages_refused += paged
             self.complaints.gaps.failed(handle.thread, error)
             raise
         finally:
             if held is not None:
                 self.mappable.gives(handle.ino, held)
-        self._pages_taken += paged
+            if mapped:
+                self._handover.came(taken=written > 0)
         self.profile.operations["write"].bytes += written
         if self.follow is not None and not paged and self.volume.follows(handle, flags):
             if not self._passes_stores(handle) and not self._clearings.impend(handle.ino):
