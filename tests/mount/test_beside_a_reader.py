@@ -51,11 +51,16 @@ def test_the_reader_sees_no_zeros_where_the_file_has_grown(mounts: tuple[Path, P
             looking.result()
 
 
-@pytest.mark.parametrize("where", ["there", "here"])
+@pytest.mark.parametrize("where", ["there", "here", "anew"])
 def test_readers_follow_a_file_that_grows_all_the_time(mounts: tuple[Path, Path], where: str) -> None:
-    """Neither zeros nor an end that is too early, whoever else reads, looks and lists."""
+    """Neither zeros nor an end that is too early, whoever else reads, looks and lists. It is appended to, or written
+    by who has made it ``anew``."""
     there, here = (mount / where for mount in mounts)
-    there.write_bytes(b"x" * MIB)
+    if where == "anew":
+        log = open(here, "wb", buffering=0)
+        log.write(b"x" * MIB)
+    else:
+        there.write_bytes(b"x" * MIB)
     written, end = [MIB], threading.Event()
 
     def follow(descriptor: int) -> None:
@@ -72,7 +77,7 @@ def test_readers_follow_a_file_that_grows_all_the_time(mounts: tuple[Path, Path]
         running = [others.submit(follow, file.fileno()) for file in (one, two)]
         running += [others.submit(look, how, one.fileno()) for how in LOOKS]
         try:
-            with open(here if where == "here" else there, "ab", buffering=0) as log:
+            with log if where == "anew" else open(here if where == "here" else there, "ab", buffering=0) as log:
                 for _ in range(APPENDS):
                     written[0] += log.write(RECORD)
                     time.sleep(0.001)
@@ -120,3 +125,26 @@ def test_all_can_be_mapped_that_a_file_is_said_to_have(mounts: tuple[Path, Path]
             with mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE) as mapped, open(tmp_path / "copy", "wb", 0) as copy:
                 copy.write(mapped)  # which ends early, where a look of ours would be the end of all tests
             assert (tmp_path / "copy").read_bytes() == written.read_bytes()
+
+
+def test_what_the_maker_of_a_file_writes_is_read_and_mapped_at_once(mounts: tuple[Path, Path]) -> None:
+    """He writes past the pages, which another thread fills again all the time."""
+    path, end = mounts[0] / "made", threading.Event()
+    with open(path, "wb", buffering=0) as maker:
+        maker.write(b"x" * 3 * mmap.PAGESIZE)
+        with open(path, "rb", buffering=0) as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
+
+            def fill() -> None:
+                while not end.is_set():
+                    os.pread(file.fileno(), MIB, 0)
+
+            with ThreadPoolExecutor(1) as other:
+                filling = other.submit(fill)
+                try:
+                    for number in range(5 * APPENDS):
+                        at, data = number * 1021 % (len(mapped) - 8), b"%8d" % number
+                        os.pwrite(maker.fileno(), data, at)
+                        assert (mapped[at : at + 8] if number % 2 else os.pread(file.fileno(), 8, at)) == data
+                finally:
+                    end.set()
+                filling.result()

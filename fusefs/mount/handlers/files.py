@@ -54,7 +54,7 @@ class FileHandlers(Handlers):
         entry = await self._entry(parent_inode, name, attr, ctx.pid)
         if self.incapable is not None:
             self.incapable.look(attr.ino)
-        return self._opened(handle, ctx.pid), entry
+        return self._opened(handle, ctx.pid, empty=not attr.size), entry
 
     async def _allows(self, parent: int, flags: int, ctx: pyfuse3.RequestContext, attr: Attr) -> bool:
         """Whether a user may plainly open what another mount has made since the kernel looked for it. The kernel takes
@@ -94,18 +94,23 @@ class FileHandlers(Handlers):
                     failing.push_async_callback(self.volume.release, handle)
                     await self.strip(handle, ctx.uid, ctx.pid)
                     failing.pop_all()
-        return self._opened(handle, ctx.pid)
+        return self._opened(handle, ctx.pid, empty=truncates)
 
-    def _opened(self, handle: Handle, thread: int) -> pyfuse3.FileInfo:
+    def _opened(self, handle: Handle, thread: int, *, empty: bool) -> pyfuse3.FileInfo:
         """Reply to an open. Where appended bytes land is told by the service or the lease, not by the size that the
         kernel believes in: they must not get into its pages at that place (rule 9). Nor are pages filled that others
-        are changing at this moment, where programs can map the file all the same."""
-        cache, handle.thread = self.cache, thread
-        contended = cache is not None and cache.contended(handle.ino) and self.maps_direct()
-        direct_io = handle.append or contended or not self.cache_pages
+        are changing at this moment, where programs can map the file all the same.
+
+        Who only writes an ``empty`` file needs no pages either. The kernel would cut his writes at their ends, ask for
+        capabilities first, and drop them all for the next reader, because the mtime is another by then."""
+        cache, handle.thread, ino, mode = self.cache, thread, handle.ino, handle.flags & os.O_ACCMODE
+        anew = empty and mode == os.O_WRONLY and not self.mappable.readable(ino)
+        bypasses = (anew or (cache is not None and cache.contended(ino))) and self.maps_direct()
+        direct_io = handle.append or bypasses or not self.cache_pages
         handle.direct = direct_io or bool(handle.flags & os.O_DIRECT)
-        number = self.files.add(handle, self.quiet if handle.flags & os.O_ACCMODE == os.O_RDONLY else 0)
-        keep = self._keeps(handle.ino, reads=not handle.direct and not handle.flags & os.O_ACCMODE)
+        number = self.files.add(handle, self.quiet if mode == os.O_RDONLY else 0)
+        pageless = anew and direct_io and self.kernel.untouched(ino) is not None  # and so it stays for its first reader
+        keep = not pageless and self._keeps(ino, reads=not handle.direct and mode == os.O_RDONLY)
         self.mappable.opened(handle, thread, kept=keep)
         return pyfuse3.FileInfo(fh=number, direct_io=direct_io, keep_cache=keep, nonseekable=False)
 
@@ -132,14 +137,15 @@ class FileHandlers(Handlers):
 
     def _keeps(self, ino: int, *, reads: bool) -> bool:
         """Whether the kernel keeps the pages of a file that it opens, maybe for one who ``reads`` them only."""
-        untouched = self.kernel.untouched(ino)
+        untouched = self.kernel.untouched(ino) if reads else None
         keep = self.kernel.opened(ino)
-        return (untouched is not None and reads and self._stored(ino, *untouched)) or keep
+        return (untouched is not None and self._stored(ino, *untouched)) or keep
 
     def _stored(self, ino: int, version: int, size: int) -> bool:
         """Put the pages of a small file that is here already into the kernel, which then need not ask for them. Nothing
-        is awaited meanwhile, so this is as true as the answer to a read is."""
-        if self.store is None or size > STORED_BYTES_MAX:
+        is awaited meanwhile, so this is as true as the answer to a read is. But a write may be on its way, for which
+        the kernel has dropped pages before."""
+        if self.store is None or size > STORED_BYTES_MAX or self.mappable.written(ino):
             return False
         data = self.volume.at_hand(ino, version, size)
         return data is not None and self.store(ino, data)

@@ -735,6 +735,41 @@ async def test_what_is_not_brought_along(why: str) -> None:
     assert info.keep_cache == (why == "opened before")
 
 
+def made_for(flags: int, *, maps_direct: bool = True) -> tuple[Operations, Pages]:
+    """A mount on which ``create`` makes that file, empty."""
+    volume = QuickVolume(create=(handle_of(flags), attr(5)), **at_hand(b"data"))
+    operations = Operations(volume, FakeDropper())  # type: ignore[arg-type]
+    operations.maps_direct = lambda: maps_direct
+    return operations, Pages(operations)
+
+
+@pytest.mark.parametrize("flags", [os.O_WRONLY, os.O_RDWR])
+@pytest.mark.parametrize("maps_direct", [True, False], ids=["Linux 6.6", "older"])
+async def test_a_new_file_is_written_past_the_pages_and_brought_to_its_reader(flags: int, maps_direct: bool) -> None:
+    """An older kernel would leave pages as they are that others have read meanwhile."""
+    operations, pages = made_for(flags, maps_direct=maps_direct)
+    info, _ = await operations.create(1, b"f", 0o644, flags, CTX)
+    assert info.direct_io == (flags == os.O_WRONLY and maps_direct)
+    await operations.release(info.fh)
+    await operations.getattr(5, CTX)
+    await operations.open(5, os.O_RDONLY, CTX)
+    assert pages.stored == [(5, b"data")] * info.direct_io
+
+
+async def test_nothing_is_brought_beside_its_writer() -> None:
+    """The kernel may have dropped pages for a write of which we have not heard yet."""
+    operations, pages = made_for(os.O_WRONLY)
+    await operations.create(1, b"f", 0o644, os.O_WRONLY, CTX)
+    await operations.getattr(5, CTX)
+    assert not (await operations.open(5, os.O_RDONLY, CTX)).keep_cache and not pages.stored
+
+
+async def test_what_is_not_empty_is_written_through_the_pages() -> None:
+    operations, _ = made_for(os.O_WRONLY)
+    await operations.lookup(1, b"f", CTX)
+    assert not (await operations.open(5, os.O_WRONLY, CTX)).direct_io
+
+
 async def test_without_pages_all_is_opened_for_direct_io() -> None:
     operations, _ = mounted(open=lambda ino, *_: handle(ino), create=(handle(6), attr(6)))
     assert not (await operations.open(5, os.O_RDONLY, CTX)).direct_io
