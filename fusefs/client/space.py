@@ -182,6 +182,25 @@ class Space:
             copied = await self._clone_here(source.file, target, length)
         return await self._clone(source, offset, target, target_offset, length) if copied is None else copied
 
+    def copy_at_once(self, source: Handle, offset: int, target: Handle, target_offset: int, length: int) -> int | None:
+        attr = self._session.leases.attr(source.ino, self._session.now_s())
+        if attr is None or not offset < attr.size == attr.stored <= COPY_HERE_BYTES_MAX or source.file.dead is not None:
+            return None
+        if not self._copies_here(source.file, target) or not self._writeback.takes(target):
+            return None
+        whole = self._reader.at_hand(source.ino, attr.data_version, attr.size)
+        if whole is None:
+            return None
+        data = bytes(whole[offset : offset + length])
+        self._writeback.take(target.file, ((target_offset, data),))
+        return len(data)
+
+    def _copies_here(self, source: File, target: Handle) -> bool:
+        """Whether what is committed of a file is all of it, and may be written to another without asking anybody."""
+        if source is target.file or target.append or target.flags & os.O_DSYNC:
+            return False
+        return source.idle_data and self._writeback.stays(target.file)
+
     async def _clone_here(self, source: File, target: Handle, length: int) -> Optional[int]:
         """Share the blocks of a whole file with an empty one, where nobody needs to be asked for either. None: that is
         not so."""
@@ -206,9 +225,7 @@ class Space:
         """Copy little by reading and writing, where nobody needs to be asked for either: what is equal is stored once
         all the same. None: that is not so."""
         file = source.file
-        if file is target.file or target.append or target.flags & os.O_DSYNC:
-            return None
-        if not file.idle_data or not self._writeback.stays(target.file):
+        if not self._copies_here(file, target):
             return None
         try:
             data = await self._reader.little(file, offset, length, COPY_HERE_BYTES_MAX)

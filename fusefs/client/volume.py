@@ -406,6 +406,11 @@ class Volume:
         end of the source. INVALID: one file, and the ranges overlap. NOT_SUPPORTED: copy by reading and writing."""
         return await self._space.copy(source, offset, target, target_offset, length)
 
+    def copy_at_once(self, source: Handle, offset: int, target: Handle, target_offset: int, length: int) -> int | None:
+        """The same where it neither waits nor fails: the source is small and in memory, and nobody else sees the
+        target. None: that is not so, and nothing was done."""
+        return self._space.copy_at_once(source, offset, target, target_offset, length)
+
     async def flush(self, handle: Handle, owner: int = 0) -> None:
         """close(2) of a descriptor: all data written here before is visible everywhere from now on. It is durable too,
         unless the file is leased exclusively: then it will be soon, and nobody else sees the file before.

@@ -121,11 +121,19 @@ class WriteBack:
         file, append = handle.file, bool(flags & os.O_APPEND)
         if flags & os.O_DSYNC or (append and not handle.direct) or append != (file.append_base is not None):
             return False  # without direct I/O the kernel may have put it elsewhere in its pages
+        return file.exclusive and self._unhindered(file)
+
+    def takes(self, handle: Handle) -> bool:
+        """The same for a first one that is no append, where it is known that it ``stays``."""
+        file = handle.file
+        return file.append_base is None and file.ledger.pending(handle.seen) is None and self._unhindered(file)
+
+    def _unhindered(self, file: File) -> bool:
         waits = file.late or file.recalls or self._unwritten.full or self._closing.ahead(file) or not file.placed
-        return file.exclusive and file.dead is None and not waits
+        return file.dead is None and not waits
 
     def take(self, file: File, pieces: Sequence[tuple[int, bytes]]) -> None:
-        """Sync: the same as ``write``, after one for which it ``follows``."""
+        """Sync: the same as a ``write`` that ``follows``, or that it ``takes``."""
         if file.append_base is not None:
             pieces = ((file.dirty.end, b"".join([data for _, data in pieces])),)
         self._buffer(file, pieces, False)

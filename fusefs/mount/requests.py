@@ -2,7 +2,8 @@
 
 Each runs in a task of its own, because a lock may be waited for without end; so none of them keeps a worker of
 pyfuse3's loop busy. Whatever a task raises becomes an errno, and a task that is cancelled has answered. But
-locks that nobody contests are answered at once: a database takes many, and a task costs more than they do.
+locks that nobody contests, and copies of small files that are here, are answered at once: a database takes many of
+the first and cp(1) makes many of the second, and a task costs more than they do.
 """
 
 from __future__ import annotations
@@ -71,6 +72,11 @@ class Kernel(Protocol):
     def grown(self, ino: int, end: int, thread: int, /) -> None:
         """It is answered now: the file reaches up to here at least."""
 
+    def copy_at_once(
+        self, source: Handle, offset: int, target: Handle, target_offset: int, length: int, uid: int, thread: int, /
+    ) -> int | None:
+        """Copy, and return how many bytes, where nothing has to be waited for. None: nothing was done."""
+
 
 class KernelRequests:
     """Answers what ``_fuseops`` hands over. ``nursery`` runs the answers."""
@@ -126,25 +132,18 @@ class KernelRequests:
         return 0
 
     def _at_once(self, name: str, request: Request, arguments: tuple[Any, ...]) -> bool:
-        """Answer a lock or an unlock that need not wait; return whether it is one."""
+        """Answer what need not wait; return whether this is such."""
         began_ns = perf_counter_ns()
-        if name == "setlk":
-            _, fh, owner, kind, low, length, pid, _ = arguments
-            exclusive = None if kind == fcntl.F_UNLCK else kind == fcntl.F_WRLCK
-        elif name == "flock":
-            (_, fh, owner, operation), low, length, pid = arguments, 0, 0, request.pid
-            exclusive = None if operation & fcntl.LOCK_UN else bool(operation & fcntl.LOCK_EX)
-        else:
-            return False
-        with suppress(FsError):  # the task meets it too, and tells
-            if self._volume.locking.at_once(
-                self._files[fh], owner, flock=name == "flock", low=low, high=_high(low, length), exclusive=exclusive,
-                pid=pid,
-            ):
-                request.fail(0)
-                self._profile.operations[name].add(perf_counter_ns() - began_ns)
-                return True
-        return False
+        try:
+            if name == "copy_file_range":
+                answered = self._copy_at_once(request, *arguments)
+            else:
+                answered = name in ("setlk", "flock") and self._lock_at_once(name, request, arguments)
+        except FsError:
+            return False  # the task meets it too, and tells
+        if answered:
+            self._profile.operations[name].add(perf_counter_ns() - began_ns)
+        return answered
 
     async def _answer(
         self, name: str, handler: Callable[[], Awaitable[None]], request: Request, during: ExitStack
@@ -169,6 +168,21 @@ class KernelRequests:
             row.add(perf_counter_ns() - began_ns)
 
     # --- locks ----------------------------------------------------------------------------------------------------
+
+    def _lock_at_once(self, name: str, request: Request, arguments: tuple[Any, ...]) -> bool:
+        if name == "setlk":
+            _, fh, owner, kind, low, length, pid, _ = arguments
+            exclusive = None if kind == fcntl.F_UNLCK else kind == fcntl.F_WRLCK
+        else:
+            (_, fh, owner, operation), low, length, pid = arguments, 0, 0, request.pid
+            exclusive = None if operation & fcntl.LOCK_UN else bool(operation & fcntl.LOCK_EX)
+        decided = self._volume.locking.at_once(
+            self._files[fh], owner, flock=name == "flock", low=low, high=_high(low, length), exclusive=exclusive,
+            pid=pid,
+        )
+        if decided:
+            request.fail(0)
+        return decided
 
     async def _getlk(
         self, request: Request, ino: int, fh: int, owner: int, kind: int, start: int, length: int
@@ -246,6 +260,17 @@ class KernelRequests:
         await self._kernel.bring(ino)  # else a hole is told where a program has just stored something
         request.position(await self._volume.seek(self._files[fh], offset, data=whence == os.SEEK_DATA))
 
+    def _copy_at_once(
+        self, request: Request, fh: int, offset: int, target_fh: int, target_offset: int, length: int, flags: int
+    ) -> bool:
+        if flags:
+            return False
+        source, target = self._files[fh], self._files[target_fh]
+        copied = self._kernel.copy_at_once(source, offset, target, target_offset, length, request.uid, request.pid)
+        if copied is not None:
+            self._copied(request, copied)
+        return copied is not None
+
     async def _copy_file_range(
         self, request: Request, fh: int, offset: int, target_fh: int, target_offset: int, length: int, flags: int
     ) -> None:
@@ -262,6 +287,9 @@ class KernelRequests:
         await self._kernel.strip(target, request.uid, request.pid)
         await self._kernel.uncover(target.ino, target_offset + copied)
         self._kernel.grown(target.ino, target_offset + copied, request.pid)
+        self._copied(request, copied)
+
+    def _copied(self, request: Request, copied: int) -> None:
         self._profile.operations["copy_file_range"].bytes += copied
         request.count(copied)
 

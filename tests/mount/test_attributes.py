@@ -148,6 +148,19 @@ def test_who_runs_a_file_that_somebody_has_changed(call: str, uid: int, work: Pa
     assert seen[0] == seen[1]
 
 
+@pytest.mark.parametrize("call", ["os.pwrite({tool}, bytes(1), 15)", "os.copy_file_range({zero}, {tool}, 1, 0, 15)"])
+def test_who_runs_a_new_file_that_somebody_has_changed_through_its_makers_descriptor(call: str, work: Path) -> None:
+    """That one bypasses the pages, and a small copy has no task."""
+    (work / "zero").write_bytes(bytes(1))
+    with open(work / "zero", "rb") as zero, open(work / "tool", "wb", buffering=0) as tool:
+        os.fsync(zero.fileno())
+        tool.write(Path("/usr/bin/id").read_bytes())
+        os.fchmod(tool.fileno(), 0o6777)
+        program = "import os; " + call.format(tool=tool.fileno(), zero=zero.fileno())
+        run(*NOBODY, "/usr/bin/python3", "-c", program, pass_fds=(tool.fileno(), zero.fileno()))
+    assert run(*NOBODY, "./tool", "-u", cwd=work).stdout == "65534\n"
+
+
 @pytest.mark.parametrize("call", [*BY_CALL, "open"])
 def test_setgid_without_execution_stays_with_a_member_of_the_group(call: str, work: Path, tmp_path: Path) -> None:
     """A local directory tells what is right: that depends on the kernel."""

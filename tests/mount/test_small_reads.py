@@ -6,7 +6,9 @@ import mmap
 import os
 from pathlib import Path
 
-from tests.harness import Cluster, profile, requests
+import pytest
+
+from tests.harness import MAPS_APPENDED, Cluster, profile, requests, run
 
 FILES = 200
 
@@ -105,3 +107,22 @@ def test_who_lists_what_another_mount_has_made_does_not_wait_for_its_pages(
 def dropped(mount: Path) -> int:
     """How often the kernel was told to drop pages."""
     return int(profile(mount)["statistics"]["mount.cache.forgotten_pages"])
+
+
+@pytest.mark.skipif(not MAPS_APPENDED, reason="before Linux 6.6 new files are written through pages")
+def test_what_was_just_made_comes_along_for_who_reads_and_not_for_who_copies(volume: Cluster, work: Path) -> None:
+    def stored() -> float:
+        return float(profile(mount)["statistics"]["mount.cache.forgotten_stored"])
+
+    mount, made = volume.mounts[0], work / "made"
+    made.mkdir()
+    write(made)
+    run("sync", made)
+    before = stored()
+    run("cp", "-r", made, work / "copy")
+    assert stored() - before < FILES // 5
+    run("sync", work / "copy")
+    run("ls", "-l", work / "copy")  # as git and make look first: told another mtime later, the kernel drops them
+    before = requests(mount, "read")
+    check(work / "copy")
+    assert requests(mount, "read") - before < FILES // 5

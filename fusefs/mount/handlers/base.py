@@ -78,6 +78,7 @@ class Handlers(pyfuse3.Operations):
         self.quiet = 0  # marks the numbers of files whose closing we need not hear of
         self.quiet_answers: Callable[[], tuple[int, ...]] = lambda: ()
         self.store: Callable[[int, Buffer], bool] | None = None  # puts a file into pages of the kernel, which has none
+        self._copier: int | None = None  # a thread that copies what it opens, and so has no use for that
         self.extend: Extend | None = None  # ``Notifier.extend``
         self.forget_pages: ForgetPages | None = None  # ``Notifier.forget_pages``
         self.void: Callable[[Iterable[int]], object] = list  # makes void what is on its way about inodes

@@ -110,7 +110,7 @@ class FileHandlers(Handlers):
         handle.direct = direct_io or bool(handle.flags & os.O_DIRECT)
         number = self.files.add(handle, self.quiet if mode == os.O_RDONLY else 0)
         pageless = anew and direct_io and self.kernel.untouched(ino) is not None  # and so it stays for its first reader
-        keep = not pageless and self._keeps(ino, reads=not handle.direct and mode == os.O_RDONLY)
+        keep = not pageless and self._keeps(ino, thread, reads=not handle.direct and mode == os.O_RDONLY)
         self.mappable.opened(handle, thread, kept=keep)
         return pyfuse3.FileInfo(fh=number, direct_io=direct_io, keep_cache=keep, nonseekable=False)
 
@@ -123,7 +123,7 @@ class FileHandlers(Handlers):
         if self.reopening or self.files.full or not self.volume.may_open(ino):
             return None
         cache.names.proven(thread)
-        return self._keeps(ino, reads=True)
+        return self._keeps(ino, thread, reads=True)
 
     def take_files(self, still_open: Sequence[tuple[int, int, int, int, int, bool]], closed: int) -> None:
         """These were opened so and get their handles; so many others were, too, and are closed."""
@@ -135,9 +135,9 @@ class FileHandlers(Handlers):
         self.profile.operations["open"].add_quick(len(still_open) + closed)
         self.profile.operations["release"].add_quick(closed)
 
-    def _keeps(self, ino: int, *, reads: bool) -> bool:
+    def _keeps(self, ino: int, thread: int, *, reads: bool) -> bool:
         """Whether the kernel keeps the pages of a file that it opens, maybe for one who ``reads`` them only."""
-        untouched = self.kernel.untouched(ino) if reads else None
+        untouched = self.kernel.untouched(ino) if reads and thread != self._copier else None
         keep = self.kernel.opened(ino)
         return (untouched is not None and self._stored(ino, *untouched)) or keep
 
@@ -170,6 +170,8 @@ class FileHandlers(Handlers):
         """Read what the kernel fills pages with, which it has locked meanwhile."""
         ino, sizes = handle.ino, self.kernel.sizes(handle.ino)
         least, deadline = sizes.least, trio.current_time() + self.timeout_s
+        if thread == self._copier:
+            self._copier = None
         held = self.mappable.holds(ino, off, off + size, fills=True)
         sizes.fills += off + size > least
         held.moves, came_s = lambda: handle.file.fetching, self._crossings.now_s()
@@ -292,6 +294,20 @@ class FileHandlers(Handlers):
         self.kernel.grown(ino, end)
         if (sizes := self.kernel.sizes(ino)).lags:
             sizes.crosses(thread, self._crossings.now_s())
+
+    def copy_at_once(
+        self, source: Handle, offset: int, target: Handle, target_offset: int, length: int, uid: int, thread: int
+    ) -> int | None:
+        """As ``Volume.copy_at_once``, for an answer that goes now. Not where there are privileges to take from the
+        target, or readers of it to look after."""
+        self._copier = thread
+        if self.mappable.readable(target.ino) or self.volume.privileged(target, uid, before=True):
+            return None
+        copied = self.volume.copy_at_once(source, offset, target, target_offset, length)
+        if copied is not None:
+            self.kernel.resizes(target.ino)
+            self.grown(target.ino, target_offset + copied, thread)
+        return copied
 
     def take(self, fh: int, pieces: Sequence[tuple[int, bytes]], count: int) -> None:
         """So many writes have followed the last one to this file, and were answered."""

@@ -161,7 +161,9 @@ class Life:
         (_, source), (_, target) = die.choice(self.handles), die.choice(self.handles)
         offset, target_offset = die.choice([0, 0, 3000, 80_000]), die.choice([0, 0, 3000, 80_000])
         length = die.choice([1, 5000, 70_000, 1 << 40])
-        copied = await self.volume.copy(source, offset, target, target_offset, length)
+        copied = self.volume.copy_at_once(source, offset, target, target_offset, length)  # first, as a mount does
+        if copied is None:
+            copied = await self.volume.copy(source, offset, target, target_offset, length)
         return copied, self.seen(await self.volume.getattr(target.ino)), await contents(self.volume, target.ino)
 
     async def allocate(self, die: random.Random) -> Any:
@@ -373,6 +375,32 @@ async def test_little_is_copied_without_asking(hole: bool) -> None:
         submits = [request for request in world.member.requests[before:] if isinstance(request, api.Submit)]
         assert any(isinstance(op, api.CloneRange) for submit in submits for op in submit.ops) == hole
         assert (await volume.getattr(target.ino)).stored == (await volume.getattr(source.ino)).stored
+        for handle in (source, target):
+            await volume.release(handle)
+    world.check()
+
+
+@pytest.mark.parametrize("why_not", ["", "hole", "large", "dirty", "not in memory", "synced", "error", "shared"])
+async def test_little_that_is_in_memory_is_copied_at_once(why_not: str) -> None:
+    world = World(alone=True)
+    async with world.mount(**({"cache_bytes_max": 100} if why_not == "not in memory" else {})) as volume:
+        data = os.urandom(100_000 if why_not == "large" else 10_000)
+        source, _ = await volume.create(ROOT_INO, b"source", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(source, 20_000 if why_not == "hole" else 0, data)
+        await volume.syncfs()
+        await contents(volume, source.ino)
+        flags = os.O_WRONLY | (os.O_DSYNC if why_not == "synced" else 0)
+        target, _ = await volume.create(ROOT_INO, b"target", 0o644, flags, 0, 0)
+        await volume.syncfs()
+        if why_not == "dirty":
+            await volume.write(source, 0, b"newer")
+        elif why_not == "error":
+            target.file.ledger.record(FsError(Code.NO_SPACE, "of an earlier write"))
+        elif why_not == "shared":
+            volume._session.leases.recall((target.ino,), volume._session.now_s())
+        assert volume.copy_at_once(source, 1000, target, 7, 1 << 40) == (None if why_not else 9000)
+        await volume.syncfs()
+        assert await contents(volume, target.ino) == (b"" if why_not else bytes(7) + data[1000:])
         for handle in (source, target):
             await volume.release(handle)
     world.check()

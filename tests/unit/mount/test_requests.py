@@ -84,7 +84,9 @@ class FakeVolume:
 
 def kernel() -> Any:
     """Notes calls."""
-    return mock.MagicMock(bring=mock.AsyncMock(), strip=mock.AsyncMock(), uncover=mock.AsyncMock())
+    told = mock.MagicMock(bring=mock.AsyncMock(), strip=mock.AsyncMock(), uncover=mock.AsyncMock())
+    told.copy_at_once.return_value = None
+    return told
 
 
 def requests_of(volume: Any, nursery: trio.Nursery, told: Any = None, profile: Profile | None = None) -> Any:
@@ -124,6 +126,16 @@ async def test_a_lock_that_need_not_wait_needs_no_task() -> None:
         assert (await ask(volume, "flock", 9, 5, 77, operation)).answer == ("fail", 0)
         assert volume.tried == {"flock": True, "low": 0, "high": END, "exclusive": exclusive, "pid": FakeRequest.pid}
     assert not volume.calls
+
+
+async def test_a_copy_that_need_not_wait_needs_no_task() -> None:
+    volume, told, profile = FakeVolume(), kernel(), Profile()
+    told.copy_at_once.return_value = 70
+    request = await ask(volume, "copy_file_range", 5, 0, 6, 30, 99, 0, told=told, profile=profile)
+    assert request.answer == ("count", 70)
+    row = profile.operations["copy_file_range"]
+    assert (row.count, row.bytes) == (1, 70) and not volume.calls
+    assert (await ask(volume, "copy_file_range", 5, 0, 6, 30, 99, 1, told=told)).answer == ("fail", errno.EINVAL)
 
 
 async def test_getlk_tells_pids_of_this_host_only() -> None:
