@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Collection, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING
@@ -47,9 +46,6 @@ class Transport:
         self._tasks_scope = nursery.cancel_scope
         self._context = zmq.Context(self._io_threads)
         self._context.set(zmq.MAX_SOCKETS, _SOCKETS_MAX)
-        # A woken i/o thread then does not push the thread that is just sending off its CPU: it finds a burst of
-        # messages instead of one, which costs busy processes a quarter less (and idle ones nothing).
-        self._context.set(zmq.THREAD_SCHED_POLICY, os.SCHED_BATCH)
         self._zap = Zap(self._context, nursery)
         return self
 
