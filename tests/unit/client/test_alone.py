@@ -161,7 +161,8 @@ class Life:
         (_, source), (_, target) = die.choice(self.handles), die.choice(self.handles)
         offset, target_offset = die.choice([0, 0, 3000, 80_000]), die.choice([0, 0, 3000, 80_000])
         length = die.choice([1, 5000, 70_000, 1 << 40])
-        copied = self.volume.copy_at_once(source, offset, target, target_offset, length)  # first, as a mount does
+        at_once = die.random() < 0.5  # a mount does not try that where the target has readers
+        copied = self.volume.copy_at_once(source, offset, target, target_offset, length) if at_once else None
         if copied is None:
             copied = await self.volume.copy(source, offset, target, target_offset, length)
         return copied, self.seen(await self.volume.getattr(target.ino)), await contents(self.volume, target.ino)
