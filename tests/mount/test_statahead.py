@@ -39,6 +39,12 @@ def listers(parent: int) -> list[int]:
     return [pid for pid in children(parent) if Path(f"/proc/{pid}/cmdline").read_bytes().endswith(b"\0statahead\0")]
 
 
+def lister_of(parent: int) -> int:
+    wait_for(lambda: listers(parent), 10, "its command line, which is empty at first")
+    (pid,) = listers(parent)
+    return pid
+
+
 def begin(mount: Path, names: list[str]) -> None:
     for name in names[:FIRST]:
         os.stat(mount / name)
@@ -67,8 +73,7 @@ def test_it_can_be_turned_off(volume: Cluster, names: list[str], cold: Path) -> 
 
 @pytest.mark.parametrize("fate", [signal.SIGKILL, signal.SIGSTOP])
 def test_nobody_waits_for_the_process(fate: int, volume: Cluster, names: list[str], cold: Path) -> None:
-    (lister,) = listers(volume.mount_pid(cold))
-    os.kill(lister, fate)
+    os.kill(lister_of(volume.mount_pid(cold)), fate)
     begin(cold, names)
     assert sizes(cold, names) == list(range(FILES)) and not requests(cold, "opendir")
 
@@ -124,8 +129,8 @@ def test_it_keeps_nobody_from_unmounting_and_ends_with_a_killed_mount(volume: Cl
     served_by, entry = volume.mount_pid(mount), table.mounted_at(str(mount))
     assert entry is not None
     lister = Lister(str(mount), entry.device)
-    (pid,), (its_own,) = listers(os.getpid()), listers(served_by)
     try:
+        pid, its_own = lister_of(os.getpid()), lister_of(served_by)
         os.kill(served_by, signal.SIGSTOP)  # so the listing does not end
         wait_for(lists, 10, "a listing to begin")
         table.unmount(str(mount))
