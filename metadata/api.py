@@ -102,7 +102,7 @@ __all__ = [  # what the outside may use
     "ReadLink", "Release", "Remove", "RemoveXattr", "Removed", "Rename", "Renamed", "Result", "SetAttr", "SetXattr",
     "StatVolume", "Target", "Unlock", "Value", "VolumeStat", "Walk", "Xattrs", "acl", "lockset", "FORMAT_VERSION",
     "Submit", "SubmitReply", "Read", "ReadReply", "OpenSession", "OpenSessionReply", "RenewSession",
-    "RenewSessionReply", "Recall", "Recalled", "RecalledReply", "LocksGranted", "Elected", "CloseSession",
+    "RenewSessionReply", "Recall", "Recalled", "RecalledReply", "Settled", "LocksGranted", "Elected", "CloseSession",
     "CloseSessionReply", "ServerRecord", "TableRow", "GetClusterMap", "ClusterMap", "GetStatus", "MemberStatus",
     "SessionStatus", "StatusReply", "ChangeMembers", "ChangeMembersReply", "ChangeServer", "CollectGarbage",
     "FindReferences", "ListReferences", "References", "GetHealing", "HealingReply", "ServerHealing", "SetStrategy",
@@ -281,6 +281,15 @@ class Recalled(msgspec.Struct, frozen=True, array_like=True):
 
 class RecalledReply(msgspec.Struct, frozen=True, array_like=True):
     pass
+
+
+class Settled(msgspec.Struct, frozen=True, array_like=True):
+    """One way: the session has the answer to Submit ``sequence``, and shows nothing older of this inode, nor does its
+    kernel. Where this is lost, who looks at the inode next has it recalled."""
+
+    session: int
+    sequence: int
+    ino: int
 
 
 class LocksGranted(msgspec.Struct, frozen=True, array_like=True):
@@ -511,6 +520,7 @@ CATALOGUE = Catalogue(
         Method(0x208, Recall, None),
         Method(0x209, Recalled, RecalledReply),
         Method(0x20A, ChangeMembers, ChangeMembersReply),
+        Method(0x20B, Settled, None),
         Method(0x210, LocksGranted, None),
         Method(0x211, Elected, None),
         Method(0x220, CollectGarbage, GarbageReply),

@@ -6,10 +6,10 @@ leases have run out) neither the mutation is answered nor is anybody shown the i
 happens at the moment in which the last old view is gone.
 
 The session that made the change serves its old view until the answer reaches it. So what it touched stays
-*unsettled* until it shows, by the ``lowest_unacked`` of a later request, that it has the answer; whoever else asks
-before that has it recalled from that session too, like from any other. A session that works alone is never asked,
-nor is one that has said with the change that it shows no old view of it meanwhile (``Submit.settled``), as long as
-others only look: after another change its answer is old when it arrives, and must not be believed.
+*unsettled* until it shows, by ``Settled`` or the ``lowest_unacked`` of a later request, that it has the answer; whoever
+else asks before that has it recalled from that session too, like from any other. A session that works alone is never
+asked, nor is one that has said with the change that it shows no old view of it meanwhile (``Submit.settled``), as long
+as others only look: after another change its answer is old when it arrives, and must not be believed.
 
 Whoever owes an acknowledgement is still answered (rule 5: a recall waits for nobody who waits for the leader), but
 without a lease. A session's leases end together, ``lease_s`` after its last grant or renewal; the leader waits
@@ -331,7 +331,8 @@ class LeaseTable:
         long = self.seize([ino for ino in inos if self._turns.long(ino, now_s, again=True)], asking, now_s)
         return long + [self.recall(session, tuple(mine)) for session, mine in affected.items()]
 
-    def _settle(self, session: int, sequence: int, inos: Iterable[int]) -> None:
+    def arrived(self, session: int, sequence: int, inos: Iterable[int]) -> None:
+        """The session shows nothing of these that is older than its request ``sequence``."""
         for ino in inos:
             if self._unsettled.get(ino) == (session, sequence):
                 del self._unsettled[ino]
@@ -341,7 +342,7 @@ class LeaseTable:
         """The session has the answers to all its requests below ``lowest_unacked``."""
         changes = self._changes.get(session)
         while changes and changes[0][0] < lowest_unacked:
-            self._settle(session, *changes.popleft())
+            self.arrived(session, *changes.popleft())
 
     def demand(self, inos: Iterable[int], asking: int) -> list[Recall]:
         """``asking`` wants to see these inodes: recall what others changed and may not know to be changed."""
@@ -565,7 +566,7 @@ class LeaseTable:
             self._held.pop(session, None)
         self._until_s.pop(session, None)
         for sequence, changed in self._changes.pop(session, ()):
-            self._settle(session, sequence, changed)
+            self.arrived(session, sequence, changed)
         for debt in [debt for debt in self._recalls if debt[0] == session and debt not in debts]:
             self.acknowledge(*debt)
 

@@ -36,6 +36,10 @@ class Caller(Protocol):
         """
         ...
 
+    def send(self, message: msgspec.Struct) -> bool:
+        """Send a one-way message; False when it was dropped. It may be lost all the same."""
+        ...
+
     def forgo(self, reason: str) -> None:
         """Wait for no answer any more: what is under way fails with UNREACHABLE."""
         ...

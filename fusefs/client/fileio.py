@@ -214,6 +214,8 @@ class FileIO:
             self._holds.leave(file)
             if not file.handles and file.dirty:
                 self._writeback.orphaned(file)
+            elif not file.handles:
+                self._session.closed(file.ino)
 
 
 def is_setid(attr: Attr) -> bool:

@@ -69,6 +69,11 @@ class Leader:
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
             tried.clear()
 
+    def tell(self, message: msgspec.Struct) -> None:
+        """Send a one-way message to whom we believe to lead, once. It may be lost."""
+        if self.connected:
+            self._members[self._current].send(message)
+
     def elected(self, ident: int, term: int) -> None:
         """A member says that it leads. What others were asked before goes to it at once: one that is stopped, or whose
         disk hangs, keeps its connections and answers nobody."""

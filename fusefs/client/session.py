@@ -31,6 +31,8 @@ R = TypeVar("R")
 class Session(Questions):
     """A ``Registration`` that asks and changes. Its methods may be called from any task."""
 
+    _committed: Optional[api.Settled] = None  # what ``closed`` may say of the last commit past the journal
+
     def _channel(self) -> Channel:
         return SessionChannel(self)
 
@@ -120,9 +122,19 @@ class Session(Questions):
                 trusted = lesson.trusted.intersection(api.shown(reply.results))
                 self.leases.own(ticket, trusted, frozenset(reply.shared), frozenset(reply.locked), self.now_s())
             self.leases.certain(lowest)
+            if isinstance(last := mutation.ops[-1], api.Commit) and not last.base_version:  # so a program has written
+                self._committed = api.Settled(mutation.session, mutation.sequence, last.ino)
         self._window.answered(mutation.sequence)
         self.abandon(mutation)
         return results
+
+    def closed(self, ino: int) -> None:
+        """Nobody here has this file open any more, so every write to it has returned. The leader is told: who looks
+        next would else wait for a recall, because the kernel might not have looked at its answer (``Window.lowest``).
+        """
+        if self._committed is not None and self._committed.ino == ino:
+            self._leader.tell(self._committed)
+            self._committed = None
 
     async def _number(self, mutation: Mutation, deadline: float) -> None:
         """As late as can be: the journal must not run out of numbers because of one that waits for it."""

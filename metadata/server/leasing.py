@@ -111,6 +111,11 @@ class Leasing:
         self.table.acknowledge(request.session, request.number)
         call.reply(api.RecalledReply())
 
+    def settled(self, call: Call) -> None:
+        """Handle Settled."""
+        request: api.Settled = call.request
+        self.table.arrived(request.session, request.sequence, (request.ino,))
+
     # --- changes and answers ----------------------------------------------------------------------------------
 
     def applied(self, outcome: Outcome) -> None:

@@ -77,6 +77,7 @@ class Service:
             api.LocksGranted: self.misdirected,
             api.Elected: self.misdirected,
             api.Recalled: leasing.recalled,
+            api.Settled: leasing.settled,
             api.ChangeMembers: change_members,
             api.CollectGarbage: collect_garbage or self.misdirected,
             api.ListReferences: self.list_references,

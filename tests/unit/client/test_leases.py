@@ -169,6 +169,17 @@ class Link:
     def close(self) -> None:
         pass
 
+    def send(self, message: Any) -> bool:
+        """It may overtake requests, and be overtaken, as on another connection."""
+
+        async def travel() -> None:
+            await trio.sleep(self.lag_s())
+            if self.connected and self.truth.rng.random() >= self.truth.loss:
+                self.truth.service.handle(Call(_roundtrip(META, message), self.peer))  # type: ignore[arg-type]
+
+        self.truth.nursery.start_soon(travel)
+        return True
+
     async def call(self, request: Any, data: Sequence[Any] = (), *, timeout_s: float) -> Reply:
         request = _roundtrip(META, request)
         await trio.sleep(self.lag_s())

@@ -45,6 +45,17 @@ def test_a_recall_that_was_lost_while_the_connection_stands_is_sent_again(lost: 
     with_two_mounts(scene)
 
 
+def test_a_late_word_that_a_change_has_arrived_does_not_count_for_the_next() -> None:
+    table = LeaseTable(10.0, 0.5, 100)
+    table.begin(1, (), 0.0)
+    assert table.grant(A, (INO,), 0.0)
+    for sequence in (1, 2):
+        table.change((INO,), A, sequence)
+    table.arrived(A, 1, (INO,))
+    table.arrived(B, 2, (INO,))
+    assert [(session, inos) for session, _, inos in table.demand((INO,), B)] == [(A, (INO,))]
+
+
 def test_a_directory_is_not_watched_for_ever_after_somebody_has_looked_at_it() -> None:
     """Leases go by another clock than the event loop."""
 

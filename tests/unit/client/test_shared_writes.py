@@ -165,6 +165,28 @@ def test_what_write_returned_is_read_after_an_election(seed: int, loss: float) -
     run(seed, elections=3, loss=loss)
 
 
+@pytest.mark.parametrize("left_open", [False, True])
+def test_who_has_written_is_asked_back_for_a_look_only_while_the_file_is_open_there(left_open: bool) -> None:
+    """Until then another thread's write may be answered, and not have returned."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        table = truth.leasing.table
+        table._cool_s = 100.0
+        handle, attr = await first.create(ROOT_INO, b"f", 0o600, os.O_WRONLY, 0, 0)
+        other = await first.open(attr.ino, os.O_WRONLY)
+        assert (await second.getattr(attr.ino)).size == 0
+        await first.write(handle, 0, b"x")
+        await first.release(handle)
+        if not left_open:
+            await first.release(other)
+        await trio.sleep(0.5)
+        before = table.counts["recalls"]
+        assert (await second.getattr(attr.ino)).size == 1
+        assert table.counts["recalls"] - before == left_open
+
+    with_two_mounts(scene)
+
+
 def test_fsync_beside_a_write_that_waits_for_the_journal_does_not_have_the_journal_wait_for_it() -> None:
     """The write was made without a lease, which has come back by the time of the fsync."""
 

@@ -138,6 +138,9 @@ class Member(Faults):
     def close(self) -> None:
         pass
 
+    def send(self, message: Any) -> bool:
+        return False  # it recalls nothing, so it has no use for what is one way
+
     async def call(self, request: Any, data: Sequence[Any] = (), *, timeout_s: float) -> Reply:
         await trio.lowlevel.checkpoint()
         request = _roundtrip(_META, request)
