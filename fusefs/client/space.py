@@ -197,16 +197,14 @@ class Space:
 
     def _copies_here(self, source: File, target: Handle) -> bool:
         """Whether what is committed of a file is all of it, and may be written to another without asking anybody."""
-        if source is target.file or target.append or target.flags & os.O_DSYNC:
-            return False
-        return source.idle_data and self._writeback.stays(target.file)
+        return _plain_target(source, target) and source.idle_data and self._writeback.stays(target.file)
 
     async def _clone_here(self, source: File, target: Handle, length: int) -> Optional[int]:
         """Share the blocks of a whole file with an empty one, where nobody needs to be asked for either. None: that is
         not so."""
         file = target.file
         attr = self._session.leases.attr(source.ino, self._session.now_s())
-        if source is file or target.append or target.flags & os.O_DSYNC:
+        if not _plain_target(source, target):
             return None
         if attr is None or not 0 < attr.size <= min(length, CLONE_HERE_BYTES_MAX):
             return None
@@ -291,6 +289,11 @@ class Space:
         file.note(attr)
         if file.append_base is not None and not file.dirty:
             file.append_base = attr.size
+
+
+def _plain_target(source: File, target: Handle) -> bool:
+    """Whether a copy goes to another file, to the place that is named, and need not be durable when it returns."""
+    return source is not target.file and not target.append and not target.flags & os.O_DSYNC
 
 
 def _as_extent(piece: Piece) -> Extent:

@@ -40,9 +40,8 @@ def listers(parent: int) -> list[int]:
 
 
 def lister_of(parent: int) -> int:
-    wait_for(lambda: listers(parent), 10, "its command line, which is empty at first")
-    (pid,) = listers(parent)
-    return pid
+    (pid,) = wait_for(lambda: listers(parent), 10, "its command line, which is empty at first")
+    return int(pid)
 
 
 def begin(mount: Path, names: list[str]) -> None:
