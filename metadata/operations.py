@@ -424,10 +424,12 @@ class VolumeStat(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False)
 
 
 class Changes(msgspec.Struct, frozen=True, array_like=True, tag=15):
-    """A directory, and what those of its names mean now that were changed; 0: nothing."""
+    """A directory, and what those of its names mean now that were changed; 0: nothing. ``types``: the file
+    type of each, as in a mode; empty: not said."""
 
     attr: Attr
     names: tuple[tuple[bytes, int], ...]
+    types: tuple[int, ...] = ()
 
 
 class Locked(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):

@@ -21,7 +21,7 @@ WATCHED_S = 0.5
 WATCHED_FILES = 8  # that are made after a look; who has not come for these does not wait for the next
 INODES_MAX = 1024
 NAMES_MAX = 8  # who knows more of a directory does not wait for a certain one
-LISTED_MAX = 128  # names of a directory that is listed again
+LISTED_MAX = 128  # names of a directory that is listed again, and whose files are looked at
 EXTENTS_MAX = 64
 GROWN_BYTES = 65_536  # a file may be longer by now
 LITTLE_BYTES = 65_536  # of a file whose name is looked up where files are read
@@ -123,7 +123,7 @@ def _questions(ino: int, record: Record) -> list[api.Query]:
     if record.missed and not record.names.get(record.missed) and record.missed not in names:
         names.append(record.missed)
     found: list[api.Query] = [api.Lookup(ino, name) for name in names]
-    if record.shown and len(record.names) <= LISTED_MAX:
+    if record.shown and record.inspected and len(record.names) <= LISTED_MAX:
         found = [api.ReadDir(ino, b"", READDIR_PAGE_MAX, True)]
     layout = record.layout
     if layout is not None and not layout.start and len(layout.extents) <= EXTENTS_MAX:

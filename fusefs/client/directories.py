@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Optional
 
 from fusefs.client.coming import Coming
+from fusefs.client.facts import sketch
 from fusefs.client.files import Files
 from fusefs.client.session import Session
 from fusefs.client.subdirectories import Subdirectories
@@ -59,12 +60,12 @@ class DirHandle:
         """Whether nothing follows this offset, as far as was read."""
         return self._end and offset == self.stop
 
-    def rest(self, offset: int) -> list[tuple[bytes, Attr, int]]:
-        """What the page holds from ``offset`` on."""
+    def rest(self, offset: int, limit: int = READDIR_PAGE_MAX) -> list[tuple[bytes, Attr, int]]:
+        """What the page holds from ``offset`` on, so many entries at most."""
         skip = offset - self._start
         if not 0 <= skip < len(self._page):
             return []
-        return [(name, attr, offset + index + 1) for index, (name, attr) in enumerate(self._page[skip:])]
+        return [(name, attr, at) for at, (name, attr) in enumerate(self._page[skip : skip + limit], offset + 1)]
 
     def before(self, offset: int) -> bytes:
         """The name of the entry before ``offset``. INVALID where it was read too long ago."""
@@ -87,6 +88,7 @@ class DirHandle:
 
 
 WHOLE_MAX = 16_384  # names that a handle remembers where all are known when it is opened
+REST_MAX = 256  # of a page that is read in several replies: each takes 25 to 200, by the kernel
 RENEWED_MAX = 16  # files whose attributes are asked for again for one reply
 
 
@@ -120,11 +122,12 @@ class Directories:
             handle.remember(leases.read_last(ino, now_s))
         return handle
 
-    async def read(self, handle: DirHandle, offset: int) -> list[tuple[bytes, Attr, int]]:
-        """A page from ``offset`` on; empty at the end, also of a directory that was removed."""
+    async def read(self, handle: DirHandle, offset: int, plus: bool) -> list[tuple[bytes, Attr, int]]:
+        """A page from ``offset`` on; empty at the end, also of a directory that was removed. Unless ``plus`` there may
+        be a ``sketch`` for attributes."""
         if offset == 0:
             handle.restart()
-        rest = handle.rest(offset)
+        rest = handle.rest(offset, REST_MAX)
         if rest:
             return await self._renewed(rest)
         if handle.ends(offset):
@@ -132,37 +135,36 @@ class Directories:
         before = handle.before(offset)
         if offset == 0:
             self._ahead.listing(handle.ino)
-        known = await self._known(handle.ino, before)
-        if known is not None:
-            self._turn(handle, offset, [(name, self._files.overlay(attr)) for name, attr in known[0]], known[1])
-            return handle.rest(offset)
-        query = ReadDir(handle.ino, before, READDIR_PAGE_MAX, True)
-        try:
-            page = await self._session.query(query, Entries)
-        except FsError as error:
-            if error.code is Code.STALE:
-                return []
-            raise
-        self._pages += 1
-        entries = []
-        for entry in page.entries:
-            if entry.attr is None:
-                raise FsError(Code.PROTOCOL, "a directory entry without its attributes")
-            entries.append((entry.name, self._files.overlay(entry.attr)))
-        self._turn(handle, offset, entries, page.end)
+        entries, end = await self._known(handle.ino, before, plus) or await self._ask(handle.ino, before, plus)
+        overlay = self._files.overlay
+        self._turn(handle, offset, [(name, overlay(attr) if attr.version else attr) for name, attr in entries], end)
         return handle.rest(offset)
 
-    async def _known(self, ino: int, after: bytes) -> Optional[tuple[list[tuple[bytes, Attr]], bool]]:
+    async def _known(self, ino: int, after: bytes, plus: bool) -> Optional[tuple[list[tuple[bytes, Attr]], bool]]:
         """A page from memory, and whether nothing follows; what others have changed of it is asked for, where that is
         little. None: it has to be read."""
         leases, now_s = self._session.leases, self._session.now_s
-        known = leases.listing(ino, after, READDIR_PAGE_MAX, now_s())
+        known = leases.listing(ino, after, READDIR_PAGE_MAX, now_s(), plus=plus)
         if known is not None:
             return known
         await self._coming.arrives(ino)
         if lacking := leases.lacking(ino, after, READDIR_PAGE_MAX, now_s()):
             await self._session.read(*map(GetAttr, lacking))
-        return leases.listing(ino, after, READDIR_PAGE_MAX, now_s())
+        return leases.listing(ino, after, READDIR_PAGE_MAX, now_s(), plus=plus)
+
+    async def _ask(self, ino: int, after: bytes, plus: bool) -> tuple[list[tuple[bytes, Attr]], bool]:
+        """The same from the service; with attributes, unless they are neither needed nor can be remembered."""
+        plus = plus or self._session.leases.on
+        try:
+            page = await self._session.query(ReadDir(ino, after, READDIR_PAGE_MAX, plus), Entries)
+        except FsError as error:
+            if error.code is Code.STALE:
+                return [], True
+            raise
+        self._pages += 1
+        if plus and any([entry.attr is None for entry in page.entries]):
+            raise FsError(Code.PROTOCOL, "a directory entry without its attributes")
+        return [(entry.name, entry.attr or sketch(entry.ino, entry.mode)) for entry in page.entries], page.end
 
     async def _renewed(self, rest: list[tuple[bytes, Attr, int]]) -> list[tuple[bytes, Attr, int]]:
         """What was read for an earlier reply, as far as it goes with the attributes that open files have now. Told the

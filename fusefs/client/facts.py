@@ -6,7 +6,8 @@ what is here may be believed now, is decided by ``fusefs.client.leases``.
 
 The names of a recalled directory are *shelved*: nothing is answered from them, but once the service has said which were
 changed since, and has granted a lease with that, they are known again. A change by another mount then costs one small
-question, however large the directory is.
+question, however large the directory is. Nor need the files be asked for to list it: their types never change, so
+those of the last that were recalled or have come are remembered without a lease.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ _RECORD_BYTES = 700
 _NAME_BYTES = 130
 _EXTENT_BYTES = 220
 RECALLED_MAX = 1024  # inodes
+TYPES_MAX = 16_384  # inodes
 OVERLAID_MAX = 16_384  # extents of a file; with more it costs less to ask where its data is
 
 
@@ -48,6 +50,7 @@ class Record(Struct, eq=False, gc=False):
     names: dict[bytes, int] = {}  # of a directory; ABSENT where there is no such name
     complete: bool = False  # a name that is not in ``names`` does not exist
     shown: bool = False  # its names were read out
+    inspected: int = 0  # for so many more listings it counts that somebody has looked at a file after one
     missed: bytes = b""  # the name that was asked for last and is not there
     sought: bytes = b""  # the same that is there
     since: int = 0  # what is known of each name was true at this data version, or at a later one; 0: not known
@@ -69,12 +72,18 @@ class Record(Struct, eq=False, gc=False):
         return self.order
 
 
+def sketch(ino: int, mode: int) -> Attr:
+    """Stands for attributes of which only number and type are known. No others have the version 0."""
+    return Attr(ino, stat.S_IFMT(mode), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
+
+
 class Facts:
     """Records by inode number; those that are shelved by its negative, so that they age and count like all others."""
 
     def __init__(self, bytes_max: int) -> None:
         self._records: OrderedDict[int, Record] = OrderedDict()
         self._recalled: OrderedDict[int, int] = OrderedDict()  # their ctimes, until their attributes are known again
+        self._types: OrderedDict[int, int] = OrderedDict()  # modes, the oldest first
         self._erased: dict[int, deque[tuple[int, int]]] = {}  # in files, by what the journal has still to bring
         self._max = bytes_max
         self.bytes = 0
@@ -100,6 +109,21 @@ class Facts:
     def attrs(self, inos: Iterable[int]) -> list[Attr]:
         """The attributes that are known of these, without using them."""
         return [record.attr for record in map(self._records.get, inos) if record and record.attr]
+
+    def sketches(self, inos: Iterable[int]) -> list[Attr]:
+        """The same, with a ``sketch`` for each of which the type alone is known."""
+        found = []
+        for ino in inos:
+            if (record := self._records.get(ino)) and record.attr:
+                found.append(record.attr)
+            elif mode := self._types.get(ino):
+                found.append(sketch(ino, mode))
+        return found
+
+    def _note_type(self, ino: int, mode: int) -> None:
+        self._types[ino] = mode
+        if len(self._types) > TYPES_MAX:
+            self._types.popitem(last=False)
 
     def take(self, ino: int) -> Record:
         """The record of an inode, a new one where there is none."""
@@ -139,6 +163,8 @@ class Facts:
         self.shelve(ino)
         if record is not None:
             self._promised(ino, record)
+            if record.attr is not None:
+                self._note_type(ino, record.attr.mode)
 
     def _promised(self, ino: int, record: Record) -> None:
         if record.exclusive and record.attr is not None:
@@ -197,6 +223,8 @@ class Facts:
         elif shelved is not None and since <= shelved.since <= changes.attr.data_version:
             for name, child in changes.names:
                 self.put_name(-ino, name, child)
+            for (_, child), mode in zip(changes.names, changes.types):
+                self._note_type(child, mode)
             shelved.since = changes.attr.data_version
             if leased:
                 self._restore(ino, shelved)
@@ -388,6 +416,7 @@ class Facts:
 def _hand_over(source: Record, target: Record) -> None:
     """Move the names of a record that has nothing else of weight to one that has none."""
     target.names, target.complete, target.listed = source.names, source.complete, source.listed
+    target.inspected = source.inspected
     target.weight += source.weight - _RECORD_BYTES
     source.names, source.complete, source.listed, source.weight = {}, False, None, _RECORD_BYTES
 

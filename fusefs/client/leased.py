@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Optional
 
 from fusefs.client.files import Files
@@ -31,6 +32,16 @@ class Leased:
     def name_left_s(self, parent: int, name: bytes, ino: int) -> float:
         """How long a name means this inode; 0 as ``ino``: nothing."""
         return self._session.leases.name_left_s(parent, name, ino, self._session.now_s())
+
+    def listing(self, ino: int) -> tuple[float, Callable[[bytes, Attr], bool]]:
+        """Both for the entries of a directory: how long, and of which that is so."""
+        left_s, known = self._session.leases.entries(ino, self._session.now_s())
+        files = self._files
+
+        def holds(name: bytes, attr: Attr) -> bool:
+            return known(name, attr) and ((file := files.get(attr.ino)) is None or file.idle_data)
+
+        return left_s, holds
 
     def lacks_s(self, ino: int, name: bytes = b"") -> float:
         """For how long it is certain that an inode lacks an extended attribute (all of them); 0: it is not."""

@@ -33,6 +33,7 @@ from metadata.api import Attr, Extent, GetAttr, GetChanges, GetXattr, ListXattr,
 BARRED_MAX = 8192
 HERE_MAX = 65_536
 STEPS_MAX = 64  # extents that are handed out at a time to who looks at one after the other
+INSPECTED = 8  # listings that bring all attributes, since somebody has looked at a file after one
 OWN_MARGIN_S = 1.0  # before they end, exclusive leases are not used any more
 
 Name = tuple[int, bytes]
@@ -383,6 +384,7 @@ class Leases:
             return
         if found:
             record.sought = name
+            record.inspected = INSPECTED if record.shown else record.inspected
         else:
             record.missed = name
 
@@ -390,7 +392,7 @@ class Leases:
         """Somebody was shown all names of a directory."""
         record = self.facts.peek(ino)
         if record is not None:
-            record.shown = record.complete
+            record.shown, record.inspected = record.complete, max(record.inspected - 1, 0)
 
     def layout(self, ino: int, start: int, end: int, now_s: float) -> tuple[Attr, list[Extent]] | None:
         """Attributes and all extents that meet [start, end); None: ask."""
@@ -436,8 +438,11 @@ class Leases:
             return self._count_hit(None)
         return self._count_hit([name for name, value in record.xattrs.items() if value is not None])
 
-    def listing(self, ino: int, after: bytes, limit: int, now_s: float) -> tuple[list[tuple[bytes, Attr]], bool] | None:
-        """Names after one, with attributes, and whether nothing follows; None: ask."""
+    def listing(
+        self, ino: int, after: bytes, limit: int, now_s: float, *, plus: bool = True
+    ) -> tuple[list[tuple[bytes, Attr]], bool] | None:
+        """Names after one, with attributes, and whether nothing follows; None: ask. Unless ``plus`` a ``sketch`` will
+        do, where nobody looks at the files that he lists."""
         record = self._record(ino, now_s)
         if record is None or not record.complete:
             return None
@@ -445,7 +450,7 @@ class Leases:
         at = bisect_right(ordered, after)
         names = ordered[at : at + limit]
         inos = list(map(record.names.__getitem__, names))
-        attrs = self.facts.attrs(inos)
+        attrs = self.facts.attrs(inos) if plus or record.inspected else self.facts.sketches(inos)
         if len(attrs) < len(inos) or (self._changing and not self._changing.keys().isdisjoint(inos)):
             return self._count_hit(None)
         return self._count_hit((list(zip(names, attrs)), at + limit >= len(ordered)))
@@ -481,6 +486,17 @@ class Leases:
     def name_left_s(self, parent: int, name: bytes, ino: int, now_s: float) -> float:
         """How long a name may be believed to mean this."""
         return self.until_s - now_s if self.name(parent, name, now_s) == ino else 0.0
+
+    def entries(self, parent: int, now_s: float) -> tuple[float, Callable[[bytes, Attr], bool]]:
+        """How long names in a directory may be believed with their attributes, and which."""
+        record = self._record(parent, now_s)
+        names, find, changing = {} if record is None else record.names, self.facts.find, self._changing
+
+        def known(name: bytes, attr: Attr) -> bool:
+            child = find(attr.ino) if names.get(name) == attr.ino and attr.ino not in changing else None
+            return child is not None and child.attr is not None and child.attr.version == attr.version
+
+        return 0.0 if record is None else self.until_s - now_s, known
 
     # --- changes of our own -------------------------------------------------------------------------------------
 

@@ -448,12 +448,13 @@ class Volume:
         handle.times_lost = self.times_lost
         return handle
 
-    async def readdir(self, handle: DirHandle, offset: int, plus: bool = True) -> list[tuple[bytes, Attr, int]]:
+    async def readdir(self, handle: DirHandle, offset: int, *, plus: bool = True) -> list[tuple[bytes, Attr, int]]:
         """A page of (name, attributes, offset of what follows), without "." and "..". Empty at the end.
 
-        ``offset`` is 0 (start anew) or one that an earlier page returned.
+        ``offset`` is 0 (start anew) or one that an earlier page returned. Unless ``plus``, which must be the same for
+        all pages, attributes that would have to be asked for may have the version 0: only number and type are true.
         """
-        return await self._directories.read(handle, offset)
+        return await self._directories.read(handle, offset, plus)
 
     def releasedir(self, handle: DirHandle) -> None:
         """Close a directory."""

@@ -6,6 +6,7 @@ from metadata.api import Attr
 T = TypeVar("T")
 
 QUIET: int
+NAME_ONLY: int
 
 class Request:
     @property

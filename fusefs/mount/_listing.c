@@ -1,10 +1,13 @@
-/* Listings that the kernel keeps, and their ends.
+/* Listings that the kernel keeps, their ends, and entries without attributes.
  *
  * pyfuse3 has no way to say in its reply to OPENDIR that a listing is kept, so the reply passes through here: loaded for
  * all to see, this library's fuse_reply_open is the one that pyfuse3 calls.
  *
  * Who lists a directory asks until he is told that nothing follows. Where that was known with the last entry, its
  * position says so, and nobody is woken to say it again.
+ *
+ * An entry whose node is 0 tells the kernel name, number and type, and is no look-up. pyfuse3 makes the node equal to
+ * the number, so its entries pass through here too.
  */
 
 #define PY_SSIZE_T_CLEAN
@@ -28,6 +31,23 @@ __attribute__((visibility("default"))) int fuse_reply_open(fuse_req_t req, const
         next = NOT;
     }
     return real(req, &opened);
+}
+
+/* --- entries without attributes ----------------------------------------------------------------------------------- */
+
+__attribute__((visibility("default"))) size_t fuse_add_direntry_plus(fuse_req_t req, char *buffer, size_t size,
+                                                                     const char *name,
+                                                                     const struct fuse_entry_param *entry, off_t position)
+{
+    static size_t (*real)(fuse_req_t, char *, size_t, const char *, const struct fuse_entry_param *, off_t);
+    struct fuse_entry_param named = {.attr = {.st_ino = entry->attr.st_ino, .st_mode = entry->attr.st_mode}};
+
+    if (!real) {
+        *(void **)&real = in_libfuse("fuse_add_direntry_plus");
+        if (!real)
+            Py_FatalError("libfuse has no fuse_add_direntry_plus"); /* no answer means: the directory ends here */
+    }
+    return real(req, buffer, size, name, entry->generation == NAME_ONLY ? &named : entry, position);
 }
 
 /* --- ends --------------------------------------------------------------------------------------------------------- */

@@ -1,4 +1,4 @@
-/* Listings that the kernel keeps, and their ends. */
+/* Listings that the kernel keeps, their ends, and entries without attributes. */
 
 #ifndef FUSEFS_LISTING_H
 #define FUSEFS_LISTING_H
@@ -8,6 +8,9 @@
 
 #include <fuse_lowlevel.h>
 #include <stdint.h>
+
+/* The generation of an entry that is to go without attributes. No number is used again, so all others have 0. */
+#define NAME_ONLY 1
 
 /* What libfuse itself has by this name, or NULL. */
 __attribute__((visibility("hidden"))) void *in_libfuse(const char *name);

@@ -50,13 +50,13 @@ def missing_entry(name_s: float) -> pyfuse3.EntryAttributes:
     return entry
 
 
-def bare_entry(ino: int) -> pyfuse3.EntryAttributes:
-    """Build the entry of "." or "..", of which only type and number count."""
+def bare_entry(ino: int, mode: int = stat.S_IFDIR, mark: int = 0) -> pyfuse3.EntryAttributes:
+    """Build an entry of a listing of which only type and number count, and that is no look-up: "." or "..", or any
+    other with the extension's ``mark`` for that."""
     entry = pyfuse3.EntryAttributes()
     entry.st_ino = ino
-    entry.entry_timeout = 0
-    entry.attr_timeout = 0
-    entry.st_mode = stat.S_IFDIR
+    entry.st_mode = mode
+    entry.generation = mark
     return entry
 
 

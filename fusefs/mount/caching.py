@@ -45,7 +45,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Protocol
 
 import trio
@@ -75,6 +75,8 @@ AGAIN_S_MIN = 0.0005
 AGAIN_S_MAX = 0.05
 AGAIN_S = 1.0  # in all, until an inode that is not known is believed to be none
 
+Page = Sequence[tuple[bytes, Attr, int]]  # of a listing: name, attributes, and where the next entry is
+
 
 class Leased(LeasedNames, Protocol):
     """The same of everything, and what is known."""
@@ -82,6 +84,8 @@ class Leased(LeasedNames, Protocol):
     def directory(self, ino: int) -> tuple[Attr | None, dict[bytes, int] | None]: ...
 
     def attr_left_s(self, attr: Attr) -> float: ...
+
+    def listing(self, ino: int) -> tuple[float, Callable[[bytes, Attr], bool]]: ...
 
     def alone(self, ino: int) -> bool: ...
 
@@ -149,8 +153,10 @@ class KernelCache:
 
     def attr_s(self, attr: Attr, thread: int = 0) -> float:
         """How long the kernel may believe attributes that are sent to it now, before anything else is awaited."""
-        left_s = self._leased.attr_left_s(attr) - MARGIN_S
-        now_s = self._clock_s()
+        return self._attr_s(attr, self._leased.attr_left_s(attr), thread)
+
+    def _attr_s(self, attr: Attr, leased_s: float, thread: int = 0) -> float:
+        left_s, now_s = leased_s - MARGIN_S, self._clock_s()
         older = self._attrs.pop(attr.ino, None)
         if left_s <= 0 or self._wanted(attr.ino, now_s) or self._acls_lag(attr, older, now_s):
             left_s = 0.0
@@ -238,6 +244,33 @@ class KernelCache:
         leased = attr_s or self._leased.alone(attr.ino)
         return attr_s, self.names.name_s(parent, name, attr.ino) if leased else 0.0
 
+    def entries_s(self, parent: int, page: Page, *, bare: bool) -> Iterator[tuple[float, float] | None]:
+        """The same for the entries of a listing, each as it goes into a reply; nothing may be awaited between them.
+
+        None: its attributes would save no question. So it is where the kernel may not believe the name, for it then
+        asks before anybody looks at the file. And, where entries can go ``bare``, if it believes both already, as when
+        one name has changed among many."""
+        names, view = self.names, self._view
+        leased_s, holds = self._leased.listing(parent)
+        name_s, now_s = names.granted_s(parent, leased_s), self._clock_s()
+        if not name_s:
+            self._outdate(parent, now_s + WANTED_S)
+        for name, attr, _ in page:
+            if bare and (until_s := view.listed_s(attr)) > now_s + SHOWN_S and names.means(parent, name) == attr.ino:
+                self._outdate(parent, until_s)
+                yield None
+            elif name_s and holds(name, attr):
+                attr_s = self._attr_s(attr, leased_s)
+                named = attr_s and not view.access_lags(attr) and names.listed(parent, name, attr.ino)
+                yield attr_s, name_s if named else 0.0
+            else:
+                yield None
+
+    def _outdate(self, ino: int, at_s: float) -> None:
+        """From then on another listing would tell more than the one that is kept."""
+        if at_s < self._listings.get(ino, at_s):
+            self._listings[ino] = at_s
+
     # --- our own changes ----------------------------------------------------------------------------------------
 
     def lists(self, ino: int) -> bool:
@@ -259,6 +292,10 @@ class KernelCache:
         if len(self._listings) > LISTINGS_MAX:
             del self._listings[next(iter(self._listings))]
         return kept
+
+    def listed(self, attr: Attr, left_s: float) -> None:
+        """An entry of a listing has gone with its attributes, and may be believed for so long."""
+        self._view.listed(attr, self._clock_s() + left_s)
 
     def has_listing(self, ino: int) -> bool:
         """Whether ``lists`` and ``keeps_listing`` would both say yes."""

@@ -81,20 +81,23 @@ class KernelNames:
     def _brief(self) -> bool:
         return self.crowded or not self._notifier.epochs
 
-    def name_s(self, parent: int, name: bytes, ino: int) -> float:
-        """How long it may believe that a name means this. Only for replies that arrive under the directory's lock."""
-        if not self._notifier.names_too:
+    def granted_s(self, parent: int, leased_s: float) -> float:
+        """How long it may believe names in this directory that stay true for so long. It is told none by this."""
+        left_s, now_s = leased_s - MARGIN_S, self._clock_s()
+        if left_s <= 0 or not self._notifier.names_too or self._wanted(parent, now_s):
             return 0.0
-        left_s = self._leased.name_left_s(parent, name, ino) - MARGIN_S
-        if left_s <= 0:
+        if not self._cooling.hot(parent, now_s) or not self._told.room(now_s):
             return 0.0
-        now_s = self._clock_s()
-        if self._wanted(parent, now_s) or not self._cooling.hot(parent, now_s) or not self._told.room(now_s):
-            return 0.0
-        self._told.tell(parent, name, ino, now_s)
         if self._brief:
             return min(left_s, BRIEF_S)
         self._long_s = max(self._long_s, now_s + left_s)
+        return left_s
+
+    def name_s(self, parent: int, name: bytes, ino: int) -> float:
+        """How long it may believe that a name means this. Only for replies that arrive under the directory's lock."""
+        left_s = self.granted_s(parent, self._leased.name_left_s(parent, name, ino))
+        if left_s:
+            self._told.tell(parent, name, ino, self._clock_s())
         return left_s
 
     def name_again_s(self, parent: int, name: bytes, ino: int, thread: int) -> float:
@@ -104,15 +107,16 @@ class KernelNames:
             self._arriving.sent(thread, parent, self._clock_s())
         return left_s
 
-    def listed_s(self, parent: int, name: bytes, ino: int) -> float:
-        """The same for an entry in a page of a directory."""
-        left_s = self.name_s(parent, name, ino)
-        if left_s:
-            self._listed[parent] = self._clock_s()
-            if len(self._listed) > LISTED_MAX:
-                since_s = self._clock_s() - PROOF_S
-                self._listed = {parent: at_s for parent, at_s in self._listed.items() if at_s > since_s}
-        return left_s
+    def listed(self, parent: int, name: bytes, ino: int) -> bool:
+        """An entry goes into a page of a directory, for as long as was granted. False: too many are believed."""
+        now_s = self._clock_s()
+        if not self._told.room(now_s):
+            return False
+        self._told.tell(parent, name, ino, now_s)
+        self._listed[parent] = now_s
+        if len(self._listed) > LISTED_MAX:
+            self._listed = {parent: at_s for parent, at_s in self._listed.items() if at_s > now_s - PROOF_S}
+        return True
 
     def missing_s(self, parent: int, name: bytes) -> float:
         """How long it may believe that there is no such name. Not before it was asked for some times: one that is
@@ -131,6 +135,10 @@ class KernelNames:
     def told(self, parent: int, name: bytes, now_s: float) -> bool:
         """Whether the kernel may believe something of this name."""
         return self._told.told(parent, name, now_s)
+
+    def means(self, parent: int, name: bytes) -> int:
+        """What it was told that this name means, unless that was taken back; else 0."""
+        return self._told.means(parent, name)
 
     def named(self, ino: int) -> bool:
         """Whether the kernel may believe that a name means this inode."""

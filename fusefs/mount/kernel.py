@@ -21,7 +21,8 @@ class _Known(Sizes):
     ``doubted``: it may be changed, and keep its pages. ``stale``: not 0 from when it is found that it was until they
     are gone; each finding has its number. ``opened``: it may have pages. ``since``: the time of ours alone in which
     readers were told the truth, 0: none. ``kept``: how many have been spared it since the last write.
-    ``unlinked_s``: when it lost one of several names here; 0: not lately."""
+    ``unlinked_s``: when it lost one of several names here; 0: not lately. ``listed``: the version of the
+    attributes that a listing has told with a name, to be believed until ``listed_s``."""
 
     count: int = 0
     version: int = 0  # data version that the kernel was told last
@@ -38,6 +39,8 @@ class _Known(Sizes):
     since: int = 0
     kept: int = 0
     unlinked_s: float = 0.0
+    listed: int = 0
+    listed_s: float = 0.0
 
 
 def _access(attr: Attr) -> int:
@@ -89,6 +92,16 @@ class KernelView:
             return False
         known.count += 1
         return self._told(known, attr, compared=True)
+
+    def listed(self, attr: Attr, until_s: float) -> None:
+        """That reply is a listing, and name and attributes may be believed until then."""
+        known = self._inodes[attr.ino]
+        known.listed, known.listed_s = attr.version, until_s
+
+    def listed_s(self, attr: Attr) -> float:
+        """Until when, if it was told these very attributes so and has kept the inode; else 0."""
+        known = self._inodes.get(attr.ino)
+        return known.listed_s if known is not None and known.listed == attr.version else 0.0
 
     def told(self, attr: Attr, *, compared: bool = True) -> bool:
         """A reply carries these attributes. Return whether pages must go before it; then ``sends`` is due after that.

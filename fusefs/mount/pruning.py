@@ -10,7 +10,7 @@ import trio
 from fusefs.mount.kernel import KernelView
 from fusefs.mount.notify import Notifier
 
-INODE_BYTES = 320  # of memory for one inode that the kernel knows
+INODE_BYTES = 360  # of memory for one inode that the kernel knows
 EVERY_S = 0.5
 SLACK = 16  # asked for beyond what is too many: this part of the limit
 BATCH = 256  # in one call, which may wait for pages that are read, and so for us: from a thread

@@ -317,7 +317,7 @@ class _Kernel:
         operations.of_reader = extension.take_by_handle
         operations.writer, operations.only = extension.take_writer, extension.take_only
         operations.maps_direct = extension.maps_direct
-        operations.keep_listing = extension.keep_listing
+        operations.keep_listing, operations.name_only = extension.keep_listing, extension.NAME_ONLY
         operations.quiet, operations.quiet_answers = extension.QUIET, extension.quiet
         operations.incapable = Incapable(extension, self._volume.leased.lacks_s)
         if self._loop_of_ours is not None:  # which knows when something else is about to run

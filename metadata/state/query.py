@@ -212,8 +212,9 @@ class Queries:
         if changed is None:
             raise FsError(Code.VERSION_MISMATCH, f"what has changed since version {query.since} is not known")
         self._spend(sum([len(name) + _ENTRY_BYTES for name in changed]))
-        entries = [(name, names.entry(query.ino, name)) for name in sorted(changed)]
-        return Changes(attr_of(directory), tuple([(name, entry[0] if entry else 0) for name, entry in entries]))
+        entries = [(name, *(names.entry(query.ino, name) or (0, 0))) for name in sorted(changed)]
+        types = tuple([kind << 12 for _, _, kind in entries])
+        return Changes(attr_of(directory), tuple([(name, ino) for name, ino, _ in entries]), types)
 
     def read_link(self, query: ReadLink) -> Target:
         inode = self._shard.inodes.load(query.ino)

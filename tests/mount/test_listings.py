@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
+import stat
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import LONG, Cluster, requests, wait_for
+from tests.harness import LONG, Cluster, profile, requests, wait_for
 
 TRIALS = 500 if LONG else 50
 NAMES = [f"file {number:02}" for number in range(60)]
@@ -162,3 +163,66 @@ def test_a_file_that_is_mapped_keeps_its_size_while_its_directory_is_listed(work
             while some(fd):
                 assert os.fstat(file.fileno()).st_size == 1 << 20
             assert file.seek(-5, os.SEEK_END) and file.read() == b"at it"
+
+
+def typed(where: Path) -> dict[str, tuple[int, int]]:
+    """Number and type of each name, as a listing tells them: nothing is looked up for it."""
+    buffer, found = ctypes.create_string_buffer(1 << 16), {}
+    with opened(where) as fd:
+        while (count := libc.getdents64(fd, buffer, len(buffer))) > 0:
+            at = 0
+            while at < count:
+                ino, _, length, kind = struct.unpack_from("<QqHB", buffer, at)
+                found[buffer.raw[at + 19 : at + length].split(b"\0")[0].decode()] = ino, kind << 12
+                at += length
+    return {name: entry for name, entry in found.items() if name not in (".", "..")}
+
+
+def test_who_watches_names_is_told_their_numbers_and_types(work: Path, other: Path) -> None:
+    """Such entries go without attributes."""
+    makers = (Path.touch, Path.mkdir, os.mkfifo, lambda path: path.symlink_to("nowhere"))
+    expected: dict[str, tuple[int, int]] = {}
+    for i in range(TRIALS):
+        makers[i % len(makers)](other / "new")
+        made, name = (other / "new").lstat(), f"{i % 7}"
+        if name in expected:
+            (os.rmdir if stat.S_ISDIR(expected[name][1]) else os.unlink)(other / name)
+        (other / "new").rename(other / name)
+        expected[name] = made.st_ino, stat.S_IFMT(made.st_mode)
+        assert typed(work) == expected
+    for name in expected:
+        here, there = (work / name).lstat(), (other / name).lstat()
+        assert (here.st_ino, here.st_mode, here.st_ctime_ns) == (there.st_ino, there.st_mode, there.st_ctime_ns)
+
+
+def test_a_listing_leaves_alone_what_is_being_written(work: Path, other: Path) -> None:
+    """An entry without attributes must not be taken for an empty file."""
+    (work / "mapped").write_bytes(b"x" * mmap.PAGESIZE)
+    with (work / "mapped").open("r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
+        for i in range(TRIALS):
+            pages[:4] = b"%04d" % i
+            (other / f"{i:04}").touch()
+            assert len(os.listdir(work)) == i + 2
+            assert pages[:5] == b"%04dx" % i and os.fstat(file.fileno()).st_size == mmap.PAGESIZE
+
+
+def test_after_one_change_not_all_files_are_told_again(volume: Cluster, work: Path) -> None:
+    """And none has to be asked for. In some round: leases are renewed, and the kernel drops what it likes."""
+
+    def references() -> int:
+        return int(profile(volume.mounts[0])["statistics"]["mount.kernel.references"])
+
+    def spared(new: str) -> bool:
+        os.listdir(work)
+        (work / new).touch()
+        before, looked_up = references(), requests(volume.mounts[0], "lookup")
+        assert all([stat.S_ISREG((work / name).lstat().st_mode) for name in os.listdir(work)])
+        return max(references() - before, requests(volume.mounts[0], "lookup") - looked_up) < len(NAMES) // 4
+
+    fill(volume, work)
+    assert any(spared(f"new {attempt}") for attempt in range(5)) or brief(volume.mounts[0])
+
+
+def brief(mount: Path) -> bool:
+    """Whether the kernel is told names for a moment only, as an older one is."""
+    return bool(profile(mount)["statistics"]["mount.cache.brief"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import repeat
 from typing import TYPE_CHECKING
 
 import pyfuse3
@@ -24,7 +25,7 @@ END = 1 << 30
 
 
 class DirectoryHandlers(Handlers):
-    """A listing is a look-up of each entry, too."""
+    """A listing is a look-up of each entry, too, where that is of use."""
 
     @handler
     async def opendir(self, inode: int, ctx: pyfuse3.RequestContext) -> int:
@@ -73,32 +74,43 @@ class DirectoryHandlers(Handlers):
     async def _list(self, directory: DirHandle, start: int, token: pyfuse3.ReaddirToken) -> None:
         """Reply with what is left of one page. From its first entry on nothing is awaited until the kernel has it: what
         it may believe of these entries could be recalled meanwhile."""
-        cache, parent = self.cache, directory.ino
-        page = await self.volume.readdir(directory, start)
+        parent, bare = directory.ino, bool(self.name_only)
+        page = await self.volume.readdir(directory, start, plus=not bare)
         if self.mappable.has_pages:
-            await self._drop_stale([attr for _, attr, _ in page if self.mappable.shows(attr.ino)])
-        for name, attr, following in page:
-            attr_s = name_s = 0.0
-            if cache is not None:
-                attr_s = cache.attr_s(attr)
-                if attr_s and not self.kernel.access_lags(attr):
-                    name_s = cache.names.listed_s(parent, name, attr.ino)
+            await self._drop_stale([attr for _, attr, _ in page if attr.version and self.mappable.shows(attr.ino)])
+        times_s = repeat(None) if self.cache is None else self.cache.entries_s(parent, page, bare=bare)
+        for (name, attr, following), time_s in zip(page, times_s):
             position = following + DOTDOT
             if position >= END:
                 if following > start + 1:
                     return  # the next request is told
                 raise FsError(Code.FILE_TOO_BIG, f"entry {following} of directory {parent}")
-            if directory.ends(following):
+            if following == page[-1][2] and directory.ends(following):
                 position |= END
-            if not pyfuse3.readdir_reply(token, name, entry_of(attr, attr_s, name_s), position):
+            if time_s is None and bare:
+                fits = pyfuse3.readdir_reply(token, name, bare_entry(attr.ino, attr.mode, self.name_only), position)
+            else:
+                fits = self._look_up(token, parent, name, attr, position, *(time_s or (0.0, 0.0)))
+            if not fits:
                 return
-            self.whereabouts.told(parent, name, attr)
-            counted = self.kernel.counts_down(attr)
-            if self.kernel.looked_up(attr):
-                self._drop_soon(attr)
-            if counted or self._resizes(attr):
-                self._void(attr.ino)
-            self._shortens(attr, 0)
+
+    def _look_up(
+        self, token: pyfuse3.ReaddirToken, parent: int, name: bytes, attr: Attr, position: int, attr_s: float,
+        name_s: float,
+    ) -> bool:
+        """Add an entry with its attributes; return whether there was room."""
+        if not pyfuse3.readdir_reply(token, name, entry_of(attr, attr_s, name_s), position):
+            return False
+        self.whereabouts.told(parent, name, attr)
+        counted = self.kernel.counts_down(attr)
+        if self.kernel.looked_up(attr):
+            self._drop_soon(attr)
+        if counted or self._resizes(attr):
+            self._void(attr.ino)
+        self._shortens(attr, 0)
+        if self.cache is not None:
+            self.cache.listed(attr, min(attr_s, name_s))
+        return True
 
     async def _drop_stale(self, attrs: list[Attr]) -> None:
         """These files are being read, and are about to be listed."""

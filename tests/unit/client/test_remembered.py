@@ -77,7 +77,7 @@ class Programs:
             case "handdown":
                 await volume.setxattr(place[0], api.acl.DEFAULT, some_acl(self._rng), 0)
             case "list":
-                await volume.readdir(volume.opendir(place[0]), 0)
+                await volume.readdir(volume.opendir(place[0]), 0, plus=self._rng.random() < 0.5)
             case _ if act in OF_BYTES:
                 await self._use(volume, act, place)
             case _:
@@ -128,6 +128,9 @@ def compare(truth: Truth, volume: Volume) -> None:
     session, table = volume._session, truth.leasing.table
     leases, facts = session.leases, session.leases.facts
     assert facts.bytes == sum(record.weight for record in facts._records.values())
+    for ino, mode in facts._types.items():
+        (found,) = truth.world.machine.query([api.GetAttr(ino)])
+        assert not isinstance(found, api.AttrResult) or stat.S_IFMT(found.attr.mode) == stat.S_IFMT(mode), ino
     if not leases.held(session.now_s()) or leases.term != table.term:
         return
     for ino, record in facts._records.items():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any, Optional
 
@@ -55,6 +55,9 @@ class Leased:
 
     def name_left_s(self, parent: int, name: bytes, ino: int) -> float:
         return self.until_s - self.now_s
+
+    def listing(self, ino: int) -> tuple[float, Callable[[bytes, Attr], bool]]:
+        return self.until_s - self.now_s, lambda name, attr: attr.ino != self.unleased
 
     def name_known(self, parent: int, name: bytes) -> bool:
         return parent != self.unleased
@@ -321,7 +324,7 @@ async def test_names_are_recalled_one_by_one(leased: Leased, kernel: Kernel) -> 
     cache, _ = made(leased, 3)
     assert kernel.epochs == 1, "to see whether the kernel knows how"
     cache.names.name_s(1, b"n", 5)
-    cache.names.listed_s(1, b"m", 6)
+    cache.names.listed(1, b"m", 6)
     cache.names.name_s(2, b"o", 7)
     await cache.forget([3])
     assert not kernel.names
@@ -330,6 +333,55 @@ async def test_names_are_recalled_one_by_one(leased: Leased, kernel: Kernel) -> 
     assert sorted(kernel.names) == [b"m", b"n"] and kernel.epochs == 1
     leased.now_s = WANTED_S
     assert cache.names.name_s(1, b"n", 5)
+
+
+def told_by_listing(cache: KernelCache, view: KernelView, *attrs: Attr, bare: bool = True) -> list[int]:
+    """List these in directory 1; return those that go with their attributes."""
+    page, told = [(b"%d" % attr.ino, attr, at) for at, attr in enumerate(attrs, 1)], []
+    for attr, times_s in zip(attrs, cache.entries_s(1, page, bare=bare)):
+        if times_s is not None:
+            view.looked_up(attr)
+            cache.listed(attr, min(times_s))
+            told.append(attr.ino)
+    return told
+
+
+async def test_a_listing_tells_only_what_the_kernel_lacks(leased: Leased, kernel: Kernel) -> None:
+    cache, view = made(leased, 3)
+    attrs = [attr_of(ino) for ino in range(5, 10)]
+    assert told_by_listing(cache, view, *attrs[:4]) == [5, 6, 7, 8]
+    assert told_by_listing(cache, view, *attrs) == [9]
+    assert told_by_listing(cache, view, *attrs, bare=False) == [5, 6, 7, 8, 9], "or it would lose what it has"
+    attrs[0] = attr_of(5, version=2)
+    view.forget([(6, 2)])
+    await cache.forget([7])
+    assert told_by_listing(cache, view, *attrs) == [5, 6, 7], "changed, forgotten by the kernel, recalled"
+    leased.now_s, leased.until_s = 9.0, 19.0
+    assert told_by_listing(cache, view, *attrs) == [5, 6, 7, 8, 9], "their time is nearly over"
+
+
+async def test_nor_what_it_may_not_believe(leased: Leased, kernel: Kernel) -> None:
+    cache, view = made(leased, 3)
+    leased.unleased = 6
+    assert told_by_listing(cache, view, attr_of(5), attr_of(6)) == [5]
+    assert not cache.names.told(1, b"6", 0.0)
+    await cache.forget([1])
+    assert told_by_listing(cache, view, attr_of(5)) == [], "others want the directory"
+    leased.now_s = WANTED_S
+    assert told_by_listing(cache, view, attr_of(5)) == [5]
+
+
+def test_a_listing_is_kept_no_longer_than_what_it_has_spared(leased: Leased, kernel: Kernel) -> None:
+    """Else who looks at all files would have the kernel ask for each."""
+    cache, view = made(leased, 3)
+    told_by_listing(cache, view, attr_of(5))
+    leased.now_s, leased.until_s = 5.0, 15.0
+    cache.keeps_listing(1)
+    assert told_by_listing(cache, view, attr_of(5), attr_of(6)) == [6]
+    cache.closed_listing(1)
+    assert cache.has_listing(1)
+    leased.now_s = 10.0 - MARGIN_S
+    assert not cache.has_listing(1)
 
 
 async def test_what_others_want_the_kernel_is_not_told(leased: Leased, kernel: Kernel) -> None:

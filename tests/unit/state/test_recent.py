@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import stat
 
 import pytest
 
@@ -41,6 +42,17 @@ def test_the_changes_lead_from_any_version_to_the_newest(seed: int, monkeypatch:
                 assert changes.code == Code.VERSION_MISMATCH
                 refused += 1
     assert told and refused
+
+
+def test_the_type_of_each_is_told() -> None:
+    world = World()
+    world.make(b"gone")
+    since = world.attr(ROOT).data_version
+    directory, file = world.make(b"directory", DIR), world.make(b"file")
+    world.try_(api.Remove(ROOT, b"gone"))
+    changes = world.ask(api.GetChanges(ROOT, since))
+    assert changes.names == ((b"directory", directory), (b"file", file), (b"gone", 0))
+    assert changes.types == (stat.S_IFDIR, stat.S_IFREG, 0)
 
 
 def test_too_many_or_forgotten_changes_are_not_told(monkeypatch: pytest.MonkeyPatch) -> None:
