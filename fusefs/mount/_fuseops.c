@@ -4,13 +4,8 @@
  *
  * Loaded with RTLD_GLOBAL before pyfuse3, this library's fuse_session_new is the one that pyfuse3 calls: it adds to the
  * table of operations and calls libfuse's. fuse_session_destroy likewise, because a request must not be answered after
- * it. Each request becomes a Request object, given to one Python callable that answers now or later, in this thread.
- *
- * Who owns what: libfuse owns a fuse_req until it is answered, and frees it then. A Request holds the pointer until
- * that moment, and not longer: every answer takes it out first. A Request that nobody answers answers EIO when it is
- * collected. What is still unanswered when the session is destroyed is let go (all_gone). Interrupts come from libfuse
- * for unanswered requests only, in the serving thread; a callback holds a lock of libfuse's that answering does not
- * need but fuse_req_interrupt_func does, so callbacks are registered once and never from a callback.
+ * it. Each request becomes a Request object (_request.c), given to one Python callable that answers now or later, in
+ * this thread.
  *
  * Every entry from libfuse takes the GIL itself, whether or not the caller has it.
  */
@@ -31,6 +26,7 @@
 #include "_listing.h"
 #include "_origin.h"
 #include "_quiet.h"
+#include "_request.h"
 #include "_shown.h"
 
 #define IOCTL_TYPE 0xF5 /* of those in syncing.py */
@@ -44,235 +40,14 @@ static struct fuse_lowlevel_ops original;  /* as pyfuse3 filled it in */
 static bool left_unmasked;                 /* modes come without the umask applied */
 static uint64_t flusher;                   /* lock owner of the flush that is being started */
 
-/* --- requests ----------------------------------------------------------------------------------------------------- */
-
-typedef struct Request {
-    PyObject_HEAD
-    fuse_req_t req;           /* NULL once it was answered */
-    PyObject *on_interrupt;   /* or NULL */
-    struct Request *next, *previous;
-    long pid;
-    unsigned long uid;
-} Request;
-
-static Request *unanswered;
-
-static void link_in(Request *self)
-{
-    self->previous = NULL;
-    self->next = unanswered;
-    if (unanswered)
-        unanswered->previous = self;
-    unanswered = self;
-}
-
-/* Take the pointer out, for an answer. NULL: there is nothing to answer any more. */
-static fuse_req_t take(Request *self)
-{
-    fuse_req_t req = self->req;
-    if (!req)
-        return NULL;
-    self->req = NULL;
-    if (self->previous)
-        self->previous->next = self->next;
-    else
-        unanswered = self->next;
-    if (self->next)
-        self->next->previous = self->previous;
-    self->next = self->previous = NULL;
-    return req;
-}
-
-static void all_gone(void)
-{
-    while (unanswered)
-        take(unanswered);
-}
-
-static void request_dealloc(PyObject *object)
-{
-    Request *self = (Request *)object;
-    PyObject *error_type, *error, *traceback;
-    fuse_req_t req = take(self);
-
-    PyErr_Fetch(&error_type, &error, &traceback);
-    if (req)
-        fuse_reply_err(req, EIO);
-    Py_CLEAR(self->on_interrupt);
-    PyErr_Restore(error_type, error, traceback);
-    Py_TYPE(object)->tp_free(object);
-}
-
-/* After an answer: nobody interrupts it any more. That libfuse could not send it is no matter: whoever asked is gone. */
-static PyObject *answered(PyObject *object, fuse_req_t req, int error)
-{
-    (void)error;
-    Py_CLEAR(((Request *)object)->on_interrupt);
-    return PyBool_FromLong(req != NULL);
-}
-
-static PyObject *request_fail(PyObject *object, PyObject *argument)
-{
-    long number = PyLong_AsLong(argument);
-    if (number == -1 && PyErr_Occurred())
-        return NULL;
-    if (number < 0 || number > 4095) {
-        PyErr_SetString(PyExc_ValueError, "not an error number");
-        return NULL;
-    }
-    fuse_req_t req = take((Request *)object);
-    return answered(object, req, req ? fuse_reply_err(req, (int)number) : 0);
-}
-
-static PyObject *request_count(PyObject *object, PyObject *argument)
-{
-    size_t count = PyLong_AsSize_t(argument);
-    if (count == (size_t)-1 && PyErr_Occurred())
-        return NULL;
-    fuse_req_t req = take((Request *)object);
-    return answered(object, req, req ? fuse_reply_write(req, count) : 0);
-}
-
-static PyObject *request_position(PyObject *object, PyObject *argument)
-{
-    long long offset = PyLong_AsLongLong(argument);
-    if (offset == -1 && PyErr_Occurred())
-        return NULL;
-    fuse_req_t req = take((Request *)object);
-    return answered(object, req, req ? fuse_reply_lseek(req, offset) : 0);
-}
-
-static PyObject *request_controlled(PyObject *object, PyObject *nothing)
-{
-    fuse_req_t req = take((Request *)object);
-    (void)nothing;
-    return answered(object, req, req ? fuse_reply_ioctl(req, 0, NULL, 0) : 0);
-}
-
-static PyObject *request_lock(PyObject *object, PyObject *arguments)
-{
-    int kind;
-    long long start, length;
-    long pid;
-    struct flock lock;
-
-    if (!PyArg_ParseTuple(arguments, "iLLl", &kind, &start, &length, &pid))
-        return NULL;
-    memset(&lock, 0, sizeof lock);
-    lock.l_type = (short)kind;
-    lock.l_whence = SEEK_SET;
-    lock.l_start = start;
-    lock.l_len = length;
-    lock.l_pid = (pid_t)pid;
-    fuse_req_t req = take((Request *)object);
-    return answered(object, req, req ? fuse_reply_lock(req, &lock) : 0);
-}
-
-static void interrupted(fuse_req_t req, void *data)
-{
-    PyGILState_STATE gil = PyGILState_Ensure();
-    Request *self = data;
-    (void)req;
-    Py_INCREF(self);
-    if (self->req && self->on_interrupt) {
-        PyObject *callback = Py_NewRef(self->on_interrupt);
-        PyObject *result = PyObject_CallNoArgs(callback);
-        if (result)
-            Py_DECREF(result);
-        else
-            PyErr_WriteUnraisable(callback);
-        Py_DECREF(callback);
-    }
-    Py_DECREF(self);
-    PyGILState_Release(gil);
-}
-
-static PyObject *request_on_interrupt(PyObject *object, PyObject *callable)
-{
-    Request *self = (Request *)object;
-    if (!PyCallable_Check(callable)) {
-        PyErr_SetString(PyExc_TypeError, "not callable");
-        return NULL;
-    }
-    if (self->on_interrupt) {
-        PyErr_SetString(PyExc_RuntimeError, "there is a callback already");
-        return NULL;
-    }
-    Py_INCREF(callable);
-    self->on_interrupt = callable;
-    if (self->req)
-        fuse_req_interrupt_func(self->req, interrupted, self); /* calls at once where it came before */
-    Py_RETURN_NONE;
-}
-
-static PyObject *request_is_open(PyObject *object, void *closure)
-{
-    (void)closure;
-    return PyBool_FromLong(((Request *)object)->req != NULL);
-}
-
-static PyObject *request_pid(PyObject *object, void *closure)
-{
-    (void)closure;
-    return PyLong_FromLong(((Request *)object)->pid);
-}
-
-static PyObject *request_uid(PyObject *object, void *closure)
-{
-    (void)closure;
-    return PyLong_FromUnsignedLong(((Request *)object)->uid);
-}
-
-static PyMethodDef request_methods[] = {
-    {"fail", request_fail, METH_O, "Answer with an errno, 0: success. False where it was answered before."},
-    {"count", request_count, METH_O, "Answer with a number of bytes."},
-    {"position", request_position, METH_O, "Answer with an offset."},
-    {"controlled", request_controlled, METH_NOARGS, "Answer an ioctl with success."},
-    {"lock", request_lock, METH_VARARGS, "Answer with a lock: type, start, length (0: to the end), pid."},
-    {"on_interrupt", request_on_interrupt, METH_O, "Have a callable called when whoever asked is interrupted; once."},
-    {NULL, NULL, 0, NULL},
-};
-
-static PyGetSetDef request_getset[] = {
-    {"open", request_is_open, NULL, "Whether it waits for its answer.", NULL},
-    {"pid", request_pid, NULL, "The thread that asks.", NULL},
-    {"uid", request_uid, NULL, "The user that asks.", NULL},
-    {NULL, NULL, NULL, NULL, NULL},
-};
-
-static PyTypeObject RequestType = {
-    PyVarObject_HEAD_INIT(NULL, 0)
-    .tp_name = "fusefs.mount._fuseops.Request",
-    .tp_doc = "A request of the kernel that waits for its answer.",
-    .tp_basicsize = sizeof(Request),
-    .tp_flags = Py_TPFLAGS_DEFAULT,
-    .tp_dealloc = request_dealloc,
-    .tp_methods = request_methods,
-    .tp_getset = request_getset,
-};
-
 /* --- from libfuse to Python --------------------------------------------------------------------------------------- */
-
-static Request *request_new(fuse_req_t req)
-{
-    Request *self = PyObject_New(Request, &RequestType);
-    const struct fuse_ctx *context = fuse_req_ctx(req);
-    if (!self)
-        return NULL;
-    self->req = req;
-    self->on_interrupt = NULL;
-    self->pid = context->pid;
-    self->uid = context->uid;
-    link_in(self);
-    return self;
-}
 
 /* Hand a request to the handler with the arguments that format says. Whatever goes wrong, it is answered. */
 static void dispatch(fuse_req_t req, const char *name, const char *format, ...)
 {
     PyGILState_STATE gil = PyGILState_Ensure();
     PyObject *arguments = NULL, *result = NULL;
-    Request *request = request_new(req);
+    PyObject *request = request_new(req);
     va_list rest;
 
     lazy_end();
@@ -286,11 +61,11 @@ static void dispatch(fuse_req_t req, const char *name, const char *format, ...)
     arguments = Py_VaBuildValue(format, rest);
     va_end(rest);
     if (arguments && handler)
-        result = PyObject_CallFunction(handler, "sOO", name, (PyObject *)request, arguments);
+        result = PyObject_CallFunction(handler, "sOO", name, request, arguments);
     if (!result) {
         if (PyErr_Occurred())
             PyErr_WriteUnraisable(handler);
-        if ((req = take(request)))
+        if ((req = request_take(request)))
             fuse_reply_err(req, EIO);
     }
     Py_XDECREF(result);
@@ -479,7 +254,7 @@ void fuse_session_destroy(struct fuse_session *ended)
 
     if (ended == session) {
         PyGILState_STATE gil = PyGILState_Ensure();
-        all_gone();
+        requests_gone();
         session = NULL;
         PyGILState_Release(gil);
     }
@@ -520,16 +295,6 @@ static PyObject *serving(PyObject *module, PyObject *nothing)
     return PyBool_FromLong(session != NULL);
 }
 
-static PyObject *waiting(PyObject *module, PyObject *nothing)
-{
-    long count = 0;
-    (void)module;
-    (void)nothing;
-    for (Request *one = unanswered; one; one = one->next)
-        count++;
-    return PyLong_FromLong(count);
-}
-
 static PyObject *unmasked(PyObject *module, PyObject *nothing)
 {
     (void)module;
@@ -559,7 +324,7 @@ static PyMethodDef module_methods[] = {
     {"set_handler", set_handler, METH_O, "Have requests handed to handler(name, request, arguments); None: to nobody."},
     {"take_locks", take_locks, METH_O, "Whether sessions that are made from now on hand over locks."},
     {"serving", serving, METH_NOARGS, "Whether the session that libfuse has was made through here."},
-    {"waiting", waiting, METH_NOARGS, "How many requests wait for their answer."},
+    {"waiting", requests_waiting, METH_NOARGS, "How many requests wait for their answer."},
     {"unmasked", unmasked, METH_NOARGS, "Whether the kernel leaves the umask to us."},
     AGREED_METHODS
     GATHER_METHODS
