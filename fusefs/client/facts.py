@@ -31,6 +31,8 @@ _NAME_BYTES = 130
 _EXTENT_BYTES = 220
 RECALLED_MAX = 1024  # inodes
 TYPES_MAX = 16_384  # inodes
+SKETCHES_MAX = 32  # in a page of a listing: should the files be looked at after all, each may cost a question
+INSPECTED_FIRST, INSPECTED = 3, 8  # listings: the first ones, and those after somebody has looked at a file
 OVERLAID_MAX = 16_384  # extents of a file; with more it costs less to ask where its data is
 
 
@@ -50,7 +52,7 @@ class Record(Struct, eq=False, gc=False):
     names: dict[bytes, int] = {}  # of a directory; ABSENT where there is no such name
     complete: bool = False  # a name that is not in ``names`` does not exist
     shown: bool = False  # its names were read out
-    inspected: int = 0  # for so many more listings it counts that somebody has looked at a file after one
+    inspected: int = INSPECTED_FIRST  # for so many more listings it is assumed that the files are looked at
     missed: bytes = b""  # the name that was asked for last and is not there
     sought: bytes = b""  # the same that is there
     since: int = 0  # what is known of each name was true at this data version, or at a later one; 0: not known
@@ -111,13 +113,14 @@ class Facts:
         return [record.attr for record in map(self._records.get, inos) if record and record.attr]
 
     def sketches(self, inos: Iterable[int]) -> list[Attr]:
-        """The same, with a ``sketch`` for each of which the type alone is known."""
-        found = []
+        """The same, with a ``sketch`` for a few of which the type alone is known."""
+        found, left = [], SKETCHES_MAX
         for ino in inos:
             if (record := self._records.get(ino)) and record.attr:
                 found.append(record.attr)
-            elif mode := self._types.get(ino):
+            elif left and (mode := self._types.get(ino)):
                 found.append(sketch(ino, mode))
+                left -= 1
         return found
 
     def _note_type(self, ino: int, mode: int) -> None:

@@ -27,13 +27,12 @@ from typing import Any, Optional, TypeVar
 from msgspec import Struct
 
 from fusefs.client.again import Again, subject
-from fusefs.client.facts import ABSENT, Facts, Layout, Record, extents_in
+from fusefs.client.facts import ABSENT, INSPECTED, Facts, Layout, Record, extents_in
 from metadata.api import Attr, Extent, GetAttr, GetChanges, GetXattr, ListXattr, Lookup, Query
 
 BARRED_MAX = 8192
 HERE_MAX = 65_536
 STEPS_MAX = 64  # extents that are handed out at a time to who looks at one after the other
-INSPECTED = 8  # listings that bring all attributes, since somebody has looked at a file after one
 OWN_MARGIN_S = 1.0  # before they end, exclusive leases are not used any more
 
 Name = tuple[int, bytes]

@@ -107,7 +107,7 @@ def test_answers_about_what_was_found_are_about_that_file() -> None:
 def test_who_has_listed_a_small_directory_and_looked_at_files_is_told_all_of_it_again() -> None:
     again = Again()
     record = known(b"a")
-    record.shown = True
+    record.shown, record.inspected = True, 0
     again.recalled(INO, record, 0.0)
     assert again.along([api.GetAttr(INO)], 0.0) == (api.Lookup(INO, b"a"),)
     record.inspected = 1

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from fusefs.client import facts
-from fusefs.client.leases import INSPECTED
+from fusefs.client.facts import INSPECTED, INSPECTED_FIRST, SKETCHES_MAX
 from fusefs.client.volume import Volume
 from metadata.api import Attr
 from node.wire.types import ROOT_INO
@@ -32,8 +32,10 @@ async def make(volume: Volume, name: bytes) -> Attr:
 async def watch(maker: Volume, watcher: Volume) -> None:
     for name in (b"a", b"b", b"c"):
         await make(maker, name)
-    found, _ = await listed(watcher)
-    assert all([attr.version for attr in found.values()]), "the first listing brings all"
+    for _ in range(INSPECTED_FIRST):
+        await maker.setattr((await maker.lookup(ROOT_INO, b"c")).ino, mode=0o644)
+        found, _ = await listed(watcher)
+        assert all([attr.version for attr in found.values()]), "who goes through a tree once looks at the files"
 
 
 def test_a_file_that_is_being_written_stays_with_its_writer() -> None:
@@ -75,6 +77,17 @@ def test_who_has_looked_at_a_file_gets_attributes_for_a_while() -> None:
             await trio.sleep(0.01)
             whole.append((await listed(watcher))[0][b"%d" % number].version > 0)
         assert whole == [True] * INSPECTED + [False] * 2
+
+    with_two_mounts(scene)
+
+
+def test_many_new_files_are_asked_for_together() -> None:
+    async def scene(truth: Truth, maker: Volume, watcher: Volume) -> None:
+        await watch(maker, watcher)
+        for number in range(SKETCHES_MAX + 1):
+            await make(maker, b"%d" % number)
+        found, calls = await listed(watcher)
+        assert all([attr.version for attr in found.values()]) and calls == 2
 
     with_two_mounts(scene)
 
