@@ -160,14 +160,19 @@ class Namespace:
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
         op = api.Link(ino, parent, name)
         under = self._session.standing
+        result = self._link_here(op)
+        if result is None and self._local.owned(parent) is not None and await self._claims.file(ino):
+            result = self._link_here(op)
         file = self._files.get(ino)
-        result = self._local.link(op) if self._sealed(file) else None
         if result is None:
             if file is not None and not _at_rest(file):
                 await self._writeback.flush(file)
             result = await self._session.change(op, api.AttrResult, under=under)
         self._holds.hint(parent, name, ino)
         return self._files.overlay(result.attr)
+
+    def _link_here(self, op: api.Link) -> Optional[api.AttrResult]:
+        return self._local.link(op) if self._sealed(self._files.get(op.ino)) else None
 
     async def remove(self, op: api.Remove) -> None:
         parent, name = op.parent, op.name
