@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
+from mmap import PAGESIZE
 from typing import NamedTuple, Optional, TypeVar
 
-from fusefs.client.facts import Record
+from fusefs.client.facts import NO_END, Record
 from metadata import api
 from node.wire.limits import READDIR_PAGE_MAX
 
@@ -129,6 +130,8 @@ def _questions(ino: int, record: Record) -> list[api.Query]:
     if layout is not None and not layout.start and len(layout.extents) <= EXTENTS_MAX:
         size = max((extent.offset + extent.length for extent in layout.extents), default=0)
         found.append(api.GetExtents(ino, 0, 2 * size + GROWN_BYTES))
+    elif layout is not None and layout.start and layout.end == NO_END and record.attr is not None:  # as by tail -f
+        found.append(api.GetExtents(ino, record.attr.size - record.attr.size % PAGESIZE, GROWN_BYTES))
     if found and record.attr is not None:
         found.append(api.GetAttr(ino))
     return found

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import os
+from mmap import PAGESIZE
 from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 
-from fusefs.client.again import INODES_MAX, LISTED_MAX, LITTLE_BYTES, NAMES_MAX, SOON_S, WATCHED_FILES, WATCHED_S, Again
+from fusefs.client.again import (
+    GROWN_BYTES, INODES_MAX, LISTED_MAX, LITTLE_BYTES, NAMES_MAX, SOON_S, WATCHED_FILES, WATCHED_S, Again,
+)
 from fusefs.client.facts import NO_END, Layout, Record
 from fusefs.client.handles import Handle
 from fusefs.client.learning import named, resolved
@@ -21,7 +25,7 @@ from node.wire.errors import Code, FsError
 from node.wire.limits import READ_QUERIES_MAX
 from node.wire.types import ROOT_INO
 
-from .test_leases import Truth, with_two_mounts
+from .test_leases import Truth, attr_of, with_two_mounts
 
 INO = 7
 
@@ -117,6 +121,16 @@ def test_who_has_listed_a_small_directory_and_looked_at_files_is_told_all_of_it_
     record.names.update((b"%d" % number, 0) for number in range(LISTED_MAX))
     again.recalled(INO, record, 0.0)
     assert again.along([api.GetAttr(INO)], 0.0) == ()
+
+
+def test_who_follows_a_file_is_told_what_comes_behind_its_last_page() -> None:
+    again, size = Again(), 10 * PAGESIZE + 5
+    record = Record(attr=replace(attr_of(INO), size=size), layout=Layout(1, 9 * PAGESIZE, NO_END, ()))
+    again.recalled(INO, record, 0.0)
+    assert again.along([api.GetAttr(INO)], 0.0) == (api.GetExtents(INO, 10 * PAGESIZE, GROWN_BYTES),)
+    record.layout = Layout(1, PAGESIZE, 2 * PAGESIZE, ())
+    again.recalled(INO, record, 0.0)
+    assert again.along([api.GetAttr(INO)], 0.0) == (), "he reads somewhere else"
 
 
 def test_memory_is_bounded_and_large_directories_are_not_guessed_at() -> None:
