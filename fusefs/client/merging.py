@@ -4,6 +4,9 @@ An answer lacks what the journal has not brought yet. But each name that was cha
 the directory has been leased exclusively, so what the service says of all *other* names holds, and nobody has to wait
 for the journal first. Else a program that adds files to a directory which was never listed would have each file's name
 looked up by a question that waits for the log entry of the file before.
+
+Nor need a listing wait that is only fetched ahead, where no name of the directory is in the journal, whoever else has a
+lease on it. Asked again whenever a file in it was changed meanwhile, it would not come while a program changes them all.
 """
 
 from __future__ import annotations
@@ -34,10 +37,11 @@ def older(
 class Merging:
     """One question that need not wait. What it says of the inodes in ``pending`` is older than what is known here."""
 
-    __slots__ = ("_leases", "_directory", "_pending")
+    __slots__ = ("_leases", "_journal", "_directory", "_pending")
 
-    def __init__(self, leases: Leases, directory: int, pending: frozenset[int]) -> None:
+    def __init__(self, leases: Leases, journal: Journal, directory: int, pending: set[int]) -> None:
         self._leases = leases
+        self._journal = journal
         self._directory = directory
         self._pending = pending
 
@@ -49,6 +53,7 @@ class Merging:
     def known(self, reply: api.ReadReply) -> api.ReadReply:
         """A listing without the attributes of what is changed here. Of the directory the answer counts as overtaken:
         where the names that were changed here have been forgotten meanwhile it must not be taken for all there is."""
+        self._pending.update(self._journal.inos())  # the question may have waited before it was sent
         if self._directory in self._pending:
             self._leases.arrived((self._directory,))
         results = [self._without(result) if isinstance(result, api.Entries) else result for result in reply.results]
@@ -75,8 +80,9 @@ def merging(
         directory = query.ino
     else:
         return None
-    record = leases.owned(directory, now_s)
-    if record is None or record.complete or (isinstance(query, api.Lookup) and query.name in record.names):
-        return None
+    if isinstance(query, api.Lookup) or journal.concerns((directory,)):
+        record = leases.owned(directory, now_s)
+        if record is None or record.complete or (isinstance(query, api.Lookup) and query.name in record.names):
+            return None
     pending = journal.inos()
-    return Merging(leases, directory, frozenset(pending)) if len(pending) <= PENDING_MAX else None
+    return Merging(leases, journal, directory, set(pending)) if len(pending) <= PENDING_MAX else None
