@@ -207,7 +207,8 @@ class Leases:
     def watched(self, parent: int, now_s: float) -> bool:
         """A file is made in this directory. Return whether others are likely to come for it."""
         record = self.facts.peek(parent)
-        return self.again.watched(parent, now_s) or (record is not None and not record.exclusive)
+        shared = self.facts.shelved(parent) > 0 if record is None else not record.exclusive
+        return self.again.watched(parent, now_s) or shared
 
     # --- answers ------------------------------------------------------------------------------------------------
 
