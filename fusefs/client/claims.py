@@ -22,6 +22,7 @@ from metadata.api import GetAttr
 from node.wire.errors import FsError
 
 SOON_S = 1.0
+PAUSE_S_MIN, PAUSE_S_MAX = 0.125, 1.0  # after a denial; what others have only looked at is denied for a tenth
 WINDOW_MIN, WINDOW_MAX = 16, 256  # files that are asked for at once
 WATCHED_MAX = 256
 
@@ -43,7 +44,8 @@ class Claims:
         self._place = place
         self._directories: OrderedDict[int, _Directory] = OrderedDict()
         self._claimed_s = -math.inf  # when was asked last, and with success
-        self._denied_s = -math.inf  # when without: others change the same
+        self._paused_s = -math.inf  # until when is not, because it was without: others want the same
+        self._pause_s = 0.0  # for how long that was
         self._claims = 0
         self._inodes = 0
 
@@ -93,10 +95,16 @@ class Claims:
             return False  # whoever asks the service is told why
         self._session.believe(under)
         if self._shared(ino):
-            self._denied_s = trio.current_time()
+            self._denied()
             return False
         self._claimed_s = trio.current_time()
         return True
+
+    def _denied(self) -> None:
+        """Pause; for longer each time, where that happens again and again."""
+        now_s = trio.current_time()
+        self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX) if now_s < self._paused_s + SOON_S else PAUSE_S_MIN
+        self._paused_s = now_s + self._pause_s
 
     def _shared(self, ino: int) -> bool:
         """Whether something is known of an inode that is not ours alone, or was not when its attributes were told."""
@@ -117,7 +125,7 @@ class Claims:
         self._directories[parent] = directory
         if len(self._directories) > WATCHED_MAX:
             self._directories.popitem(last=False)
-        return directory.window if (again or self._claimed_s > soon_s) and self._denied_s <= soon_s else 0
+        return directory.window if (again or self._claimed_s > soon_s) and self._paused_s <= now_s else 0
 
     def statistics(self) -> dict[str, Any]:
         return {"claims": self._claims, "inodes": self._inodes}

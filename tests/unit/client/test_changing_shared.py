@@ -1,0 +1,116 @@
+"""Changing many files that another mount has looked at, or changes too, takes few questions and waits for little."""
+
+from __future__ import annotations
+
+import os
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+from fusefs.client.leases import Leases
+from fusefs.client.merging import merging
+from fusefs.client.volume import Volume
+from metadata import api
+from node.wire.types import ROOT_INO
+
+from . import test_leases
+from .test_leases import Call, Truth, attr_of, with_two_mounts
+
+NAMES = [b"%03d" % number for number in range(200)]
+
+
+@pytest.fixture(autouse=True)
+def quick_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(test_leases, "SHORT_S", (0.001,))
+
+
+def served(truth: Truth) -> list[Any]:
+    """The questions, and the operations outside of journals, that reach the leader from now on."""
+    seen: list[Any] = []
+    serve = truth.serve
+
+    def noting(call: Call) -> None:
+        if not getattr(call.request, "journal", False):
+            seen.extend([*getattr(call.request, "queries", ()), *getattr(call.request, "ops", ())])
+        serve(call)
+
+    truth.serve = noting  # type: ignore[method-assign]
+    return seen
+
+
+async def write(volume: Volume, name: bytes) -> None:
+    await volume.getattr(ROOT_INO)  # as the kernel does first
+    handle, _ = await volume.create(ROOT_INO, name, 0o644, os.O_WRONLY, 0, 0)
+    await volume.write(handle, 0, b"x")
+    await volume.flush(handle)
+    await volume.release(handle)
+
+
+async def listed(volume: Volume) -> list[api.Attr]:
+    return [attr for _, attr, _ in await volume.readdir(volume.opendir(ROOT_INO), 0)]
+
+
+async def made_and_looked_at(truth: Truth, maker: Volume, other: Volume) -> None:
+    truth.leasing.table._cool_s = 1.0
+    for name in NAMES:
+        await write(maker, name)
+    await maker.syncfs()
+    await listed(other)
+
+
+async def change_all(volume: Volume) -> None:
+    for name in NAMES:
+        await volume.setattr((await volume.lookup(ROOT_INO, name)).ino, mode=0o600)
+        await trio.sleep(0.0002)
+
+
+def test_a_listing_that_is_fetched_ahead_comes_while_its_files_are_changed() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await made_and_looked_at(truth, first, second)
+        await trio.sleep(5.0)
+        seen = served(truth)
+        await change_all(first)
+        assert sum([isinstance(one, api.ReadDir) for one in seen]) == 1
+        for volume in (first, second):
+            assert [attr.mode & 0o777 for attr in await listed(volume)] == [0o600] * len(NAMES)
+
+    with_two_mounts(scene)
+
+
+def test_it_teaches_nothing_of_what_was_changed_before_it_could_be_sent() -> None:
+    changed = [5]
+    journal: Any = SimpleNamespace(inos=lambda: tuple(changed), concerns=lambda inos: False)
+    leases = Leases(on=True, lease_s=10.0, bytes_max=1 << 20)
+    merge = merging(leases, journal, [api.ReadDir(ROOT_INO, b"", 10, True)], 0.0, listing=True)
+    assert merge is not None
+    changed[:] = [6]
+    page = api.Entries(tuple([api.DirEntry(b"%d" % ino, ino, 0, attr_of(ino)) for ino in (5, 6, 7)]), True)
+    (known,) = merge.known(api.ReadReply((page,))).results
+    assert isinstance(known, api.Entries) and [entry.attr for entry in known.entries] == [None, None, attr_of(7)]
+
+
+def test_who_is_denied_files_that_were_just_looked_at_asks_again_soon() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await made_and_looked_at(truth, first, second)
+        await trio.sleep(0.2)
+        await second._session.read(api.ReadDir(ROOT_INO, b"", len(NAMES), True))  # they are all its own now
+        await listed(first)  # taken twice, and so nobody's for a moment
+        seen = served(truth)
+        await change_all(first)
+        assert 2 < sum([isinstance(one, api.SetAttr) for one in seen]) < len(NAMES) / 2
+
+    with_two_mounts(scene)
+
+
+def test_where_two_make_files_in_turns_the_next_does_not_wait_for_the_bytes_of_the_last() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = truth.leasing.table._contend_s = 1000.0
+        for number, name in enumerate(NAMES[:60]):
+            volume = (first, second)[number % 2]
+            await write(volume, name)
+            await trio.sleep(0.03)
+            assert number < 30 or not volume._session.journal
+
+    with_two_mounts(scene)
