@@ -1,9 +1,9 @@
 """Asking others for their leases on what is about to be changed one after the other.
 
 What several mounts have looked at none of them may change by itself: each change is an entry of the log, and waits for
-the others to forget. Who removes a tree, changes all modes in it, links it or copies over it would pay that for each file. So the
-second file that is changed in a directory has the leases on those that follow it asked for, in one question that waits
-for no disk; in the next directory the first one does.
+the others to forget. Who removes a tree, changes all modes in it, links it or copies over it would pay that for each
+file. So the second file that is changed in a directory has the leases on those that follow it asked for, in one
+question that waits for no disk; in the next directory the first one does.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ for the journal first. Else a program that adds files to a directory which was n
 looked up by a question that waits for the log entry of the file before.
 
 Nor need a listing wait that is only fetched ahead, where no name of the directory is in the journal, whoever else has a
-lease on it. Asked again whenever a file in it was changed meanwhile, it would not come while a program changes them all.
+lease on it. Asked again whenever a file in it was changed meanwhile, it would not come while all of them are changed.
 """
 
 from __future__ import annotations
