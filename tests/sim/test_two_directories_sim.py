@@ -227,7 +227,7 @@ class Life(Crowd[Mount]):
         super().__init__(rng, [Mount(volume, parents) for volume in volumes])
         self.parents, self.tags = parents, count(1)
         self.restless = rng.choice((0.0, 0.3))  # how often a program chooses its mount anew
-        self.lengths = rng.choice(((10,), (10,), (10, 30_000), (10, 10, MIB)))
+        self.lengths = rng.choice(((10,), (10,), (10, 40_000), (10, 10, MIB)))
         self.programs = [Program(self, number) for number in range(rng.randint(2, 4))]
         self._changed_ns = dict.fromkeys(parents, 0)  # the newest ctime that was shown
 
@@ -251,18 +251,32 @@ class Life(Crowd[Mount]):
     async def _list(self, where: Mount, parent: int) -> None:
         floors = [program.floor for program in self.programs]
         handle, entries = where.volume.opendir(parent), list[tuple[bytes, Attr, int]]()
+        plus = self.rng.random() < 0.5
         while True:
             async with where.locked(Place(parent, b"")) as volume:
-                page = await volume.readdir(handle, entries[-1][2] if entries else 0)
+                page = await volume.readdir(handle, entries[-1][2] if entries else 0, plus=plus)
             if not page:
                 break
             entries += page[: self.rng.choice((2, 100))]
-        found = {name: attr for name, attr, _ in entries}
+        found = {name: await self._described(where, attr) for name, attr, _ in entries}
         require(len(found) == len(entries), "a name is listed once", entries)
         for program, floor in zip(self.programs, floors):
             for place in program.places:
-                if place.parent == parent:
-                    program.saw(floor, place, look_of(found.get(place.name)))
+                attr = found.get(place.name)
+                if place.parent == parent and (attr is None or attr.version):
+                    program.saw(floor, place, look_of(attr))
+
+    async def _described(self, where: Mount, listed: Attr) -> Attr:
+        """With all attributes, where it came with its type only and still exists."""
+        if listed.version:
+            return listed
+        try:
+            attr = await where.volume.getattr(listed.ino)
+        except FsError as error:
+            require(error.code is Code.STALE, "what was listed can be looked at", listed, error)
+            return listed
+        require(stat.S_IFMT(attr.mode) == listed.mode, "a listing tells the type", listed, attr)
+        return attr
 
     async def count(self, where: Mount, parent: int) -> None:
         """The attributes of a directory tell how many names and directories are in it."""

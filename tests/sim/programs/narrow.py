@@ -24,7 +24,7 @@ LIMITS: dict[str, dict[str, float]] = {
     "fusefs.client.facts": {"OVERLAID_MAX": 10},
     "fusefs.client.holds": {"HINTS_MAX": 3},
     "fusefs.client.journal": {"UNIT_OPS": 4, "HURRY_OPS": 6},
-    "fusefs.client.leases": {"BARRED_MAX": 4, "HERE_MAX": 4},
+    "fusefs.client.leases": {"BARRED_MAX": 4, "HERE_MAX": 4, "INSPECTED": 0},
     "fusefs.client.local": {"ERASED_MAX": 12, "CLONED_MAX": 12, "COUNTED_MAX": 16},
     "fusefs.client.streaming": {"EAGER_BYTES": 2 * MIB},
 }  # fmt: skip
@@ -37,7 +37,7 @@ SOMETIMES: dict[str, dict[str, float]] = {
     },
     "fusefs.client.commit": {"BOUNDS_KEPT_MAX": 1},
     "fusefs.client.directories": {"MARKS_MAX": 1, "WHOLE_MAX": 2, "RENEWED_MAX": 1},
-    "fusefs.client.facts": {"RECALLED_MAX": 1},
+    "fusefs.client.facts": {"RECALLED_MAX": 1, "TYPES_MAX": 2, "SKETCHES_MAX": 1},
     "fusefs.client.files": {"BOUNDS_MAX": 1},
     "fusefs.client.holds": {"RELEASED_MAX": 2, "RELEASE_BATCH": 1},
     "fusefs.client.journal": {"ENTRIES_MAX": 5, "INOS": 2},
