@@ -21,7 +21,7 @@ from tests.fallocate import KEEP_SIZE, PUNCH_HOLE, fallocate
 USER = 4001
 DIRECTORIES = ("d", "e")
 NAMES = ("d/f", "d/f", "d/g", "e/f")
-SIZES = (5000, 5000, 6000, 9000, 20_000)  # the first is mapped, and no file is shorter
+SIZES = (5000, 5000, 6000, 9000, 40_000)  # the first is mapped, and no file is shorter
 READ_BYTES = 1 << 18
 LONG_AGO_NS = (10**9, 10**9)
 

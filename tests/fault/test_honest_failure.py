@@ -190,7 +190,7 @@ def test_what_is_written_again_is_whole_although_its_old_copy_has_rotted(tmp_pat
     """As when the card of a camera is copied a second time, and then erased. Small files go by way of the log."""
     need_fuse()
     with cluster(tmp_path / "data") as made:
-        mount, datas = made.mount(tmp_path / "mnt"), [os.urandom(size) for size in (MIB, 30_000, 3000)]
+        mount, datas = made.mount(tmp_path / "mnt"), [os.urandom(size) for size in (MIB, 40_000, 3000)]
         segment = made.directory / "storage-1" / "segments" / segment_name(1)
         for turn in ("first", "second"):
             for data in datas:

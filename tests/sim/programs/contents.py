@@ -25,7 +25,7 @@ from tests.sim.programs.site import ALL_BYTES, Machine, Model, Site
 
 STREAMED_STATES_MAX = 20  # each state of a long file takes its memory and time
 PAGE_BYTES = 4 * KIB
-LENGTHS = (1, 10, 100, 100, 4 * KIB, 4 * KIB, 20 * KIB, 100 * KIB)
+LENGTHS = (1, 10, 100, 100, 4 * KIB, 4 * KIB, 40 * KIB, 100 * KIB)
 
 
 @dataclass(eq=False)

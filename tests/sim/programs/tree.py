@@ -23,7 +23,7 @@ from tests.sim.programs.site import ALL_BYTES, Machine, Model, Site
 from tests.sim.programs.tree_model import HOME, XATTR, Node, Nodes, Tree, below, changed, child, look, look_of, named
 
 NAMES = tuple(b"%d" % number for number in range(6))
-LENGTHS = (1, 100, 5000, 20_000)
+LENGTHS = (1, 100, 5000, 40_000)
 NODES_MAX = 24
 LINK = Node(stat.S_IFLNK | 0o777, b"target")
 GONE = Node(0, b"not there", b"not there")

@@ -210,9 +210,9 @@ async def test_many_at_once_take_entries_of_a_bounded_size() -> None:
 
 async def test_a_chunk_that_gets_crowded_is_rewritten_and_put(world: World) -> None:
     async with world.mount() as volume:
-        handle = await written(volume, b"f", b"x" * 20_000)
+        handle = await written(volume, b"f", b"x" * 40_000)
         await volume.fsync(handle)
-        want = bytearray(b"x" * 20_000)
+        want = bytearray(b"x" * 40_000)
         for number in range(70):
             await volume.write(handle, 200 * number, b"%03d" % number)
             want[200 * number : 200 * number + 3] = b"%03d" % number
