@@ -35,11 +35,13 @@ def older(
 
 
 class Merging:
-    """One question that need not wait. What it says of the inodes in ``pending`` is older than what is known here."""
+    """One question that need not wait. What it says of the inodes in ``pending`` is older than what is known here.
+    ``owned``: names that are changed here meanwhile are known, so the answer serves all the same."""
 
-    __slots__ = ("_leases", "_journal", "_directory", "_pending")
+    __slots__ = ("_leases", "_journal", "_directory", "_pending", "_owned")
 
-    def __init__(self, leases: Leases, journal: Journal, directory: int, pending: set[int]) -> None:
+    def __init__(self, leases: Leases, journal: Journal, directory: int, pending: set[int], *, owned: bool) -> None:
+        self._owned = owned
         self._leases = leases
         self._journal = journal
         self._directory = directory
@@ -48,6 +50,8 @@ class Merging:
     def older(self, ticket: Ticket, results: Sequence[api.Result]) -> bool:
         """Whether the answer speaks of an inode that was changed here: then the journal has to go first after all."""
         inos = [result.attr.ino for result in results if isinstance(result, api.AttrResult)]
+        if not self._owned:
+            inos.append(self._directory)
         return not self._pending.isdisjoint(inos) or self._leases.overtaken(ticket, inos)
 
     def known(self, reply: api.ReadReply) -> api.ReadReply:
@@ -80,9 +84,12 @@ def merging(
         directory = query.ino
     else:
         return None
-    if isinstance(query, api.Lookup) or journal.concerns((directory,)):
-        record = leases.owned(directory, now_s)
-        if record is None or record.complete or (isinstance(query, api.Lookup) and query.name in record.names):
+    record = leases.owned(directory, now_s)
+    owned = record is not None and not record.complete
+    if isinstance(query, api.Lookup):
+        if record is None or record.complete or query.name in record.names:
             return None
+    elif not owned and journal.concerns((directory,)):
+        return None
     pending = journal.inos()
-    return Merging(leases, journal, directory, set(pending)) if len(pending) <= PENDING_MAX else None
+    return Merging(leases, journal, directory, set(pending), owned=owned) if len(pending) <= PENDING_MAX else None
