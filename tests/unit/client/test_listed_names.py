@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+from unittest import mock
 
 import pytest
 import trio
@@ -18,11 +19,11 @@ from .test_leases import Truth, with_two_mounts
 
 
 async def listed(volume: Volume) -> tuple[dict[bytes, Attr], int]:
-    """As the kernel asks for it; and how many requests that took."""
-    before = volume._session.statistics()["leader"]["calls"]
-    await volume.getattr(ROOT_INO)
-    page = await volume.readdir(volume.opendir(ROOT_INO), 0, plus=False)
-    return {name: attr for name, attr, _ in page}, volume._session.statistics()["leader"]["calls"] - before
+    """As the kernel asks for it; and how many questions that took."""
+    with mock.patch.object(volume._session, "read", wraps=volume._session.read) as read:
+        await volume.getattr(ROOT_INO)
+        page = await volume.readdir(volume.opendir(ROOT_INO), 0, plus=False)
+    return {name: attr for name, attr, _ in page}, read.call_count
 
 
 async def make(volume: Volume, name: bytes) -> Attr:

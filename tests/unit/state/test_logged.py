@@ -211,7 +211,7 @@ def test_an_append_that_lands_elsewhere_keeps_its_blocks_whole(monkeypatch: pyte
 def test_a_page_of_extents_ends_where_it_would_bring_too_much() -> None:
     world = World()
     ino = world.make(b"f")
-    plain = [bytes([number]) * LOG_DATA_COMMIT_BYTES for number in range(40)]
+    plain = [bytes([number]) * (LOG_DATA_PAGE_BYTES // 16) for number in range(40)]
     for number, one in enumerate(plain):
         world.do(carried(ino, (number << 20, one)))
     at, pages = 0, 0
