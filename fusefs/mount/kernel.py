@@ -98,8 +98,14 @@ class KernelView:
         known = self._inodes[attr.ino]
         known.listed, known.listed_s = attr.version, until_s
 
+    def accessed(self, ino: int) -> None:
+        """The kernel reads in this. It then doubts the time of access, and asks for who wants all attributes."""
+        known = self._inodes.get(ino)
+        if known is not None:
+            known.listed_s = 0.0
+
     def listed_s(self, attr: Attr) -> float:
-        """Until when, if it was told these very attributes so and has kept the inode; else 0."""
+        """Until when, if it was told these very attributes so, and has neither read nor forgotten it; else 0."""
         known = self._inodes.get(attr.ino)
         return known.listed_s if known is not None and known.listed == attr.version else 0.0
 

@@ -223,6 +223,23 @@ def test_after_one_change_not_all_files_are_told_again(volume: Cluster, work: Pa
     assert any(spared(f"new {attempt}") for attempt in range(5)) or brief(volume.mounts[0])
 
 
+def test_what_was_read_is_told_again(volume: Cluster, work: Path) -> None:
+    """The kernel doubts its time of access, and would ask for each."""
+
+    def asked(new: str) -> int:
+        (work / new).mkdir()
+        for name in NAMES:
+            (work / new / name).mkdir()
+        for name in os.listdir(work / new):
+            os.listdir(work / new / name)
+        (work / new / "one more").touch()
+        before = requests(volume.mounts[0], "getattr")
+        assert all([(work / new / name).lstat() for name in os.listdir(work / new)])
+        return requests(volume.mounts[0], "getattr") - before
+
+    assert any(asked(f"{attempt}") < len(NAMES) // 4 for attempt in range(5)) or brief(volume.mounts[0])
+
+
 def brief(mount: Path) -> bool:
     """Whether the kernel is told names for a moment only, as an older one is."""
     return bool(profile(mount)["statistics"]["mount.cache.brief"])

@@ -68,6 +68,7 @@ class DirectoryHandlers(Handlers):
         for position, name in ((DOT, b"."), (DOTDOT, b"..")):
             if start_id < position and not pyfuse3.readdir_reply(token, name, bare_entry(directory.ino), position):
                 return
+        self.kernel.accessed(directory.ino)
         with self.busy.during(directory.ino):
             await self._list(directory, max(start_id - DOTDOT, 0), token)
 

@@ -154,6 +154,7 @@ class FileHandlers(Handlers):
     async def read(self, fh: int, off: int, size: int) -> Any:
         fills = None if self.paged is None else self.paged()  # before anything is awaited
         handle, came_s, thread = self.files[fh], self._crossings.now_s(), self.reader()
+        self.kernel.accessed(handle.ino)
         if fills or (fills is None and not handle.direct):
             data = await self._fill(handle, off, size, thread)
             # For a mapping too: what is stored there would be written back up to where the file ended before

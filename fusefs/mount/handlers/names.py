@@ -80,6 +80,7 @@ class NameHandlers(Handlers):
     @handler
     async def readlink(self, inode: int, ctx: pyfuse3.RequestContext) -> bytes:
         self._heard(ctx)
+        self.kernel.accessed(inode)
         return await self.volume.readlink(inode)
 
     @locked
