@@ -44,7 +44,7 @@ class Claims:
         self._place = place
         self._directories: OrderedDict[int, _Directory] = OrderedDict()
         self._claimed_s = -math.inf  # when was asked last, and with success
-        self._paused_s = -math.inf  # until when is not, because it was without: others want the same
+        self._paused_s = -math.inf  # until when nothing is asked for, after a denial: others want the same
         self._pause_s = 0.0  # for how long that was
         self._claims = 0
         self._inodes = 0

@@ -91,6 +91,24 @@ def test_it_teaches_nothing_of_what_was_changed_before_it_could_be_sent() -> Non
     assert isinstance(known, api.Entries) and [entry.attr for entry in known.entries] == [None, None, attr_of(7)]
 
 
+def test_files_that_others_have_seen_are_linked_here_after_few_questions() -> None:
+    """As ``cp -al`` does."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await made_and_looked_at(truth, first, second)
+        files = await listed(first)
+        await trio.sleep(5.0)
+        target = (await first.mkdir(ROOT_INO, b"links", 0o755, 0, 0)).ino
+        seen = served(truth)
+        for name, attr in zip(NAMES, files):
+            await first.getattr(target)  # as the kernel does first
+            await first.link(attr.ino, target, name)
+        assert sum([isinstance(one, api.Link) for one in seen]) < 5
+        assert [attr.nlink for attr in await listed(second)][:-1] == [2] * len(NAMES)
+
+    with_two_mounts(scene)
+
+
 def test_who_is_denied_files_that_were_just_looked_at_asks_again_soon() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         await made_and_looked_at(truth, first, second)

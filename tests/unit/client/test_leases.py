@@ -771,33 +771,6 @@ def test_files_that_others_have_seen_are_changed_here_after_one_question(kind: s
 # --- single facts ---------------------------------------------------------------------------------------------------
 
 
-def test_so_they_are_linked_into_a_directory_of_ours() -> None:
-    """As ``cp -al`` does."""
-
-    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
-        source, files = (await first.mkdir(ROOT_INO, b"source", 0o755, 0, 0)).ino, 100
-        for number in range(files):
-            handle, _ = await first.create(source, b"%02d" % number, 0o644, os.O_WRONLY, 0, 0)
-            await first.write(handle, 0, b"x")
-            await first.release(handle)
-        await first.syncfs()
-        truth.leasing.table._cool_s = 10.0
-        for volume in (second, first):
-            listed = await volume.readdir(volume.opendir(source), 0)
-        await trio.sleep(10.0)
-        target = (await first.mkdir(ROOT_INO, b"target", 0o755, 0, 0)).ino
-        assert not any(first.leased.alone(attr.ino) for _, attr, _ in listed)
-        before = first._session.statistics()["leader"]["calls"]
-        for name, attr, _ in listed:
-            await first.getattr(target)  # as the kernel does first
-            await first.link(attr.ino, target, name)
-        assert first._session.statistics()["leader"]["calls"] - before < files / 4
-        for directory in (source, target):
-            assert [attr.nlink for _, attr, _ in await second.readdir(second.opendir(directory), 0)] == [2] * files
-
-    with_two_mounts(scene)
-
-
 def attr_of(ino: int, version: int = 1) -> api.Attr:
     return api.Attr(ino, 0o100644, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, version, 1)
 
