@@ -130,7 +130,7 @@ def _questions(ino: int, record: Record) -> list[api.Query]:
     if layout is not None and not layout.start and len(layout.extents) <= EXTENTS_MAX:
         size = max((extent.offset + extent.length for extent in layout.extents), default=0)
         found.append(api.GetExtents(ino, 0, 2 * size + GROWN_BYTES))
-    elif layout is not None and layout.start and layout.end == NO_END and record.attr:  # its end was read, as by tail -f
+    elif layout is not None and layout.start and layout.end == NO_END and record.attr:  # its end was read: tail -f
         found.append(api.GetExtents(ino, record.attr.size - record.attr.size % PAGESIZE, GROWN_BYTES))
     if found and record.attr is not None:
         found.append(api.GetAttr(ino))
