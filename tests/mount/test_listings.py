@@ -29,17 +29,22 @@ def opened(path: Path) -> Iterator[int]:
         os.close(fd)
 
 
-def some(fd: int, size: int = 200) -> list[str]:
-    """The next few names, as many as a small buffer takes."""
+def entries(fd: int, size: int) -> list[tuple[str, int, int]]:
+    """Name, number and type of the next few, as many as a buffer takes. Nothing is looked up for that."""
     buffer = ctypes.create_string_buffer(size)
     count = libc.getdents64(fd, buffer, size)
     assert count >= 0, os.strerror(ctypes.get_errno())
-    names, at = [], 0
+    found, at = [], 0
     while at < count:
-        (length,) = struct.unpack_from("<H", buffer, at + 16)
-        names.append(buffer.raw[at + 19 : at + length].split(b"\0")[0].decode())
+        ino, _, length, kind = struct.unpack_from("<QqHB", buffer, at)
+        found.append((buffer.raw[at + 19 : at + length].split(b"\0")[0].decode(), ino, kind << 12))
         at += length
-    return [name for name in names if name not in (".", "..")] or (some(fd, size) if count else [])
+    return [entry for entry in found if entry[0] not in (".", "..")] or (entries(fd, size) if count else [])
+
+
+def some(fd: int) -> list[str]:
+    """The next few names, as many as a small buffer takes."""
+    return [name for name, _, _ in entries(fd, 200)]
 
 
 def readdirs(volume: Cluster) -> int:
@@ -166,16 +171,12 @@ def test_a_file_that_is_mapped_keeps_its_size_while_its_directory_is_listed(work
 
 
 def typed(where: Path) -> dict[str, tuple[int, int]]:
-    """Number and type of each name, as a listing tells them: nothing is looked up for it."""
-    buffer, found = ctypes.create_string_buffer(1 << 16), {}
+    """Number and type of each name, as a listing tells them."""
+    found = {}
     with opened(where) as fd:
-        while (count := libc.getdents64(fd, buffer, len(buffer))) > 0:
-            at = 0
-            while at < count:
-                ino, _, length, kind = struct.unpack_from("<QqHB", buffer, at)
-                found[buffer.raw[at + 19 : at + length].split(b"\0")[0].decode()] = ino, kind << 12
-                at += length
-    return {name: entry for name, entry in found.items() if name not in (".", "..")}
+        while page := entries(fd, 1 << 16):
+            found.update({name: (ino, kind) for name, ino, kind in page})
+    return found
 
 
 def test_who_watches_names_is_told_their_numbers_and_types(work: Path, other: Path) -> None:

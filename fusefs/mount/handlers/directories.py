@@ -86,7 +86,7 @@ class DirectoryHandlers(Handlers):
                 if following > start + 1:
                     return  # the next request is told
                 raise FsError(Code.FILE_TOO_BIG, f"entry {following} of directory {parent}")
-            if following == page[-1][2] and directory.ends(following):
+            if directory.ends(following):
                 position |= END
             if time_s is None and bare:
                 fits = pyfuse3.readdir_reply(token, name, bare_entry(attr.ino, attr.mode, self.name_only), position)
