@@ -108,6 +108,7 @@ class Recovery:
     cut_bytes: int = 0
     unfinished: int = 0  # bad records of the last group, which was probably never acknowledged
     damaged: list[Stretch] = field(default_factory=list)
+    hit: set[bytes] = field(default_factory=set)  # the blocks of those, where they are known
 
 
 def recover(segments: Segments, catalog: Catalog, *, commit_entries: int) -> tuple[Position, Recovery]:
@@ -150,6 +151,7 @@ def recover(segments: Segments, catalog: Catalog, *, commit_entries: int) -> tup
     if lacking:
         at.confirmed = 0, 0
         take(_bring_back(catalog, at))
+        take(_verify(segments, sorted(found.hit), catalog, at))
     if lacking or found.unfinished:
         # A lost record may have been a touch, and compaction copies none (but for the highest epoch of all): until
         # epochs have moved on, no block counts as older than what was seen.
@@ -169,6 +171,18 @@ def _bring_back(catalog: Catalog, at: Position) -> Iterator[None]:
                 at.change(catalog, block, entry, entry._replace(state=int(State.LIVE)))
                 yield
         after = page[-1][0]
+
+
+def _verify(segments: Segments, hit: list[bytes], catalog: Catalog, at: Position) -> Iterator[None]:
+    """Let blocks with a damaged record live only by a copy that is good now, yielding after each that has none: a
+    later record may say that it was read whole, which was before it rotted."""
+    for block in hit:
+        entry = catalog.get(block)
+        if entry is None or entry.state != State.LIVE:
+            continue
+        if segments.payload(entry.segment, entry.stored, entry.offset) is None:
+            at.change(catalog, block, entry, entry._replace(state=int(State.DAMAGED)))
+            yield
 
 
 def _flush(catalog: Catalog, summary: Summary) -> None:
@@ -259,4 +273,5 @@ def _damaged(number: int, item: Found | Damage, catalog: Catalog, at: Position, 
         return
     _log.error("segment %s: damaged record at offset %d: block %s", name, item.offset, item.record.block.hex())
     found.damaged.append((number, item.offset, RECORD_HEADER_BYTES + item.record.stored))
+    found.hit.add(item.record.block)
     _apply(number, item, catalog, at)

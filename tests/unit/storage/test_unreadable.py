@@ -314,3 +314,21 @@ def test_a_full_disk_does_not_end_a_scrub_that_mends() -> None:
         pass
     assert scrubber.state.passes == 1 and not scrubber.statistics()["rewritten"]
     assert all(read(store, name) for name in names)
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+def test_a_start_believes_what_it_reads_rather_than_that_a_block_was_whole_once(deleted: bool) -> None:
+    """Else a touch vouches for it, and others are told that this copy is there."""
+    disk = FaultDisk()
+    store = open_store(disk)
+    [name] = store_all(store, [plain(1)])
+    entry = store.locate(name)
+    store.damaged(name, entry, "the disk was away")
+    store.revive([(name, entry)])
+    if deleted:
+        assert commit(store, delete(name, 1)) == [0]
+    disk.flip(segment_name(entry.segment), 8 * (entry.offset + 100))
+    store = open_store(disk, MemoryCatalog())
+    assert commit(store, touch(name, 9)) == [Code.MISSING_BLOCK]
+    assert store.bad_blocks(9) == (name,)
+    assert commit(store, put(plain(1), 9)) == [0] and read(store, name) == plain(1)
