@@ -23,7 +23,7 @@ from metadata import api
 from metadata.api import Attr, Extent, acl
 from metadata.extents import CHUNK, clip, covered, erase
 from node.wire.errors import Code, FsError
-from node.wire.limits import LINKS_MAX, NAME_BYTES_MAX, XATTR_NAME_BYTES_MAX, XATTRS_BYTES_MAX
+from node.wire.limits import LINKS_MAX, MOVED_NAMES_MAX, NAME_BYTES_MAX, XATTR_NAME_BYTES_MAX, XATTRS_BYTES_MAX
 from node.wire.types import NUL, SLASH
 
 Run = tuple[int, int]  # bytes of a file: from, to
@@ -72,6 +72,24 @@ class Local:
     def _child(directory: Record, name: bytes) -> Optional[int]:
         """What a name means, ABSENT where there is none; None: not known."""
         return directory.names.get(name, ABSENT if directory.complete else None)
+
+    def _tree(self, top: int) -> Optional[list[int]]:
+        """A directory and all directories below it; None unless they are few, known and owned. Then nobody else moves
+        anything into them before the journal has arrived, so nobody closes a cycle with a move of ``top``."""
+        tree, left = [top], MOVED_NAMES_MAX
+        for ino in tree:
+            record = self.owned(ino)
+            if record is None or record.attr is None:
+                return None
+            if count := record.attr.nlink - 2:
+                left -= len(record.names)
+                if left < 0:
+                    return None
+                below = [attr.ino for attr in self._facts.attrs(record.names.values()) if stat.S_ISDIR(attr.mode)]
+                if len(below) != count:
+                    return None
+                tree += below
+        return tree
 
     # --- operations ---------------------------------------------------------------------------------------------
 
@@ -158,7 +176,7 @@ class Local:
         return api.Removed(known, nlink, held, parent.attr)
 
     def rename(self, op: api.Rename) -> Optional[api.Renamed]:
-        """rename(2) where no directory changes its parent. Raises EXISTS, NOT_FOUND, NOT_EMPTY and the like."""
+        """rename(2), but for exchanges. Raises EXISTS, NOT_FOUND, NOT_EMPTY and the like."""
         source, target = self._directory(op.parent), self._directory(op.new_parent)
         if source is None or target is None or op.flags not in (0, api.RENAME_NOREPLACE):
             return None
@@ -176,7 +194,9 @@ class Local:
         if moved is None or moved.attr is None or (other != ABSENT and (victim is None or victim.attr is None)):
             return None
         is_directory = stat.S_ISDIR(moved.attr.mode)
-        if is_directory and op.parent != op.new_parent:
+        leaves = is_directory and op.parent != op.new_parent
+        tree = self._tree(ino) if leaves else [ino]
+        if tree is None or op.new_parent in tree:
             return None  # whether it would move below itself the service must say
         _check_sticky(source, moved.attr, op.owners)
         if victim is not None and victim.attr is not None:
@@ -184,23 +204,21 @@ class Local:
             _check_replaced(op, is_directory, victim.attr)
         now = self._now_ns()
         replaced = int(victim is not None)
-        subdirectories = replaced * int(is_directory)
-        self._name(
-            target, op.new_parent, op.new_name, ino, subdirectories=-subdirectories, entries=1 - replaced, now=now
-        )
+        gained = leaves - replaced * is_directory
+        self._name(target, op.new_parent, op.new_name, ino, subdirectories=gained, entries=1 - replaced, now=now)
         if op.parent == op.new_parent:
             self._facts.put_name(op.parent, op.name, ABSENT)
             assert source.attr is not None
             source.attr = replace(source.attr, size=source.attr.size - 1)
         else:
-            self._name(source, op.parent, op.name, ABSENT, entries=-1, now=now)
+            self._name(source, op.parent, op.name, ABSENT, subdirectories=-leaves, entries=-1, now=now)
         self._touch(moved, now)
         nlink, held, growth = 0, False, SAME
         if victim is not None and victim.attr is not None:
             attr = victim.attr
             nlink, held = self._unname(other, victim, other in op.not_held, now)
             growth = _gone(attr, nlink, held)
-        self._record(op, now, op.parent, op.new_parent, ino, *([other] if other else []), growth=growth)
+        self._record(op, now, op.parent, op.new_parent, *tree, *([other] if other else []), growth=growth)
         if is_directory:
             self._journal.moved()
         return api.Renamed(ino, other, nlink, held)

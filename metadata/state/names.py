@@ -260,7 +260,8 @@ class Names:
                 return
             at = self._inodes.load(at.parent)
             turn.work += 1
-        raise FsError(Code.LOOP, f"more than {DIRECTORY_DEPTH_MAX} directories deep")
+        if not turn.foretold:  # else all directories below it were known, and fewer than these
+            raise FsError(Code.LOOP, f"more than {DIRECTORY_DEPTH_MAX} directories deep")
 
     def _move(
         self, op: Rename, source: Inode, target: Inode, ino: int, other: tuple[int, int] | None, turn: Turn

@@ -157,6 +157,7 @@ class Shard:
         if recorded is not None:
             return decode_reply(recorded), recorded
         self._check_bases(submit)
+        turn.foretold = submit.journal
         results: list[Result] = []
         operations = self._operations
         for number, op in enumerate(submit.ops):

@@ -15,6 +15,7 @@ class Turn:
 
     __slots__ = (
         "time_ns", "session", "live", "gc_epoch", "groups", "work", "orphaned", "freed", "ended", "granted", "fenced",
+        "foretold",
     )  # fmt: skip
 
     def __init__(
@@ -25,6 +26,7 @@ class Turn:
         self.live = live
         self.gc_epoch = gc_epoch
         self.groups = groups
+        self.foretold = False  # the session has done this by itself, and told its programs so
         self.work = 0  # rows and extents touched so far, where an operation may touch many
         self.orphaned: dict[int, list[int]] = {}  # session -> removed inodes it may hold, for the leader to ask
         self.freed: list[int] = []  # inodes that ceased to exist

@@ -123,6 +123,7 @@ CREDIT_BYTES = 32 * MIB  # payload in flight to one peer
 SESSION_LEASE_S = 10.0
 SESSION_RENEW_S = 2.5
 LEASE_MARGIN_S = 0.5  # how far two clocks may drift apart in the course of a lease: 5 %
+MOVED_NAMES_MAX = 512  # that a mount looks through to move a tree by itself; with more the service is faster
 JOURNAL_LAG_S = 0.2  # a journal that is behind by more has writers wait
 JOURNAL_STILL_S = 1.0  # but not when nothing has arrived for so long: waiting would not help
 GAP_TOLD_S = 60.0  # who changes something so soon after a loss is at the same work, with a deadline or two in between

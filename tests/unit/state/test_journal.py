@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from metadata import api
+from metadata.state import names
 from metadata.state.command import CommandKind, FenceReply, FenceSession
 from node.wire.errors import Code, FsError
 
-from .support import FILE, ROOT, World
+from .support import DIR, FILE, ROOT, World
 
 
 def bring(world: World, sequence: int, *ops: api.Op, **fields: Any) -> Any:
@@ -65,3 +68,14 @@ def test_a_fence_refuses_what_is_brought_under_the_old_one() -> None:
     refused = bring(world, 1, api.Make(ROOT, b"a", FILE, 0, 0))
     assert isinstance(refused, FsError) and (refused.code, refused.hint) == (Code.FENCED, fence.fence)
     assert not isinstance(bring(world, 1, api.Make(ROOT, b"a", FILE, 0, 0), fence=fence.fence), FsError)
+
+
+def test_a_move_that_was_foretold_is_refused_for_a_cycle_but_not_for_depth(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A mount does not know how deep a directory lies."""
+    monkeypatch.setattr(names, "DIRECTORY_DEPTH_MAX", 2)
+    world = World()
+    deep = world.make(b"b", DIR, world.make(b"a", DIR))
+    moved = world.make(b"c", DIR)
+    assert world.fail(api.Rename(ROOT, b"c", deep, b"c")) is Code.LOOP
+    cycle, move = world.submit(api.Rename(ROOT, b"a", deep, b"a"), api.Rename(ROOT, b"c", deep, b"c"), journal=True)
+    assert cycle.code == Code.INVALID and move == api.Renamed(moved)
