@@ -76,9 +76,10 @@ class Local:
     def _tree(self, top: int) -> Optional[list[int]]:
         """A directory and all directories below it; None unless they are few, known and owned. Then nobody else moves
         anything into them before the journal has arrived, so nobody closes a cycle with a move of ``top``."""
-        tree, left = [top], MOVED_NAMES_MAX
-        for ino in tree:
-            record = self.owned(ino)
+        tree, found, left = [], [top], MOVED_NAMES_MAX
+        while found:
+            tree.append(found.pop())
+            record = self.owned(tree[-1])
             if record is None or record.attr is None:
                 return None
             if count := record.attr.nlink - 2:
@@ -88,7 +89,7 @@ class Local:
                 below = [attr.ino for attr in self._facts.attrs(record.names.values()) if stat.S_ISDIR(attr.mode)]
                 if len(below) != count:
                     return None
-                tree += below
+                found += below
         return tree
 
     # --- operations ---------------------------------------------------------------------------------------------
