@@ -131,3 +131,23 @@ async def test_a_late_answer_does_not_undo_what_the_service_was_asked_for(autoju
         answer.opened.set()
         await trio.sleep(0.1)
         assert (await volume.getattr(attr.ino)).nlink == 2
+
+
+async def test_a_late_answer_shows_no_write_without_the_link_before_it(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        home = await own_directory(volume)
+        handle, attr = await volume.create(home, b"f", 0o600, os.O_RDWR, 0, 0)
+        await volume.syncfs()
+        volume._session.leases.facts.drop(attr.ino)
+        world.member.after.append(answer := Gate(lambda request: isinstance(request, api.Read)))
+
+        async def look() -> None:
+            seen = await volume.getattr(attr.ino)
+            assert (seen.nlink, seen.size) in [(1, 0), (2, 0), (2, 1)]
+
+        nursery.start_soon(look)
+        await answer.reached.wait()
+        await volume.link(attr.ino, home, b"second")
+        await volume.write(handle, 0, b"x")
+        answer.opened.set()
