@@ -11,6 +11,7 @@ from fusefs.client.facts import sketch
 from fusefs.client.files import Files
 from fusefs.client.session import Session
 from fusefs.client.subdirectories import Subdirectories
+from fusefs.client.trails import Trails
 from metadata.api import Attr, Entries, GetAttr, ReadDir
 from node.wire.errors import Code, FsError
 from node.wire.limits import READDIR_PAGE_MAX
@@ -25,7 +26,10 @@ class DirHandle:
     others. To go back, the names of the last pages are kept.
     """
 
-    __slots__ = ("ino", "whole", "unchanged", "kept", "thread", "times_lost", "_start", "_page", "_end", "_marks")
+    __slots__ = (
+        "ino", "whole", "unchanged", "kept", "thread", "times_lost", "trail", "bare", "_start", "_page", "_end",
+        "_marks",
+    )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
         self.ino = ino
@@ -38,6 +42,8 @@ class DirHandle:
 
     def restart(self) -> None:
         """Forget what was read: rewinddir(3)."""
+        self.trail = 0  # of ``Trails.begin``
+        self.bare = False  # attributes would be forgotten before the reader comes to look at the files
         self._start = 0  # offset of the first entry of the page
         self._page: list[tuple[bytes, Attr]] = []
         self._end = False  # nothing follows the page
@@ -89,6 +95,8 @@ class DirHandle:
 
 WHOLE_MAX = 16_384  # names that a handle remembers where all are known when it is opened
 REST_MAX = 256  # of a page that is read in several replies: each takes 25 to 200, by the kernel
+KEPT_SHARE = 0.75  # of the attributes of a listing, so much must fit here; the kernel keeps the first ones
+INSPECTED_WITHIN = 8192  # names; who reads more before he looks at a file has no use for attributes that come along
 RENEWED_MAX = 16  # files whose attributes are asked for again for one reply
 
 
@@ -101,6 +109,7 @@ class Directories:
         files: Files,
         ahead: Subdirectories,
         coming: Coming,
+        trails: Trails,
         getattr: Callable[[int], Awaitable[Attr]],
         found: Callable[[int, Sequence[tuple[bytes, Attr]]], None] = lambda parent, entries: None,
     ) -> None:
@@ -111,6 +120,7 @@ class Directories:
         self._files = files
         self._ahead = ahead
         self._coming = coming
+        self._trails = trails
         self._pages = 0
 
     def open(self, ino: int) -> DirHandle:
@@ -134,11 +144,20 @@ class Directories:
             return []
         before = handle.before(offset)
         if offset == 0:
-            self._ahead.listing(handle.ino)
-        entries, end = await self._known(handle.ino, before, plus) or await self._ask(handle.ino, before, plus)
+            self._begin(handle)
+        elif offset <= INSPECTED_WITHIN and self._trails.visited(handle.ino, handle.trail):
+            handle.bare = False  # he looks at them as they come, as ``ls -l`` does
+        entries, end = await self._known(handle.ino, before, plus) or await self._ask(handle, before, plus)
         overlay = self._files.overlay
         self._turn(handle, offset, [(name, overlay(attr) if attr.version else attr) for name, attr in entries], end)
         return handle.rest(offset)
+
+    def _begin(self, handle: DirHandle) -> None:
+        facts = self._session.leases.facts
+        names = facts.size(handle.ino) or 0
+        handle.bare = KEPT_SHARE * names > facts.listed_max
+        handle.trail = self._trails.begin(handle.ino, names)
+        self._ahead.listing(handle.ino)
 
     async def _known(self, ino: int, after: bytes, plus: bool) -> Optional[tuple[list[tuple[bytes, Attr]], bool]]:
         """A page from memory, and whether nothing follows; what others have changed of it is asked for, where that is
@@ -152,11 +171,11 @@ class Directories:
             await self._session.read(*map(GetAttr, lacking))
         return leases.listing(ino, after, READDIR_PAGE_MAX, now_s(), plus=plus)
 
-    async def _ask(self, ino: int, after: bytes, plus: bool) -> tuple[list[tuple[bytes, Attr]], bool]:
+    async def _ask(self, handle: DirHandle, after: bytes, plus: bool) -> tuple[list[tuple[bytes, Attr]], bool]:
         """The same from the service; with attributes, unless they are neither needed nor can be remembered."""
-        plus = plus or self._session.leases.on
+        plus = plus or (self._session.leases.on and not handle.bare)
         try:
-            page = await self._session.query(ReadDir(ino, after, READDIR_PAGE_MAX, plus), Entries)
+            page = await self._session.query(ReadDir(handle.ino, after, READDIR_PAGE_MAX, plus), Entries)
         except FsError as error:
             if error.code is Code.STALE:
                 return [], True
@@ -181,8 +200,9 @@ class Directories:
         return rest[: places[RENEWED_MAX]] if len(places) > RENEWED_MAX else rest
 
     def _turn(self, handle: DirHandle, offset: int, page: list[tuple[bytes, Attr]], end: bool) -> None:
-        self._ahead.seen(handle.ino, [attr for _, attr in page])
+        self._ahead.seen(handle.ino, page)
         self._found(handle.ino, page)
+        self._trails.listed(handle.ino, handle.trail, page)
         handle.turn(offset, page, end)
         if end:
             self._session.leases.read_out(handle.ino)

@@ -29,6 +29,7 @@ ABSENT = 0  # instead of an inode number: there is no such name
 _RECORD_BYTES = 700
 _NAME_BYTES = 130
 _EXTENT_BYTES = 220
+_LISTED_BYTES = _RECORD_BYTES + _NAME_BYTES + 32
 RECALLED_MAX = 1024  # inodes
 TYPES_MAX = 16_384  # inodes
 SKETCHES_MAX = 32  # in a page of a listing: should the files be looked at after all, each may cost a question
@@ -88,6 +89,7 @@ class Facts:
         self._types: OrderedDict[int, int] = OrderedDict()  # modes, the oldest first
         self._erased: dict[int, deque[tuple[int, int]]] = {}  # in files, by what the journal has still to bring
         self._max = bytes_max
+        self.listed_max = bytes_max // _LISTED_BYTES  # names that fit with their attributes
         self.bytes = 0
         self.evicted = 0
 
@@ -107,6 +109,11 @@ class Facts:
     def peek(self, ino: int) -> Optional[Record]:
         """What is known of an inode, without using it."""
         return self._records.get(ino)
+
+    def size(self, ino: int) -> Optional[int]:
+        """How many names a directory has, where that is known."""
+        record = self._records.get(ino)
+        return None if record is None or record.attr is None else record.attr.size
 
     def attrs(self, inos: Iterable[int]) -> list[Attr]:
         """The attributes that are known of these, without using them."""

@@ -44,13 +44,13 @@ def resolved(queries: Sequence[api.Query], results: Sequence[api.Result]) -> tup
 
 
 def subjects(queries: Sequence[api.Query], results: Sequence[api.Result]) -> set[int]:
-    """The inodes that answers speak of."""
+    """The inodes that answers speak of, and so may grant leases on. A name alone says nothing of its inode."""
     inos = set(named(queries))
     for result in results:
         if isinstance(result, api.AttrResult):
             inos.add(result.attr.ino)
         elif isinstance(result, api.Entries):
-            inos.update(entry.ino for entry in result.entries)
+            inos.update([entry.ino for entry in result.entries if entry.attr is not None])
     return inos
 
 

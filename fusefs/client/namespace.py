@@ -27,7 +27,6 @@ from fusefs.client.writeback import WriteBack
 from metadata import api
 from metadata.api import Attr
 from node.wire.errors import Code, FsError
-from node.wire.limits import READDIR_PAGE_MAX
 
 
 class Namespace:
@@ -79,10 +78,10 @@ class Namespace:
 
     async def _ask(self, parent: int, name: bytes) -> api.AttrResult:
         query, deadline = api.Lookup(parent, name), self._session.deadline()
-        if self._prefetch.eager(parent):
-            listing = api.ReadDir(parent, b"", READDIR_PAGE_MAX, True)
+        if along := self._prefetch.along(parent, name):
             with trio.move_on_after(ALONG_S):
-                return expect((await self._session.read(query, listing, deadline=deadline))[0], api.AttrResult)
+                return expect((await self._session.read(query, *along, deadline=deadline))[0], api.AttrResult)
+            self._prefetch.held_up(parent)
         return await self._session.query(query, api.AttrResult, deadline)
 
     def _remembered(self, parent: int, name: bytes) -> Optional[Attr]:

@@ -25,7 +25,9 @@ from fusefs.client.blocks import Blocks
 from fusefs.client.following import Following
 from fusefs.client.order import Course, Order
 from fusefs.client.session import Session
+from fusefs.client.subdirectories import Subdirectories
 from fusefs.client.tour import Tour
+from fusefs.client.trails import Trails
 from metadata.api import Attr, Extents, GetExtents
 from node.wire.errors import FsError
 from node.wire.limits import KIB, MIB
@@ -38,7 +40,6 @@ LITTLE_MAX, LITTLE_BYTES_MAX = 24, 512 * KIB  # a directory with so little in it
 LOOK_AT = 4  # times as many names are looked at for a window
 CREDIT_MAX = 256
 SEEN_MAX = 16_384  # files of one directory; who comes back to those before may have them fetched again
-PLACES_MAX = 16_384
 WALKS_MAX = 256
 TOUR_MAX = 64  # directories that are looked at beyond the one that is read
 ORDERED_MAX = 4096  # names of a directory whose files are fetched in the order of their inodes
@@ -128,8 +129,14 @@ def _is_small(attr: Attr) -> bool:
 class Neighbours:
     """Watches which files are read first time. Fetching runs in ``nursery``, nobody waits for it."""
 
-    def __init__(self, session: Session, blocks: Blocks, nursery: trio.Nursery, order: Order) -> None:
+    def __init__(
+        self, session: Session, blocks: Blocks, nursery: trio.Nursery, order: Order, trails: Trails,
+        subdirectories: Subdirectories,
+    ) -> None:
         self._session = session
+        self._subdirectories = subdirectories
+        self._trails = trails
+        self._places_max = max(session.leases.facts.listed_max, SIBLINGS_MAX)  # what is listed is not looked up again
         self._order = order
         self._blocks = blocks
         self._nursery = nursery
@@ -156,7 +163,7 @@ class Neighbours:
         for ino in found:
             parents[ino] = parent
             parents.move_to_end(ino)
-        while len(parents) > PLACES_MAX:
+        while len(parents) > self._places_max:
             parents.popitem(last=False)
         return found
 
@@ -167,7 +174,7 @@ class Neighbours:
             if attr.size and stat.S_ISREG(attr.mode):
                 places[attr.ino] = parent, name
                 places.move_to_end(attr.ino)
-        while len(places) > PLACES_MAX:
+        while len(places) > self._places_max:
             places.popitem(last=False)
 
     def place(self, ino: int) -> Optional[tuple[int, bytes]]:
@@ -193,7 +200,7 @@ class Neighbours:
             self._credit = min(self._credit + 2, CREDIT_MAX)
         first = walk.reads == 1
         if first:
-            self._tour.entered(parent)
+            self._entered(parent)
         eager = self._credit >= WINDOW_MIN
         chosen: list[tuple[_Walk, list[Attr]]] = []
         if walk.wants(eager):
@@ -208,6 +215,12 @@ class Neighbours:
     def reads_on(self, ino: int) -> None:
         """Somebody reads in a file beyond FILE_BYTES_MAX, in the order of the file."""
         self._following.reads_on(ino)
+
+    def _entered(self, parent: int) -> None:
+        """A first file is read there. Where it has too few to earn credit by fetching, that earns a little."""
+        self._tour.entered(parent)
+        if self._credit < WINDOW_MIN and 0 < (self._session.leases.facts.size(parent) or 0) <= RUN_MIN:
+            self._credit += 1
 
     def _walk(self, parent: int) -> _Walk:
         walk = self._walks[parent] = _Walk()
@@ -264,6 +277,9 @@ class Neighbours:
         """What follows the file that was read last, in the order in which files are read, and then what comes at its
         beginning."""
         leases, now_s = self._session.leases, self._session.now_s()
+        if self._order.by_inode or self._trails.rising(parent):
+            if following := self._trails.following(parent, course.ino, limit):
+                return leases.facts.attrs([ino for _, ino in following])
         if self._order.by_inode:
             page = leases.listing(parent, b"", ORDERED_MAX, now_s)
             if page is not None and page[1]:
@@ -283,12 +299,15 @@ class Neighbours:
         it, what follows it in the one above, and so on upwards."""
         yield from self._below(directory)
         while (parent := self._parents.get(directory)) is not None:
-            siblings = self._directories(parent)
+            many = (self._session.leases.facts.size(parent) or 0) > SIBLINGS_MAX
+            siblings = self._subdirectories.onward(parent, directory) if many else self._directories(parent)
             if directory not in siblings:
                 return
             for sibling in siblings[siblings.index(directory) + 1 :]:
                 yield sibling
                 yield from self._below(sibling)
+            if many:
+                return  # these may not have been the last
             directory = parent
 
     def _below(self, directory: int) -> Iterator[int]:

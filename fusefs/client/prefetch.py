@@ -17,7 +17,8 @@ import trio
 
 from fusefs.client.coming import Coming
 from fusefs.client.session import Session
-from metadata.api import Attr, Entries, GetAttr, ReadDir
+from fusefs.client.trails import Trails
+from metadata.api import Attr, Entries, GetAttr, Lookup, Query, ReadDir
 from node.wire.errors import FsError
 from node.wire.limits import READ_QUERIES_MAX, READDIR_PAGE_MAX
 
@@ -51,7 +52,8 @@ class Prefetch:
     """Watches look-ups that had to be asked for. Reading runs in ``nursery``; nobody waits for it but who needs a
     directory that comes along with others (``Coming``)."""
 
-    def __init__(self, session: Session, nursery: trio.Nursery, coming: Coming) -> None:
+    def __init__(self, session: Session, nursery: trio.Nursery, coming: Coming, trails: Trails) -> None:
+        self._trails = trails
         self._session = session
         self._nursery = nursery
         self._coming = coming
@@ -72,7 +74,24 @@ class Prefetch:
                 self._coming.begin(chosen)
                 self._nursery.start_soon(self._fetch_following, chosen)
 
-    def eager(self, ino: int) -> bool:
+    def along(self, ino: int, name: bytes) -> list[Query]:
+        """What to ask for together with a name in this directory."""
+        if self._eager(ino):
+            return [ReadDir(ino, b"", READDIR_PAGE_MAX, True)]
+        leases, now_s = self._session.leases, self._session.now_s()
+        if ino not in leases.facts:  # others change it, so nothing could be remembered
+            return []
+        return [
+            Lookup(ino, other)
+            for other, child in self._trails.window(ino)
+            if other != name and not (leases.name(ino, other, now_s) and leases.facts.attrs((child,)))
+        ]
+
+    def held_up(self, ino: int) -> None:
+        """That took too long, as where another mount cannot give one of those files back."""
+        self._trails.pause(ino)
+
+    def _eager(self, ino: int) -> bool:
         """Whether to ask for all of a directory together with a name in it; then it counts as asked for."""
         if self._credit < EAGER_COST or not self._session.leases.on or ino in self._fetching:
             return False
@@ -120,7 +139,7 @@ class Prefetch:
 
     def missed(self, ino: int, name: bytes, *, absent: bool = False) -> None:
         """A name in this directory had to be asked for; ``absent``: there is none, as for who adds files."""
-        if not self._session.leases.on or ino in self._fetching:
+        if not self._session.leases.on or ino in self._fetching or self._trails.rising(ino):
             return
         leases = self._session.leases
         if absent and (self._large(ino) or leases.names(ino, self._session.now_s()) is not None):

@@ -2,12 +2,14 @@
 
 Whoever walks a tree lists the directories of a directory in the order of its own listing or of their inodes, or
 backwards. Two listed in order have the next ones asked for in one question; the window doubles while the walk goes on.
-Where he lists what is below them too, that is asked for as soon as they have come, level by level.
+Where he lists what is below them too, that is asked for as soon as they have come, level by level. Where there
+are very many, a walk is begun anew for each stretch of them.
 """
 
 from __future__ import annotations
 
 import stat
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -17,6 +19,7 @@ import trio
 from fusefs.client.coming import Coming
 from fusefs.client.order import Course, Order
 from fusefs.client.session import Session
+from fusefs.client.trails import Trails
 from metadata.api import Attr, ReadDir
 from node.wire.errors import FsError
 from node.wire.limits import READDIR_PAGE_MAX
@@ -27,19 +30,19 @@ WINDOW_MIN, WINDOW_MAX = 8, 128  # directories
 BELOW_MAX = 4 * WINDOW_MAX  # directories, of all levels below a window
 ENTRIES_MAX = 2048  # in one question, as far as their sizes tell
 SIBLINGS_MAX = 4096  # of one walk
-PLACES_MAX = 16_384
+STRETCH = 1024  # names, of a directory that has more
+STRAYS = 8  # listings outside of it before another one is looked for, which costs as much as a question or two
 WALKS_MAX = 64
 
 
 class _Walk:
     """How far somebody has listed the directories of one."""
 
-    def __init__(self, listed: list[Attr], order: Order) -> None:
-        """``listed``: those with something in them."""
-        self.listed = {attr.ino: place for place, attr in enumerate(listed)}
-        self.course = Course()
+    def __init__(self, listed: Iterable[Attr], order: Order) -> None:
+        self.course = Course()  # with names for places
+        self.strays = 0
         self.by_inode = order.by_inode
-        self.order = order.sort(listed)
+        self.order = order.sort([attr for attr in listed if stat.S_ISDIR(attr.mode) and attr.size])
         self.places = {attr.ino: place for place, attr in enumerate(self.order)}
         self.last = -NEAR - 1
         self.step = 1  # or -1: backwards
@@ -84,41 +87,47 @@ class Subdirectories:
     """Watches which directories are listed. Fetching runs in ``nursery``; only who needs a listing that is on its way
     waits for it (``Coming``)."""
 
-    def __init__(self, session: Session, nursery: trio.Nursery, coming: Coming, order: Order) -> None:
+    def __init__(self, session: Session, nursery: trio.Nursery, coming: Coming, order: Order, trails: Trails) -> None:
         self._session = session
+        self._trails = trails
+        self._places_max = max(session.leases.facts.listed_max, SIBLINGS_MAX)  # what is listed is not looked up again
         self._order = order
         self._nursery = nursery
         self._coming = coming
-        self._parents: OrderedDict[int, int] = OrderedDict()  # directory -> the one in whose listing it was seen last
+        self._parents: OrderedDict[int, tuple[int, bytes]] = OrderedDict()  # directory -> where it was seen last
         self._walks: OrderedDict[int, _Walk] = OrderedDict()  # by directory
         self._entered: OrderedDict[int, _Walk] = OrderedDict()  # directories that were listed last -> as part of what
         self._fetched = 0
 
-    def seen(self, parent: int, attrs: Iterable[Attr]) -> None:
+    def seen(self, parent: int, entries: Iterable[tuple[bytes, Attr]]) -> None:
         """These were in a listing."""
         parents = self._parents
-        for attr in attrs:
+        for name, attr in entries:
             if stat.S_ISDIR(attr.mode):
-                parents[attr.ino] = parent
+                parents[attr.ino] = parent, name
                 parents.move_to_end(attr.ino)
-        while len(parents) > PLACES_MAX:
+        while len(parents) > self._places_max:
             parents.popitem(last=False)
 
     def listing(self, ino: int) -> None:
         """A directory is listed from its beginning."""
-        parent = self._parents.pop(ino, None)
-        if parent is None or not self._session.leases.on:
+        parent, name = self._parents.pop(ino, (0, b""))
+        if not parent or not self._session.leases.on:
             return
         above = self._entered.get(parent)
         if above is not None:
             above.deep = True
+        if self._session.leases.facts.size(ino) == 0:
+            return
         walk = self._walks.get(parent)
         if walk is None or ino not in walk.places or walk.by_inode != self._order.by_inode:
-            walk = self._begin(parent)
-        if walk is None or ino not in walk.places:
+            walk = self._begin(parent, name, ino)
+        if walk is None:
             return
         self._walks.move_to_end(parent)
-        self._order.step(walk.course, walk.listed[ino], ino)
+        self._order.step(walk.course, name, ino)
+        if ino not in walk.places:
+            return
         self._entered[ino] = walk
         if len(self._entered) > WALKS_MAX:
             self._entered.popitem(last=False)
@@ -128,12 +137,38 @@ class Subdirectories:
             walk.fetching = True
             self._nursery.start_soon(self._fetch, walk, chosen)
 
-    def _begin(self, parent: int) -> _Walk | None:
-        page = self._session.leases.listing(parent, b"", SIBLINGS_MAX, self._session.now_s())
-        if page is None:
-            return None
-        filled = [attr for _, attr in page[0] if stat.S_ISDIR(attr.mode) and attr.size]
-        walk = self._walks[parent] = _Walk(filled, self._order)
+    def onward(self, parent: int, ino: int) -> list[int]:
+        """This directory and the next ones, where it is part of a walk."""
+        walk = self._walks.get(parent)
+        if walk is None or ino not in walk.places:
+            return []
+        return [attr.ino for attr in walk.order[walk.places[ino] :: walk.step][:WINDOW_MAX]]
+
+    def _begin(self, parent: int, name: bytes, ino: int) -> _Walk | None:
+        if (self._session.leases.facts.size(parent) or 0) <= SIBLINGS_MAX:
+            page = self._session.leases.listing(parent, b"", SIBLINGS_MAX, self._session.now_s())
+            return None if page is None else self._walk(parent, page[0])
+        walk = self._walks.get(parent) or self._walk(parent, [])
+        walk.strays += 1
+        if walk.strays < STRAYS:
+            return walk
+        stretch = self._stretch(parent, name, ino)
+        self.seen(parent, stretch)  # it may be long since they were listed
+        return self._walk(parent, stretch)
+
+    def _stretch(self, parent: int, name: bytes, ino: int) -> list[tuple[bytes, Attr]]:
+        """What is known of those that are near one in a large directory."""
+        facts = self._session.leases.facts
+        record = facts.peek(parent)
+        if self._order.by_inode or record is None or not record.complete:
+            near = self._trails.following(parent, ino - 1, STRETCH)
+        else:
+            at = max(bisect_left(record.ordered(), name) - STRETCH // 2, 0)
+            near = [(other, record.names[other]) for other in record.ordered()[at : at + STRETCH]]
+        return [(other, known.attr) for other, child in near if (known := facts.peek(child)) and known.attr]
+
+    def _walk(self, parent: int, entries: Iterable[tuple[bytes, Attr]]) -> _Walk:
+        walk = self._walks[parent] = _Walk([attr for _, attr in entries], self._order)
         if len(self._walks) > WALKS_MAX:
             self._walks.popitem(last=False)
         return walk

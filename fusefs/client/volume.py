@@ -47,12 +47,14 @@ from fusefs.client.reserving import Reserving
 from fusefs.client.session import Session
 from fusefs.client.space import Space
 from fusefs.client.subdirectories import Subdirectories
+from fusefs.client.trails import Trails
 from fusefs.client.turns import Turns
 from fusefs.client.unwritten import Unwritten
 from fusefs.client.writeback import WriteBack
 from fusefs.client.writer import Writer
 from metadata.api import Attr, Elected, LocksGranted, Remove, Rename, ServerRecord, SetAttr, VolumeStat
 from node.wire.errors import Code, FsError
+from node.wire.limits import TRAILS_SHARE
 from node.wire.types import Buffer
 
 log = logging.getLogger(__name__)
@@ -109,8 +111,12 @@ class Volume:
             short_circuit=options.short_circuit,
         )
         self._session.journal.moves = self._writer.moves
-        order = Order()
-        self._neighbours = Neighbours(self._session, self._blocks, nursery, order)
+        order, coming = Order(), Coming()
+        self._trails = trails = Trails(
+            options.lease_bytes_max // TRAILS_SHARE, self._session.leases.facts.listed_max, self._session.now_s
+        )
+        self._subdirectories = ahead = Subdirectories(self._session, nursery, coming, order, trails)
+        self._neighbours = Neighbours(self._session, self._blocks, nursery, order, trails, ahead)
         reader = Reader(self._session, self._blocks, self._neighbours, ahead_max=options.read_ahead_blocks)
         committer = Committer(self._session, self._writer, reader, codec, logdata)
         self._compactor = Compactor(self._session, self._files, reader, codec, self._writer)
@@ -119,8 +125,7 @@ class Volume:
             reader.fragmented = self._compactor.found
         self._unwritten = unwritten = Unwritten(committer, options.dirty_bytes_max)
         self._holds = Holds(self._session, self._files, unwritten, nursery)
-        coming = Coming()
-        self._prefetch = Prefetch(self._session, nursery, coming)
+        self._prefetch = Prefetch(self._session, nursery, coming, trails)
         self._local = Local(
             self._session.leases, self._session.journal, self._session.now_s, now_ns, options.sync_names
         )
@@ -146,9 +151,8 @@ class Volume:
         self._fileio = FileIO(
             self._session, self._files, self._writeback, self._holds, self._namespace, reader, self._closing
         )
-        ahead = Subdirectories(self._session, nursery, coming, order)
         self._directories = Directories(
-            self._session, self._files, ahead, coming, self._namespace.getattr, self._neighbours.listed
+            self._session, self._files, ahead, coming, trails, self._namespace.getattr, self._neighbours.listed
         )
         self._space = Space(self._session, self._writeback, reader, self._local, self._closing, now_ns)
         self.locking = Locking(self._session, self._writeback, now_ns)
@@ -227,6 +231,9 @@ class Volume:
         """Find a name (also ``.`` and ``..``). NOT_FOUND, NOT_DIRECTORY, STALE where the parent is gone."""
         attr = await self._namespace.lookup(parent, name)
         self._neighbours.found(parent, ((name, attr),))
+        if parent in self._trails:
+            self._trails.found(parent, attr.ino)
+            self._subdirectories.seen(parent, ((name, attr),))
         return attr
 
     async def getattr(self, ino: int) -> Attr:
@@ -570,6 +577,7 @@ class Volume:
             "leases": self._session.leases.statistics() | self._session.recalls.statistics(),
             "prefetch": self._prefetch.statistics(),
             "neighbours": self._neighbours.statistics(),
+            "trails": self._trails.statistics(),
             "claims": self._claims.statistics(),
             "directories": self._directories.statistics(),
             "locks": self.locking.statistics(),

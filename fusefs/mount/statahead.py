@@ -29,6 +29,7 @@ log = get_logger(__name__)
 LOOKUPS_MIN = 4  # in one directory
 ENTRIES_COST = 16  # one more for as many entries: a listing in vain costs four times what the look-ups did, at most
 LEFT_MIN = 16  # fewer are looked up before a listing has arrived
+NAMES_MAX = 65_536  # the kernel is not told more at a time, and their attributes would have to be fetched
 WITHIN_S = 1.0
 BELIEVED_S_MIN = 1.0  # what the kernel believes for less is gone before it is needed
 WISH_S = 0.5  # by then the program has gone on without
@@ -76,7 +77,7 @@ class Statahead:
             return count + LOOKUPS_MIN
         if count < (needed := LOOKUPS_MIN + len(names) // ENTRIES_COST):
             return needed
-        if len(names) - count >= LEFT_MIN:
+        if count + LEFT_MIN <= len(names) <= NAMES_MAX:
             self._listings += self._wish(parent)
         return 0
 

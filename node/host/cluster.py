@@ -81,7 +81,8 @@ class StorageOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Defaults of every mount. ``lease_cache_bytes``: for what a mount remembers of inodes and names;
+    """Defaults of every mount. ``lease_cache_bytes``: for what a mount remembers of inodes and names, and a
+    quarter as much again for the order of large directories;
     ``kernel_names_bytes``, ``kernel_inodes_bytes``: for its lists of what the kernel was told and may name.
     ``log_data_bytes``: a synced write that is not larger goes into the log entry, and to the chunk servers later."""
 

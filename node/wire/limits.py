@@ -279,6 +279,7 @@ DISK_READS_MAX = 64  # reads that are under way without a thread
 DISK_READ_PATIENCE_S = 0.0002  # that a loop waits for one; another turn of it takes about as long
 DISK_READ_SLOW_S = 0.02  # while one takes longer, no other one is begun where it might keep the caller waiting
 LEASE_CACHE_BYTES = 64 * MIB  # what a mount remembers of inodes under its leases
+TRAILS_SHARE = 4  # this part of that comes on top, for the order of inodes in large directories
 STORED_BYTES_MAX = 64 * KIB  # of a file that is put into the kernel's pages when it is opened
 KERNEL_NAMES_BYTES = 16 * MIB  # to know which names the kernel believes; it is told no more than fit
 KERNEL_INODES_BYTES = 96 * MIB  # to know which inodes the kernel knows

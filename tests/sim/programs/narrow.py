@@ -27,6 +27,7 @@ LIMITS: dict[str, dict[str, float]] = {
     "fusefs.client.leases": {"BARRED_MAX": 4, "HERE_MAX": 4, "INSPECTED": 0},
     "fusefs.client.local": {"ERASED_MAX": 12, "CLONED_MAX": 12, "COUNTED_MAX": 16},
     "fusefs.client.streaming": {"EAGER_BYTES": 2 * MIB},
+    "fusefs.client.trails": {"NAMES_MIN": 2, "RUN_MIN": 2, "STRAYS_MIN": 1},
 }  # fmt: skip
 # Each of these hides the usual way, so a schedule has only some of them (Groce et al., "Swarm testing", 2012)
 SOMETIMES: dict[str, dict[str, float]] = {
@@ -36,7 +37,7 @@ SOMETIMES: dict[str, dict[str, float]] = {
         "ROOM_BYTES_MAX": 16 * KIB,
     },
     "fusefs.client.commit": {"BOUNDS_KEPT_MAX": 1},
-    "fusefs.client.directories": {"MARKS_MAX": 1, "WHOLE_MAX": 2, "RENEWED_MAX": 1},
+    "fusefs.client.directories": {"MARKS_MAX": 1, "WHOLE_MAX": 2, "RENEWED_MAX": 1, "KEPT_SHARE": 1e9},
     "fusefs.client.facts": {"RECALLED_MAX": 1, "TYPES_MAX": 2, "SKETCHES_MAX": 1},
     "fusefs.client.files": {"BOUNDS_MAX": 1},
     "fusefs.client.holds": {"RELEASED_MAX": 2, "RELEASE_BATCH": 1},

@@ -6,7 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from fusefs.mount.statahead import BELIEVED_S_MIN, ENTRIES_COST, LEFT_MIN, LOOKUPS_MIN, WATCHED_MAX, WITHIN_S, Statahead
+from fusefs.mount.statahead import (
+    BELIEVED_S_MIN, ENTRIES_COST, LEFT_MIN, LOOKUPS_MIN, NAMES_MAX, WATCHED_MAX, WITHIN_S, Statahead,
+)
 
 INO = 5
 
@@ -43,6 +45,10 @@ def test_the_larger_a_directory_the_more_look_ups_it_takes_and_it_is_listed_once
 
 def test_not_where_few_names_are_left() -> None:
     assert not Watched(LEFT_MIN).look_up(100)
+
+
+def test_not_where_there_are_too_many() -> None:
+    assert not Watched(NAMES_MAX + 1).look_up(NAMES_MAX)
 
 
 def test_not_before_all_is_known() -> None:
