@@ -180,6 +180,11 @@ class Files:
         file = self._files.get(ino)
         return file is not None and file.handles > 0
 
+    def written(self, ino: int) -> bool:
+        """Whether it has bytes that are seen here only."""
+        file = self._files.get(ino)
+        return file is not None and file.private and bool(file.dirty)
+
     def take(self, ino: int, incarnation: int) -> File:
         """Return the file with one handle more."""
         file = self._files.get(ino)

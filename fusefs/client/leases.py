@@ -190,6 +190,10 @@ class Leases:
         """Whether one of the inodes was recalled after a request was sent."""
         return any(self._recalled.since(ticket, ino) for ino in inos)
 
+    def barred_since(self, ticket: Ticket, inos: Iterable[int]) -> bool:
+        """The same, or the service has answered a change of ours to it."""
+        return any(self._barred.since(ticket, ino) for ino in inos)
+
     def along(self, queries: Sequence[Query], now_s: float, *, own: bool) -> tuple[Query, ...]:
         """What to ask for together with one question, of the inodes that it is about and that were recalled: as
         ``Again.along``, and the changes of those that are shelved. Who wants one extended attribute gets all."""

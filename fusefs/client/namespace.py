@@ -167,8 +167,6 @@ class Namespace:
             if file is not None and not _at_rest(file):
                 await self._writeback.flush(file)
             result = await self._session.change(op, api.AttrResult, under=under)
-            if file is not None:
-                file.note(result.attr)
         self._holds.hint(parent, name, ino)
         return self._files.overlay(result.attr)
 

@@ -93,6 +93,7 @@ class Registration(ABC):
         self.on_orphans: Callable[[Sequence[int]], None] = lambda inos: None
         self.on_data: Callable[[bytes, bytes], None] = lambda block, plain: None  # bytes that came with extents
         self.on_again: Callable[[Sequence[api.Result]], None] = lambda results: None  # of what was asked for along
+        self.written: Callable[[int], bool] = lambda ino: False  # ``Files.written``
         self.guess: Callable[[int, bytes], int] = lambda parent, name: 0  # what a name may mean
 
     @abstractmethod

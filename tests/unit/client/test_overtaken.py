@@ -23,6 +23,15 @@ async def hand_lock_over(volume: Volume, handle: Handle) -> None:
     volume.locking.hand_over((handle.ino,))
 
 
+async def linked(volume: Volume) -> tuple[int, Handle, api.Attr]:
+    """A directory, and in it an open file of one byte that has two names."""
+    home = await own_directory(volume)
+    handle, attr = await volume.create(home, b"f", 0o600, os.O_RDWR, 0, 0)
+    await volume.link(attr.ino, home, b"second")
+    await volume.write(handle, 0, b"x")
+    return home, handle, attr
+
+
 async def streamed(world: World, volume: Volume, handle: Handle, size: int) -> Gate:
     """Write so much; return what holds back the answer to the last commit, which has been executed."""
     answer = Gate(lambda request: submits(api.Commit)(request) and request.ops[0].size == size)
@@ -40,10 +49,7 @@ async def test_what_a_file_has_committed_by_itself_shows_while_the_journal_has_m
 ) -> None:
     world = World(alone=True)
     async with world.mount() as volume, trio.open_nursery() as nursery:
-        home = await own_directory(volume)
-        handle, attr = await volume.create(home, b"f", 0o600, os.O_RDWR, 0, 0)
-        await volume.link(attr.ino, home, b"second")
-        await volume.write(handle, 0, b"x")
+        home, handle, attr = await linked(volume)
         await volume.fsync(handle)
         volume._session.journal.delay_s = 5.0
         world.member.after.append(gate := Gate(submits(api.Commit if change == "stream" else api.SetAttr)))
@@ -133,21 +139,21 @@ async def test_a_late_answer_does_not_undo_what_the_service_was_asked_for(autoju
         assert (await volume.getattr(attr.ino)).nlink == 2
 
 
-async def test_a_late_answer_shows_no_write_without_the_link_before_it(autojump_clock: object) -> None:
+@pytest.mark.parametrize("links", [1, 3], ids=["unlink", "link"])
+async def test_a_late_answer_shows_no_write_without_the_change_before_it(links: int, autojump_clock: object) -> None:
     world = World(alone=True)
     async with world.mount() as volume, trio.open_nursery() as nursery:
-        home = await own_directory(volume)
-        handle, attr = await volume.create(home, b"f", 0o600, os.O_RDWR, 0, 0)
+        home, handle, attr = await linked(volume)
         await volume.syncfs()
         volume._session.leases.facts.drop(attr.ino)
         world.member.after.append(answer := Gate(lambda request: isinstance(request, api.Read)))
 
         async def look() -> None:
             seen = await volume.getattr(attr.ino)
-            assert (seen.nlink, seen.size) in [(1, 0), (2, 0), (2, 1)]
+            assert (seen.nlink, seen.size) in [(2, 1), (links, 1), (links, 2)]
 
         nursery.start_soon(look)
         await answer.reached.wait()
-        await volume.link(attr.ino, home, b"second")
-        await volume.write(handle, 0, b"x")
+        await (volume.link(attr.ino, home, b"third") if links > 2 else volume.unlink(home, b"second"))
+        await volume.write(handle, 1, b"x")
         answer.opened.set()
