@@ -67,7 +67,8 @@ class Trails:
     def begin(self, parent: int, names: int) -> int:
         """A directory of so many is listed from its beginning; return a number for that. 0: it leaves no trail, also
         where somebody is on his way through the last one, whose progress is only being watched."""
-        if self.rising(parent) and self._now_s() < self._trails[parent].found_s + IDLE_S:
+        before = self._trails.get(parent)
+        if before is not None and self._now_s() < before.found_s + IDLE_S and self.rising(parent):  # which may sort it
             return 0
         self._forget(parent)
         if names <= min(NAMES_MIN, self._remembered_max):
