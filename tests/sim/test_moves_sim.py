@@ -21,6 +21,7 @@ from node.wire.errors import Code, FsError
 from node.wire.limits import LOG_DATA_COMMIT_BYTES
 from tests.sim.checkers import Violation, require
 from tests.sim.crowds import Leader, play, play_many
+from tests.unit.client.test_neighbours import list_all
 from tests.unit.client.world import own_directory
 
 DIRECTORIES, BRANCHES = 8, 2
@@ -50,9 +51,7 @@ class Forest:
 
     async def look(self, volume: Volume, ino: int) -> None:
         children = {child for child, parent in self.parents.items() if parent == ino}
-        attr, handle, listed = await volume.getattr(ino), volume.opendir(ino), set[int]()
-        while page := await volume.readdir(handle, len(listed)):
-            listed.update([one.ino for _, one, _ in page])
+        attr, listed = await volume.getattr(ino), set((await list_all(volume, ino)).values())
         require(listed == children and attr.nlink == 2 + len(children), "it has what was moved there", attr, listed)
 
     async def move(self, volume: Volume, ino: int, target: int) -> None:
