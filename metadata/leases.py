@@ -55,8 +55,6 @@ RECALLS_BITS = 32  # of a recall's number; above them is the term
 
 READING_COOLS = 0.1  # of the time for which two who change an inode are kept from having it exclusively
 
-_NOBODY: frozenset[int] = frozenset()
-
 Fire = Callable[[], None]
 Debt = tuple[int, int]  # (session, number of a recall): what has not been acknowledged
 Recall = tuple[int, int, tuple[int, ...]]  # (session, number, inodes)
@@ -81,7 +79,7 @@ class LeaseTable:
         self._grace_s = 0.0  # grace ends then at the latest
         self._doubtful: set[int] = set()  # sessions that may hold leases of an earlier leader
         self._held: dict[int, dict[int, None]] = {}  # session -> inodes, least recently granted first
-        self._holders: dict[int, set[int]] = {}  # inode -> sessions; the inverse of _held
+        self._holders: dict[int, tuple[int, ...]] = {}  # the inverse of _held; a set would take 216 bytes each
         self._until_s: dict[int, float] = {}  # session -> when its leases have ended for certain
         self._owed: dict[int, set[Debt]] = {}  # inode -> debts
         self._recalls: dict[Debt, tuple[int, ...]] = {}  # debt -> inodes
@@ -187,16 +185,12 @@ class LeaseTable:
         held = self._held.get(session)
         if held is None:
             held = self._held[session] = {}
-        holders = self._holders
+        holders, alone = self._holders, (session,)
         for ino in inos:
             if ino in held:
                 del held[ino]  # to the end: most recently granted
             else:
-                others = holders.get(ino)
-                if others is None:
-                    holders[ino] = {session}
-                else:
-                    others.add(session)
+                holders[ino] = holders.get(ino, ()) + alone
             held[ino] = None
         self.counts["grants"] += len(inos)
         self.prolong(session, now_s)
@@ -218,7 +212,7 @@ class LeaseTable:
                 continue
             if (
                 len(self._holders[ino]) > 1
-                or any(other != session for other in self._pending.get(ino, ()))
+                or (ino in self._pending and any(other != session for other in self._pending[ino]))
                 or self._unsettled.get(ino, (session, 0))[0] != session
                 or self._cooling.bars(ino, session, now_s)
             ):
@@ -234,7 +228,7 @@ class LeaseTable:
     def _hold_alone(self, session: int, ino: int) -> None:
         """Put an exclusive lease into the table, where nobody holds one."""
         self._held.setdefault(session, {})[ino] = None
-        self._holders.setdefault(ino, set()).add(session)
+        self._holders[ino] = (session,)
         self._possess(session, ino)
 
     def _dispossess(self, session: int, ino: int) -> bool:
@@ -265,7 +259,7 @@ class LeaseTable:
 
     def holds(self, session: int, ino: int) -> bool:
         """Whether a session has a lease on an inode."""
-        return session in self._holders.get(ino, ())
+        return ino in self._held.get(session, ())
 
     def held(self, session: int) -> int:
         """How many leases a session holds."""
@@ -301,7 +295,7 @@ class LeaseTable:
         of leases on the directory: each change would wait for the others to forget what they have just looked at. So
         nobody has any for a while."""
         for ino in directories:
-            self._turns.change(ino, by, now_s, self._contend_s, alone=self._holders.get(ino, _NOBODY) <= {by})
+            self._turns.change(ino, by, now_s, self._contend_s, alone=self._holders.get(ino) in (None, (by,)))
 
     def come(self, inos: Iterable[int], asking: int, now_s: float) -> None:
         """``asking`` comes with a request about these. Where its turn is long it may have leases."""
@@ -384,14 +378,20 @@ class LeaseTable:
             if debt[0] == session and (debt[1] == number or all(ino in inos for ino in recalled)):
                 self.acknowledge(*debt)
 
+    def removed(self, session: int, inos: Iterable[int]) -> None:
+        """The session has removed these by itself, and forgotten them then: no recall is needed. Left here, the leases
+        of files that come and go would push out those that are in use."""
+        for ino in inos:
+            self._release(session, ino)
+
     def _release(self, session: int, ino: int) -> bool:
         """Take a lease from the table; return whether it was exclusive."""
-        self._held.get(session, {}).pop(ino, None)
-        holders = self._holders.get(ino)
-        if holders is not None:
-            holders.discard(session)
-            if not holders:
-                del self._holders[ino]
+        if self.holds(session, ino):
+            del self._held[session][ino]
+            holders = self._holders.pop(ino)
+            if len(holders) > 1:
+                at = holders.index(session)
+                self._holders[ino] = holders[:at] + holders[at + 1 :]
         return self._dispossess(session, ino)
 
     def seize(self, inos: Iterable[int], asking: int, now_s: float, *, reading: bool = False) -> list[Recall]:

@@ -41,6 +41,17 @@ def told(result: Result) -> tuple[Attr, ...]:
     return (result.parent,) if type(result) is Removed and result.parent is not None else ()
 
 
+def gone(results: Iterable[Result]) -> set[int]:
+    """The inodes that have lost their last name by a Submit, and that its session does not hold."""
+    found = set()
+    for result in results:
+        if type(result) is Removed and not result.nlink and not result.held:
+            found.add(result.ino)
+        elif type(result) is Renamed and result.replaced and not result.replaced_nlink and not result.held:
+            found.add(result.replaced)
+    return found
+
+
 def shown(results: Iterable[Result]) -> list[int]:
     """The inodes whose attributes are in the results of a Submit."""
     return [attr.ino for result in results for attr in told(result)]

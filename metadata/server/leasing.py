@@ -184,7 +184,10 @@ class Leasing:
             free = self.table.free(session, (made.parent.ino,), self._node.running_s)
             if not free or (late and not self._current(made.parent)):  # he needs the file more than its directory
                 results = api.Made(made.attr, made.existed), *results[1:]
-        shown = {attr.ino: attr for result in results for attr in api.told(result) if attr.ino not in request.gives}
+        removed = api.gone(results) if request.journal else set()
+        self.table.removed(session, removed)
+        unwanted = removed.union(request.gives)
+        shown = {attr.ino: attr for result in results for attr in api.told(result) if attr.ino not in unwanted}
         outdated = late and not all(map(self._current, shown.values()))
         grant = NOTHING if outdated else self.grant(session, list(shown), journal=request.journal)
         return api.SubmitReply(results, grant.term, touched, grant.shared, grant.locked)

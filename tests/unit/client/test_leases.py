@@ -572,6 +572,30 @@ def test_a_change_made_here_is_seen_there_at_once() -> None:
     with_two_mounts(scene)
 
 
+@pytest.mark.parametrize("brought", [False, True])
+def test_files_that_come_and_go_leave_no_leases(brought: bool) -> None:
+    """Or a build would push out those on its sources."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await change_here(first, b"a")
+        top = (await first.mkdir(ROOT_INO, b"top", 0o755, 0, 0)).ino
+        names = b"unlinked", b"replaced", b"moved", b"open", b"linked"
+        inos = {name: (await first.mknod(top, name, 0o100644, 0, 0, 0)).ino for name in names}
+        await first.open(inos[b"open"], os.O_RDONLY)
+        await first.link(inos[b"linked"], top, b"other")
+        if brought:
+            await first.syncfs()
+        for name in (b"unlinked", b"open", b"linked"):
+            await first.unlink(top, name)
+        await first.rename(top, b"moved", top, b"replaced", 0)
+        await first.syncfs()
+        session = first._session
+        for name, ino in inos.items():
+            assert truth.leasing.table.holds(session.id, ino) == (ino in session.leases.facts) == (name in names[2:])
+
+    with_two_mounts(scene)
+
+
 def test_a_mount_that_was_asleep_loses_nothing_that_nobody_wanted() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         await change_here(first, b"a")
