@@ -305,6 +305,15 @@ class Facts:
         record.names[name] = ino
         record.order = None
 
+    def add_names(self, parent: int, names: Iterable[tuple[bytes, int]]) -> None:
+        """The same for those of these of which it is not known."""
+        record = self.take(parent)
+        new = {} if record.complete else {name: ino for name, ino in names if name not in record.names}
+        if new:
+            record.names.update(new)
+            record.order = None
+            self._weigh(record, _NAME_BYTES * len(new) + sum(map(len, new)))
+
     def put_stored(self, ino: int, stored: int) -> None:
         """How much of a file is stored, which could not be foretold."""
         record = self._records.get(ino)

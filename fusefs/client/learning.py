@@ -7,13 +7,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Optional
 
 from fusefs.client.facts import ABSENT, NO_END, Layout
-from fusefs.client.leases import Change, Leases, Name, Ticket
+from fusefs.client.leases import DOTS, Change, Leases, Name, Ticket
 from metadata import api
 from metadata.extents import CHUNK, erase
 from node.wire.errors import Code
 from node.wire.limits import CHUNK_EXTENTS_MAX
 
-_DOTS = (b".", b"..")
 LOCK_OPS = (api.Lock, api.Unlock, api.CancelLock, api.PutLocks)
 
 Guess = Callable[[int, bytes], int]  # what a name is believed to mean, 0: unknown
@@ -63,7 +62,8 @@ def heard(
         return False
     learn(leases, ticket, queries, reply.results)
     if reply.shared is not None and owning:
-        fresh = [ino for ino in subjects(queries, reply.results) if leases.fresh(ticket, ino)]
+        inos = subjects(queries, reply.results)
+        fresh = inos if leases.calm(ticket) else [ino for ino in inos if leases.fresh(ticket, ino)]
         leases.own(ticket, fresh, frozenset(reply.shared), frozenset(reply.locked), now_s)
     return True
 
@@ -99,11 +99,7 @@ def _names(leases: Leases, ticket: Ticket, parent: int, names: Iterable[tuple[by
     leases.facts.relieve(parent)
     if not leases.fresh(ticket, parent) and not leases.merges(ticket, parent):
         return False
-    record = leases.facts.take(parent)
-    if not record.complete:
-        for name, ino in names:
-            if name not in record.names:
-                leases.facts.put_name(parent, name, ino)
+    leases.facts.add_names(parent, names)
     return True
 
 
@@ -115,7 +111,7 @@ def _lookup(leases: Leases, ticket: Ticket, query: api.Lookup, result: api.Resul
         ino = ABSENT
     else:
         return
-    if query.name not in _DOTS:
+    if query.name not in DOTS:
         _names(leases, ticket, query.parent, [(query.name, ino)])
 
 
@@ -127,9 +123,9 @@ def _getattr(leases: Leases, ticket: Ticket, query: api.GetAttr, result: api.Res
 def _readdir(leases: Leases, ticket: Ticket, query: api.ReadDir, result: api.Result) -> None:
     if not isinstance(result, api.Entries):
         return
-    facts = leases.facts
+    facts, calm = leases.facts, leases.calm(ticket)
     for entry in result.entries:
-        if entry.attr is not None and leases.fresh(ticket, entry.ino):
+        if entry.attr is not None and (calm or leases.fresh(ticket, entry.ino)):
             facts.put_attr(entry.attr, bare=entry.bare, xattrs=entry.xattrs)
             if entry.target:
                 facts.put_target(entry.ino, entry.target)

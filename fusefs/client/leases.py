@@ -28,12 +28,15 @@ from msgspec import Struct
 
 from fusefs.client.again import Again, subject
 from fusefs.client.facts import ABSENT, INSPECTED, Facts, Layout, Record, extents_in
+from fusefs.client.marks import Marks
 from metadata.api import Attr, Extent, GetAttr, GetChanges, GetXattr, ListXattr, Lookup, Query
 
 BARRED_MAX = 8192
 HERE_MAX = 65_536
 STEPS_MAX = 64  # extents that are handed out at a time to who looks at one after the other
 OWN_MARGIN_S = 1.0  # before they end, exclusive leases are not used any more
+
+DOTS = (b".", b"..")  # are in no listing
 
 Name = tuple[int, bytes]
 T = TypeVar("T")
@@ -60,32 +63,6 @@ class Change:
         self.ticket = ticket
 
 
-class Marks:
-    """When something happened to inodes last, in the order of what happens here. Of ``inodes_max`` at most: to all
-    others it may have happened when it did to the newest that was forgotten."""
-
-    __slots__ = ("_max", "_at", "_others_at")
-
-    def __init__(self, inodes_max: int) -> None:
-        self._max = inodes_max
-        self._at: dict[int, int] = {}  # the oldest first
-        self._others_at = 0
-
-    def note(self, inos: Iterable[int], at: int) -> None:
-        """It happens to these now."""
-        marks = self._at
-        for ino in inos:
-            marks.pop(ino, None)
-            marks[ino] = at
-        while len(marks) > self._max:
-            for ino in list(marks)[: self._max // 2]:
-                self._others_at = marks.pop(ino)
-
-    def since(self, ticket: Ticket, ino: int) -> bool:
-        """Whether it happened after a request was sent."""
-        return ticket.at < self._others_at or self._at.get(ino, 0) > ticket.at
-
-
 class Leases:
     """Leases of one session and what they allow to remember. ``on`` False: none are asked for."""
 
@@ -106,7 +83,6 @@ class Leases:
         self._changing: dict[int, int] = {}  # inode -> how many changes of ours are under way
         self._changing_names: dict[Name, int] = {}
         self._here = Marks(HERE_MAX)  # changes by right of exclusive leases
-        self._here_last = 0
         self._locking: dict[int, int] = {}  # inode -> how many changes of its locks are under way at the service
         self._locked = Marks(BARRED_MAX)  # ends of such changes
         self._bringing: set[int] = set()  # inodes with locks that were decided here and are in the journal
@@ -188,11 +164,11 @@ class Leases:
 
     def recalled_since(self, ticket: Ticket, inos: Iterable[int]) -> bool:
         """Whether one of the inodes was recalled after a request was sent."""
-        return any(self._recalled.since(ticket, ino) for ino in inos)
+        return any(self._recalled.since(ticket.at, ino) for ino in inos)
 
     def barred_since(self, ticket: Ticket, inos: Iterable[int]) -> bool:
         """The same, or the service has answered a change of ours to it."""
-        return any(self._barred.since(ticket, ino) for ino in inos)
+        return any(self._barred.since(ticket.at, ino) for ino in inos)
 
     def along(self, queries: Sequence[Query], now_s: float, *, own: bool) -> tuple[Query, ...]:
         """What to ask for together with one question, of the inodes that it is about and that were recalled: as
@@ -216,13 +192,17 @@ class Leases:
 
     # --- answers ------------------------------------------------------------------------------------------------
 
+    def calm(self, ticket: Ticket) -> bool:
+        """Whether nothing at all has come between a request and its answer: it is ``fresh`` for every inode."""
+        return not self._changing and ticket.at >= max(self._floor, self._barred.last, self._here.last)
+
     def fresh(self, ticket: Ticket, ino: int) -> bool:
         """Whether what an answer says of an inode may be remembered, if it was granted."""
         return (
             ticket.at >= self._floor
             and ino not in self._changing
-            and not self._barred.since(ticket, ino)
-            and not (ticket.at < self._here_last and self._here.since(ticket, ino))
+            and not self._barred.since(ticket.at, ino)
+            and not (ticket.at < self._here.last and self._here.since(ticket.at, ino))
         )
 
     def merges(self, ticket: Ticket, ino: int) -> bool:
@@ -234,7 +214,7 @@ class Leases:
             and record.exclusive
             and record.owned_at < ticket.at >= self._floor
             and ino not in self._changing
-            and not self._barred.since(ticket, ino)
+            and not self._barred.since(ticket.at, ino)
         )
 
     # --- exclusive leases ---------------------------------------------------------------------------------------
@@ -275,7 +255,7 @@ class Leases:
                 continue
             if lost:
                 self.facts.recall(ino)
-            elif (shared and ino in shared) or self._recalled.since(ticket, ino):
+            elif (shared and ino in shared) or self._recalled.since(ticket.at, ino):
                 record.exclusive = False
 
     # --- locks --------------------------------------------------------------------------------------------------
@@ -306,7 +286,7 @@ class Leases:
 
     def _lock_word(self, ticket: Ticket, ino: int) -> bool:
         """Whether what an answer says of locks is not older than the last change of them that went to the service."""
-        return ino not in self._locking and not self._locked.since(ticket, ino)
+        return ino not in self._locking and not self._locked.since(ticket.at, ino)
 
     def _lock(self, ino: int) -> None:
         self._locking[ino] = self._locking.get(ino, 0) + 1
@@ -332,12 +312,12 @@ class Leases:
 
     def arrived(self, inos: Iterable[int]) -> None:
         """The service knows of such changes since now: what was asked before may be answered without them."""
-        self._here_last = self._count = self._count + 1
+        self._count += 1
         self._here.note(inos, self._count)
 
     def changed_since(self, ticket: Ticket) -> bool:
         """Whether anything was changed by right of an exclusive lease after a request was sent."""
-        return ticket.at < self._here_last
+        return ticket.at < self._here.last
 
     @property
     def changing(self) -> Collection[int]:
@@ -346,7 +326,7 @@ class Leases:
 
     def overtaken(self, ticket: Ticket, inos: Iterable[int]) -> bool:
         """Whether one of these was changed by right of an exclusive lease after a request was sent."""
-        return ticket.at < self._here_last and any(self._here.since(ticket, ino) for ino in inos)
+        return ticket.at < self._here.last and any(self._here.since(ticket.at, ino) for ino in inos)
 
     # --- answering from memory ----------------------------------------------------------------------------------
 
@@ -363,7 +343,7 @@ class Leases:
         record = self.facts.find(parent) if self.held(now_s) else None
         if record is None or (parent, name) in self._changing_names:
             return None
-        return record.names.get(name, ABSENT if record.complete else None)
+        return record.names.get(name, ABSENT if record.complete and name not in DOTS else None)
 
     def names(self, ino: int, now_s: float) -> dict[bytes, int] | None:
         """All names of a directory; None: not all are known."""

@@ -78,7 +78,7 @@ class Questions(Registration):
                 deadline = await self.behind_journal(deadline)
                 continue
             again += 1
-            written = filter(self.written, subjects(about, results))
+            written = () if self.leases.calm(ticket) else filter(self.written, subjects(about, results))
             if not held and again <= ASKED_AGAIN_MAX and self.leases.barred_since(ticket, written):
                 continue  # it would be shown with bytes that were written after a change which it lacks
             believed = self._learn(ticket, about, reply, held and self.leases.on)

@@ -204,6 +204,8 @@ class Subdirectories:
         found: list[Attr] = []
         entries = 0
         for directory in above:
+            if directory.nlink <= 2:  # each directory in it is a link
+                continue
             page = leases.listing(directory.ino, b"", ENTRIES_MAX, now_s)
             for attr in self._order.sort([attr for _, attr in page[0]]) if page is not None else ():
                 if stat.S_ISDIR(attr.mode) and attr.size:
