@@ -144,7 +144,7 @@ class Neighbours:
         self._walks: OrderedDict[int, _Walk] = OrderedDict()  # by directory
         self._tour = Tour()
         self._following = Following(session, blocks, nursery, order, self._larger)
-        self._parents: OrderedDict[int, int] = OrderedDict()  # directory -> the one in which it was listed last
+        self._parents: OrderedDict[int, int] = OrderedDict()  # directory -> the one in which it was found last
         self._inside: dict[int, tuple[tuple[int, bool], list[int]]] = {}  # of ``_directories``, and as of when
         self._credit = 0  # what was of use, less what was fetched for the first file of a directory
         self._files = 0
@@ -154,7 +154,6 @@ class Neighbours:
         """A page of a directory was read."""
         self._tour.listed(parent)
         self.found(parent, entries)
-        self._hold(parent, [attr for _, attr in entries])
 
     def _hold(self, parent: int, attrs: Iterable[Attr]) -> list[int]:
         """Note what directories are in one, and return them."""
@@ -174,6 +173,8 @@ class Neighbours:
             if attr.size and stat.S_ISREG(attr.mode):
                 places[attr.ino] = parent, name
                 places.move_to_end(attr.ino)
+            elif stat.S_ISDIR(attr.mode):
+                self._hold(parent, (attr,))
         while len(places) > self._places_max:
             places.popitem(last=False)
 

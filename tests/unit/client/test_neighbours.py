@@ -160,6 +160,20 @@ async def test_who_reads_a_tree_has_files_fetched_at_the_first_of_each_directory
         assert requests[0] == 3 and set(requests[3:]) == {2}, requests
 
 
+async def test_who_reads_a_tree_by_names_has_files_of_the_next_directories_fetched(autojump_clock: object) -> None:
+    """As from a list, or the index of git: he lists nothing."""
+    world, names = LeasingWorld(), [b"d%02d" % number for number in range(40)]
+    for name in names:
+        await fill(world, 8, name)
+    async with world.mount() as volume:
+        gets = len(world.store.gets)
+        for name in names:
+            directory = (await volume.lookup(ROOT_INO, name)).ino
+            for number in range(8):
+                await read_listed(volume, (await volume.lookup(directory, name_of(number))).ino, number, name)
+        assert len(world.store.gets) - gets < 1.5 * len(names)
+
+
 async def test_who_copies_a_tree_in_the_order_of_inodes(autojump_clock: object) -> None:
     """As cp(1) does, which reads what is in a directory when it comes to it, between the files beside it."""
     world, shuffle = LeasingWorld(), random.Random(5).shuffle
