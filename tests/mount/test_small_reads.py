@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import mmap
 import os
+import time
 from pathlib import Path
 
 import pytest
 
+from fusefs.mount.caching import WANTED_S
 from tests.harness import MAPS_APPENDED, Cluster, profile, requests, run
 
 FILES = 200
@@ -115,6 +117,7 @@ def test_what_was_just_made_comes_along_for_who_reads_and_not_for_who_copies(vol
         return float(profile(mount)["statistics"]["mount.cache.forgotten_stored"])
 
     mount, made = volume.mounts[0], work / "made"
+    time.sleep(WANTED_S)  # another mount may look at the root: then the kernel keeps nothing of what is made so soon
     made.mkdir()
     write(made)
     run("sync", made)
