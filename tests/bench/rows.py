@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from multiprocessing import get_context
 from pathlib import Path
 
+from node.wire.limits import SESSION_LEASE_S
 from tests.bench.systems import Plain
 
 MIB = 1 << 20
@@ -193,15 +194,19 @@ def _tree_archive() -> bytes:
     return out.getvalue()
 
 
+def _shell_s(command: str, cwd: Path, feed: bytes = b"") -> float:
+    start = now()
+    subprocess.run(command, shell=True, check=True, cwd=cwd, input=feed, stdout=subprocess.DEVNULL)
+    return now() - start
+
+
 def tools(system: Plain, scale: Scale) -> Iterator[Figure]:
     top = system.top / "tools"
     top.mkdir()
     archive = _tree_archive()
 
     def timed(row: str, command: str, cwd: Path = top, feed: bytes = b"") -> Figure:
-        start = now()
-        subprocess.run(command, shell=True, check=True, cwd=cwd, input=feed, stdout=subprocess.DEVNULL)
-        return row, now() - start, "s"
+        return row, _shell_s(command, cwd, feed), "s"
 
     yield timed("tar_x", "tar xf -", feed=archive)
     yield timed("cp_r", "cp -r tree tree2")
@@ -261,6 +266,26 @@ def parallel(system: Plain, scale: Scale) -> Iterator[Figure]:
         top.rmdir()
 
 
+def later(system: Plain, scale: Scale) -> Iterator[Figure]:
+    """Commands that were run a while ago, as most are: the kernel believes nothing of that any more. Each has a tree of
+    its own, with four times as many files as others have."""
+    top = system.top / "later"
+    commands = {"git_status": "git status --short", "ls_lR": "ls -lR", "grep_r": "! grep -r ZeroDivisionError ."}
+    for tree in commands:
+        for number in range(4 * scale.files):
+            directory = top / tree / f"d{number // 256}" / f"d{number // 16}"
+            if not number % 16:
+                directory.mkdir(parents=True)
+            create(directory / f"f{number}")
+    _shell_s("git init -q . && git add -A", top / "git_status")
+    for tree, command in commands.items():
+        _shell_s(command, top / tree)
+    time.sleep(SESSION_LEASE_S + 1)
+    for tree, command in commands.items():
+        yield f"later_{tree}", _shell_s(command, top / tree), "s"
+    shutil.rmtree(top)
+
+
 GROUPS: dict[str, Callable[[Plain, Scale], Iterator[Figure]]] = {
     "small": small,
     "names": names,
@@ -268,4 +293,5 @@ GROUPS: dict[str, Callable[[Plain, Scale], Iterator[Figure]]] = {
     "accesses": accesses,
     "tools": tools,
     "parallel": parallel,
+    "later": later,
 }
