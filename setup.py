@@ -5,7 +5,7 @@ import subprocess
 
 from setuptools import Extension, setup
 
-PARTS = ("request", "quiet", "listing", "origin", "shown", "agreed", "gather", "lazy")
+PARTS = ("request", "quiet", "listing", "origin", "shown", "agreed", "gather", "lazy", "plain", "stat")
 
 
 def fuse(what: str) -> list[str]:

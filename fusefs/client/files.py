@@ -223,6 +223,12 @@ class Files:
         self._bounds.clear()
         return files
 
+    def rests(self, attr: Attr) -> bool:
+        """Whether nothing of this file is to be written back, and nothing newer is known of it."""
+        file = self._files.get(attr.ino)
+        newest = self._newest.get(attr.ino) if file is None else file.known
+        return (newest is None or newest.version <= attr.version) and (file is None or file.idle_data)
+
     def overlay(self, attr: Attr) -> Attr:
         """What a program here must see: an answer may be older than a commit of ours, and lacks what is dirty."""
         file = self._files.get(attr.ino)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Optional
 
+from fusefs.client.facts import ABSENT
 from fusefs.client.files import Files
 from fusefs.client.session import Session
 from metadata.api import Attr
@@ -36,12 +37,21 @@ class Leased:
     def listing(self, ino: int) -> tuple[float, Callable[[bytes, Attr], bool]]:
         """Both for the entries of a directory: how long, and of which that is so."""
         left_s, known = self._session.leases.entries(ino, self._session.now_s())
-        files = self._files
+        rests = self._files.rests
+        return left_s, lambda name, attr: known(name, attr) and rests(attr)
 
-        def holds(name: bytes, attr: Attr) -> bool:
-            return known(name, attr) and ((file := files.get(attr.ino)) is None or file.idle_data)
+    def resting(self, ino: int) -> Optional[Attr]:
+        """What ``Volume.getattr`` returns, where a lease says so and nothing is to be written back; else None."""
+        attr = self._session.leases.attr(ino, self._session.now_s())
+        return attr if attr is not None and self._files.rests(attr) else None
 
-        return left_s, holds
+    def entry(self, parent: int, name: bytes) -> tuple[float, Optional[Attr]]:
+        """How long a name means such an inode, or nothing (None); 0: ``Volume.lookup`` has to tell."""
+        leases, now_s = self._session.leases, self._session.now_s()
+        ino = leases.name(parent, name, now_s)
+        attr = leases.attr(ino, now_s) if ino else None
+        known = ino == ABSENT if attr is None else self._files.rests(attr)
+        return (leases.until_s - now_s, attr) if known else (0.0, None)
 
     def lacks_s(self, ino: int, name: bytes = b"") -> float:
         """For how long it is certain that an inode lacks an extended attribute (all of them); 0: it is not."""

@@ -60,8 +60,6 @@ class Namespace:
         if known is None and await self._coming.arrives(parent):
             known = self._remembered(parent, name)
         if known is not None:
-            leases.sought(parent, name, found=True)
-            self._prefetch.found(parent, known)
             return known
         try:
             result = await self._ask(parent, name)
@@ -90,15 +88,23 @@ class Namespace:
         now_s = self._session.now_s()
         ino = leases.name(parent, name, now_s)
         if ino == ABSENT:
-            leases.hits += 1
-            leases.sought(parent, name, found=False)
-            self._holds.drop_hint(parent, name)
+            self.found(parent, name, None)
             raise FsError(Code.NOT_FOUND, "no such name")
         attr = None if ino is None else leases.attr(ino, now_s)
-        if ino is None or attr is None:
+        if attr is None:
             return None
-        self._holds.hint(parent, name, ino)
+        self.found(parent, name, attr)
         return self._files.overlay(attr)
+
+    def found(self, parent: int, name: bytes, attr: Optional[Attr]) -> None:
+        """Somebody is told from memory what a name means; None: nothing."""
+        self._session.leases.sought(parent, name, found=attr is not None)
+        if attr is None:
+            self._session.leases.hits += 1
+            self._holds.drop_hint(parent, name)
+        else:
+            self._holds.hint(parent, name, attr.ino)
+            self._prefetch.found(parent, attr)
 
     async def getattr(self, ino: int) -> Attr:
         file, refused = self._files.get(ino), False

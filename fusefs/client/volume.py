@@ -231,11 +231,20 @@ class Volume:
     async def lookup(self, parent: int, name: bytes) -> Attr:
         """Find a name (also ``.`` and ``..``). NOT_FOUND, NOT_DIRECTORY, STALE where the parent is gone."""
         attr = await self._namespace.lookup(parent, name)
+        self._seen(parent, name, attr)
+        return attr
+
+    def found(self, parent: int, name: bytes, attr: Optional[Attr]) -> None:
+        """A look-up is answered by ``leased.entry``; it counts for what is fetched ahead as any other does."""
+        self._namespace.found(parent, name, attr)
+        if attr is not None:
+            self._seen(parent, name, attr)
+
+    def _seen(self, parent: int, name: bytes, attr: Attr) -> None:
         self._neighbours.found(parent, ((name, attr),))
         if parent in self._trails:
             self._trails.found(parent, attr.ino)
             self._subdirectories.seen(parent, ((name, attr),))
-        return attr
 
     async def getattr(self, ino: int) -> Attr:
         """Attributes, with the size and mtime of data written here and not yet committed. STALE: the inode is gone."""

@@ -1,5 +1,5 @@
 /* The requests that pyfuse3 has no handler for: locks, fallocate, lseek, copy_file_range, syncs, and who flushes; what
- * Python need not be woken for (_quiet.c, _shown.c, _gather.c, _lazy.c); what pyfuse3 cannot say (_listing.c) or does not
+ * needs no handler (_quiet.c, _shown.c, _gather.c, _lazy.c, _plain.c); what pyfuse3 cannot say (_listing.c) or does not
  * hand on (_origin.c); and what libfuse 3.14 does not know how to ask the kernel for (_agreed.c).
  *
  * Loaded with RTLD_GLOBAL before pyfuse3, this library's fuse_session_new is the one that pyfuse3 calls: it adds to the
@@ -25,6 +25,7 @@
 #include "_lazy.h"
 #include "_listing.h"
 #include "_origin.h"
+#include "_plain.h"
 #include "_quiet.h"
 #include "_request.h"
 #include "_shown.h"
@@ -159,17 +160,22 @@ static void op_lookup(fuse_req_t req, fuse_ino_t parent, const char *name)
 {
     if (shown_missing(parent, name))
         fuse_reply_err(req, ENOENT);
-    else
+    else if (!plain_lookup(req, parent, name))
         original.lookup(req, parent, name);
 }
 
 static void op_getxattr(fuse_req_t req, fuse_ino_t ino, const char *name, size_t size)
 {
-    if (quiet_getxattr(ino, name)) {
+    if (quiet_getxattr(ino, name))
         fuse_reply_err(req, ENODATA);
-        return;
-    }
-    original.getxattr(req, ino, name, size);
+    else if (!plain_getxattr(req, ino, name))
+        original.getxattr(req, ino, name, size);
+}
+
+static void op_listxattr(fuse_req_t req, fuse_ino_t ino, size_t size)
+{
+    if (!plain_listxattr(req, ino, size))
+        original.listxattr(req, ino, size);
 }
 
 /* --- taking part in the making of a session ----------------------------------------------------------------------- */
@@ -201,6 +207,7 @@ struct fuse_session *fuse_session_new(struct fuse_args *args, const struct fuse_
     left_unmasked = false;
     quiet_begin();
     shown_begin();
+    plain_begin();
     listing_before(&ops);
     origin_before(&ops);
     lazy_before(&ops);
@@ -224,6 +231,8 @@ struct fuse_session *fuse_session_new(struct fuse_args *args, const struct fuse_
         ops.lookup = op_lookup;
     if (original.getxattr)
         ops.getxattr = op_getxattr;
+    if (original.listxattr)
+        ops.listxattr = op_listxattr;
     made = real(args, &ops, sizeof ops, userdata);
     session = made;
     return made;
@@ -329,12 +338,13 @@ static PyMethodDef module_methods[] = {
     AGREED_METHODS
     GATHER_METHODS
     LAZY_METHODS
+    PLAIN_METHODS
     {"hand_over", hand_over, METH_NOARGS, "Writes that were taken, and what was opened lazily; and take no more."},
     {"take_flusher", take_flusher, METH_NOARGS, "The lock owner of the flush whose handler begins now; then 0."},
     ORIGIN_METHODS
     {"quiet", quiet_counts, METH_NOARGS,
-     "How many flushes, questions about capabilities, ends of listings, attributes, missing names, writes, and openings "
-     "and closings went to no handler."},
+     "How many flushes, questions about capabilities, ends of listings, attributes, missing names, writes, openings and "
+     "closings, and plain questions went to no handler."},
     {"set_incapable", set_incapable, METH_VARARGS,
      "An inode has no capabilities for so many seconds (0: not known), nor, if bare, any extended attribute."},
     {"show", (PyCFunction)(void (*)(void))show, METH_FASTCALL,
@@ -344,6 +354,7 @@ static PyMethodDef module_methods[] = {
     {"take_told", take_told, METH_O, "The thread that was told of an inode since the last call; 0: none, -1: several."},
     {"hide_all", hide_all, METH_NOARGS, "Of none."},
     {"keep_listing", keep_listing, METH_O, "The kernel keeps the listing of what is opened next; True: as it has it."},
+    {"listing_room", listing_room, METH_NOARGS, "How many entries fit at most into the listing that begins now."},
     {"none_incapable", none_incapable, METH_NOARGS, "Of no inode that is known any more."},
     {NULL, NULL, 0, NULL},
 };

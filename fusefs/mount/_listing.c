@@ -56,9 +56,11 @@ __attribute__((visibility("default"))) size_t fuse_add_direntry_plus(fuse_req_t 
 
 static void (*readdirplus)(fuse_req_t, fuse_ino_t, size_t, off_t, struct fuse_file_info *);
 static uint64_t ended;
+static size_t room_bytes; /* of the reply that is begun now */
 
 static void op_readdirplus(fuse_req_t req, fuse_ino_t ino, size_t size, off_t offset, struct fuse_file_info *fi)
 {
+    room_bytes = size;
     if (offset & ENDS) {
         ended++;
         fuse_reply_buf(req, NULL, 0);
@@ -80,6 +82,14 @@ uint64_t listings_ended(void)
 }
 
 /* --- for Python --------------------------------------------------------------------------------------------------- */
+
+PyObject *listing_room(PyObject *module, PyObject *nothing)
+{
+    static const struct fuse_entry_param any;
+    (void)module;
+    (void)nothing;
+    return PyLong_FromSize_t(room_bytes / fuse_add_direntry_plus(NULL, NULL, 0, "x", &any, 0));
+}
 
 PyObject *keep_listing(PyObject *module, PyObject *kept)
 {

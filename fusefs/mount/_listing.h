@@ -18,6 +18,8 @@ __attribute__((visibility("hidden"))) void *in_libfuse(const char *name);
 /* keep_listing(kept): with True it may go on with what it has kept before. */
 __attribute__((visibility("hidden"))) PyObject *keep_listing(PyObject *module, PyObject *kept);
 
+__attribute__((visibility("hidden"))) PyObject *listing_room(PyObject *module, PyObject *nothing);
+
 /* Put ourselves before these operations. */
 __attribute__((visibility("hidden"))) void listing_before(struct fuse_lowlevel_ops *ops);
 

@@ -6,6 +6,7 @@
 #include "_gather.h"
 #include "_lazy.h"
 #include "_listing.h"
+#include "_plain.h"
 #include "_shown.h"
 
 #include <string.h>
@@ -88,7 +89,7 @@ void quiet_begin(void)
 
 static uint64_t all_answered(void)
 {
-    return flushed + refused + listings_ended() + shown_count() + shown_missed() + lazy_count();
+    return flushed + refused + listings_ended() + shown_count() + shown_missed() + lazy_count() + plain_count();
 }
 
 __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse_session *session,
@@ -115,10 +116,10 @@ PyObject *quiet_counts(PyObject *module, PyObject *nothing)
 {
     (void)module;
     (void)nothing;
-    return Py_BuildValue("KKKKKKK", (unsigned long long)flushed, (unsigned long long)refused,
+    return Py_BuildValue("KKKKKKKK", (unsigned long long)flushed, (unsigned long long)refused,
                          (unsigned long long)listings_ended(), (unsigned long long)shown_count(),
                          (unsigned long long)shown_missed(), (unsigned long long)gather_count(),
-                         (unsigned long long)lazy_count());
+                         (unsigned long long)lazy_count(), (unsigned long long)plain_count());
 }
 
 PyObject *set_incapable(PyObject *module, PyObject *arguments)

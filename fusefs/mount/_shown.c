@@ -9,13 +9,12 @@
 #define PY_SSIZE_T_CLEAN
 #include "_shown.h"
 #include "_clock.h"
+#include "_stat.h"
 
 #include <linux/limits.h>
 #include <string.h>
-#include <sys/stat.h>
 
 #define PLACES 1024
-#define SECTOR 512
 #define TRIES 4 /* who asks for what is missing again and again is answered by Python, which has the kernel keep it */
 #define REMEMBERED_NS 1000000000u
 
@@ -96,34 +95,8 @@ uint64_t shown_missed(void)
 
 /* --- for Python --------------------------------------------------------------------------------------------------- */
 
-/* The name is made once, and kept in key: a new one each time is not found in the cache of the type. */
-static bool number_of(PyObject *attr, const char *name, PyObject **key, long long *number)
-{
-    PyObject *value = *key || (*key = PyUnicode_InternFromString(name)) ? PyObject_GetAttr(attr, *key) : NULL;
-    if (!value)
-        return false;
-    *number = PyLong_AsLongLong(value);
-    Py_DECREF(value);
-    return *number != -1 || !PyErr_Occurred();
-}
-
-static struct timespec time_of(long long ns)
-{
-    long long seconds = ns / 1000000000, rest = ns % 1000000000;
-    if (rest < 0) {
-        seconds--;
-        rest += 1000000000;
-    }
-    return (struct timespec){.tv_sec = seconds, .tv_nsec = rest};
-}
-
 PyObject *show(PyObject *module, PyObject *const *arguments, Py_ssize_t count)
 {
-    static const char *const names[] = {"ino", "mode", "nlink", "uid", "gid", "rdev", "size", "stored",
-                                        "atime_ns", "mtime_ns", "ctime_ns"};
-    enum { INO, MODE, NLINK, UID, GID, RDEV, SIZE, STORED, ATIME, MTIME, CTIME, FIELDS };
-    static PyObject *keys[FIELDS];
-    long long fields[FIELDS];
     (void)module;
     if (count != 4 || (arguments[3] != Py_None && !PyDict_Check(arguments[3]))) {
         PyErr_SetString(PyExc_TypeError, "show(attr, unit_bytes, left_s, names)");
@@ -131,37 +104,22 @@ PyObject *show(PyObject *module, PyObject *const *arguments, Py_ssize_t count)
     }
     long unit = PyLong_AsLong(arguments[1]);
     double left_s = PyFloat_AsDouble(arguments[2]);
-    if (PyErr_Occurred())
+    struct stat attr;
+    if (PyErr_Occurred() || !stat_of(arguments[0], unit, &attr))
         return NULL;
-    for (int i = 0; i < FIELDS; i++)
-        if (!number_of(arguments[0], names[i], &keys[i], &fields[i]))
-            return NULL;
     uint64_t now = clock_ns();
-    struct place *place = &places[(fuse_ino_t)fields[INO] % PLACES];
-    if (place->ino != (fuse_ino_t)fields[INO]) {
+    struct place *place = &places[attr.st_ino % PLACES];
+    if (place->ino != attr.st_ino) {
         if (place->answered_ns + REMEMBERED_NS > now)
             Py_RETURN_NONE;
         place->answered_ns = 0;
         place->thread = 0;
     }
-    place->ino = (fuse_ino_t)fields[INO];
+    place->ino = attr.st_ino;
     place->until_ns = left_s > 0 ? now + (uint64_t)(left_s * 1e9) : 0;
     Py_XSETREF(place->names, left_s > 0 && arguments[3] != Py_None ? Py_NewRef(arguments[3]) : NULL);
     place->tries = TRIES;
-    place->attr = (struct stat){
-        .st_ino = (ino_t)fields[INO],
-        .st_mode = (mode_t)fields[MODE],
-        .st_nlink = (nlink_t)fields[NLINK],
-        .st_uid = (uid_t)fields[UID],
-        .st_gid = (gid_t)fields[GID],
-        .st_rdev = (dev_t)fields[RDEV],
-        .st_size = (off_t)fields[SIZE],
-        .st_blksize = (blksize_t)unit,
-        .st_blocks = (blkcnt_t)((fields[STORED] + SECTOR - 1) / SECTOR),
-        .st_atim = time_of(fields[ATIME]),
-        .st_mtim = time_of(fields[MTIME]),
-        .st_ctim = time_of(fields[CTIME]),
-    };
+    place->attr = attr;
     Py_RETURN_NONE;
 }
 

@@ -45,7 +45,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 import trio
@@ -65,6 +65,7 @@ from metadata.api import Attr
 from node.wire.limits import KERNEL_NAMES_BYTES
 
 INLINE_MAX = 16  # inodes; a thread hop costs as much as many of them
+BULK_MIN = 512  # inodes in one recall
 LISTINGS_MAX = 16_384
 TIDIED_MAX = 64  # at a time: more go than come
 SHOWN_S = 1.0  # what is to be believed for less is promised anew
@@ -75,7 +76,8 @@ AGAIN_S_MIN = 0.0005
 AGAIN_S_MAX = 0.05
 AGAIN_S = 1.0  # in all, until an inode that is not known is believed to be none
 
-Page = Sequence[tuple[bytes, Attr, int]]  # of a listing: name, attributes, and where the next entry is
+Entry = tuple[bytes, Attr, int]  # of a listing: name, attributes, and where the next one is
+Page = Sequence[Entry]
 
 
 class Leased(LeasedNames, Protocol):
@@ -177,9 +179,9 @@ class KernelCache:
             return False
         return lag
 
-    def _tidy(self, now_s: float) -> None:
+    def _tidy(self, now_s: float, come: int = 1) -> None:
         """Let go of the oldest of what was told, as far as it is over; the newest is not."""
-        for _ in range(TIDIED_MAX):
+        for _ in range(TIDIED_MAX + come):
             ino, told = next(iter(self._attrs.items()))
             if told.until_s > now_s or told.at_s + ARRIVAL_S > now_s:
                 self._tidy_at_s = now_s + ARRIVAL_S
@@ -244,7 +246,7 @@ class KernelCache:
         leased = attr_s or self._leased.alone(attr.ino)
         return attr_s, self.names.name_s(parent, name, attr.ino) if leased else 0.0
 
-    def entries_s(self, parent: int, page: Page, *, bare: bool) -> Iterator[tuple[float, float] | None]:
+    def entries_s(self, parent: int, page: Iterable[Entry], *, bare: bool) -> Iterator[tuple[float, float] | None]:
         """The same for the entries of a listing, each as it goes into a reply; nothing may be awaited between them.
 
         None: its attributes would save no question. So it is where the kernel may not believe the name, for it then
@@ -261,10 +263,45 @@ class KernelCache:
                 yield None
             elif name_s and holds(name, attr):
                 attr_s = self._attr_s(attr, leased_s)
-                named = attr_s and not view.access_lags(attr) and names.listed(parent, name, attr.ino)
+                named = attr_s and not view.access_lags(attr)
+                if named:
+                    names.listed(parent, {name: attr}, name_s)
                 yield attr_s, name_s if named else 0.0
             else:
                 yield None
+
+    def plain_entry_s(self, parent: int, name: bytes, attr: Attr, thread: int, leased_s: float) -> tuple[float, float]:
+        """A look-up is answered with an inode that is ``KernelView.plain``, and stays so named for ``leased_s``. Return
+        how long attributes and name may be believed."""
+        attr_s, again = self._attr_s(attr, leased_s, thread), self._view.knows(attr.ino)
+        name_s = attr_s and self.names.tell_s(parent, name, attr.ino, leased_s, thread if again else None)
+        self._view.plainly((attr,), self._clock_s() + name_s)
+        return attr_s, name_s
+
+    def plain_entries(self, parent: int, page: Page) -> tuple[dict[bytes, Attr], float, float]:
+        """Those of a listing that are such, and worth telling; and how long their attributes and names may be believed.
+        They need no ``entries_s``: ``told_plainly`` is due for those that have gone, before anything is awaited."""
+        leased_s, holds = self._leased.listing(parent)
+        name_s, now_s = self.names.granted_s(parent, leased_s), self._clock_s()
+        view, written, wants = self._view, self._mapped.written, self._wants
+        plain = {
+            name: attr
+            for name, attr, _ in (page if name_s else ())
+            if view.listed_s(attr) <= now_s + SHOWN_S and holds(name, attr) and view.plain(attr)
+            and not written(attr.ino) and not (attr.ino in wants and self._wanted(attr.ino, now_s))
+        }
+        return plain, leased_s - MARGIN_S, name_s
+
+    def told_plainly(self, parent: int, entries: Mapping[bytes, Attr], attr_s: float, name_s: float) -> None:
+        """These have gone, one at least."""
+        now_s, attrs = self._clock_s(), self._attrs
+        told = _Told(now_s, now_s + attr_s + MARGIN_S)  # when the leases end, and so all that was told before
+        for attr in entries.values():
+            attrs[attr.ino] = told
+            attrs.move_to_end(attr.ino)
+        self._tidy(now_s, len(entries))
+        self._view.plainly(entries.values(), now_s + name_s)
+        self.names.listed(parent, entries, name_s)
 
     def _outdate(self, ino: int, at_s: float) -> None:
         """From then on another listing would tell more than the one that is kept."""
@@ -387,6 +424,8 @@ class KernelCache:
             self._listings.pop(ino, None)
         await self.names.forget(inos)
         told = self._believed(self._take(inos))
+        if len(told) >= BULK_MIN:
+            self.names.outrun()
         # Where there are none nothing is told: that would make answers void for nothing
         await self._drop(self._mapped.filled(self._mapped.among(inos)), CHANGED)
         await self._forget_attrs(told)

@@ -76,6 +76,13 @@ class Queues:
             self._ended.clear()
         self._ended[directory] = since_s, now_s, error, told | {thread}
 
+    def lets_in(self, directory: int) -> bool:
+        """As ``turn``, where no request has ended so in this directory; return whether that is so."""
+        if directory in self._ended:
+            return False
+        self.turn(directory, 0, self.now_s())
+        return True
+
     def turn(self, directory: int, thread: int, now_s: float) -> None:
         """Somebody's turn has come. Raise what the request before has ended with, if he has waited for that."""
         if directory in self._ended:

@@ -14,12 +14,16 @@ pages of files that are not open and with whatever is mounted on it, in any name
 answers ESTALE. So a directory where it had to be done is not told of for a while, longer each time (``Cooling``). While
 something is mounted inside the mount or shows it so, and where the kernel knows no epochs, it is told names for so
 short a time only (``BRIEF_S``) that waiting until that is over takes the epoch's place.
+
+What is told has to be remembered, and who walks a large tree is told more within one lease than there is memory for.
+To tell nothing more would make every program here ask for each part of each path. So beyond half of that memory names
+are told for a short time (``SHORT_S``), in which a walk makes all the use of them that it ever will.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, Protocol
 
 import trio
@@ -28,6 +32,7 @@ from fusefs.mount.kernel import MARGIN_S
 from fusefs.mount.names import Arriving, Busy, Cooling, ToldNames
 from fusefs.mount.notify import Notifier
 from fusefs.mount.pages import LOOK_S
+from metadata.api import Attr
 from node.host.identity import rests
 from node.wire.limits import SESSION_LEASE_S
 
@@ -36,6 +41,7 @@ ASKED_MAX = 4096
 LISTED_MAX = 256
 PROOF_S = 0.05  # until a reply that no lock orders has arrived for certain
 BRIEF_S = 0.2
+SHORT_S = 1.0  # and they are remembered for twice as long
 NAMES_MAX = 1024  # taken back one by one in one recall; more of them would cost others more than the epoch costs us
 LOCK_S = 0.1  # a lock that we know nothing of is waited for so long
 
@@ -46,6 +52,10 @@ class LeasedNames(Protocol):
     def name_left_s(self, parent: int, name: bytes, ino: int) -> float: ...
 
     def name_known(self, parent: int, name: bytes) -> bool: ...
+
+
+def _life_s(granted_s: float) -> float:
+    return 2 * SHORT_S if granted_s <= SHORT_S else SESSION_LEASE_S
 
 
 class KernelNames:
@@ -62,7 +72,9 @@ class KernelNames:
         self._clock_s = clock_s
         self._busy = busy
         self._wanted = wanted
-        self._told = ToldNames(SESSION_LEASE_S, bytes_max)
+        self._told = ToldNames()
+        self._bytes_max = bytes_max  # beyond it only the rest of a page is told, and what renames carry over
+        self._short_s = 0.0  # until when names are told for a short time, however few they are
         self._asked: OrderedDict[tuple[int, bytes], int] = OrderedDict()  # missing names -> how often
         self._cooling = Cooling()
         self._arriving = Arriving(PROOF_S, rests)
@@ -86,37 +98,47 @@ class KernelNames:
         left_s, now_s = leased_s - MARGIN_S, self._clock_s()
         if left_s <= 0 or not self._notifier.names_too or self._wanted(parent, now_s):
             return 0.0
-        if not self._cooling.hot(parent, now_s) or not self._told.room(now_s):
+        weight = self._told.weight(now_s)
+        if weight >= self._bytes_max or not self._cooling.hot(parent, now_s):
             return 0.0
         if self._brief:
             return min(left_s, BRIEF_S)
-        self._long_s = max(self._long_s, now_s + left_s)
+        if 2 * weight >= self._bytes_max or now_s < self._short_s:
+            left_s = min(left_s, SHORT_S)
+        if self._long_s < now_s + left_s:
+            self._long_s = now_s + left_s
         return left_s
+
+    def outrun(self) -> None:
+        """Leases are taken back in bulk while the kernel still believes what they cover, as during such a walk. What is
+        told next had better be over by then."""
+        self._short_s = self._clock_s() + SHORT_S
 
     def name_s(self, parent: int, name: bytes, ino: int) -> float:
         """How long it may believe that a name means this. Only for replies that arrive under the directory's lock."""
-        left_s = self.granted_s(parent, self._leased.name_left_s(parent, name, ino))
-        if left_s:
-            self._told.tell(parent, name, ino, self._clock_s())
-        return left_s
+        return self.tell_s(parent, name, ino, self._leased.name_left_s(parent, name, ino), None)
 
     def name_again_s(self, parent: int, name: bytes, ino: int, thread: int) -> float:
         """The same for a reply to a look-up of ``thread`` that may only revalidate what the kernel has."""
-        left_s = self.name_s(parent, name, ino)
+        return self.tell_s(parent, name, ino, self._leased.name_left_s(parent, name, ino), thread)
+
+    def tell_s(self, parent: int, name: bytes, ino: int, leased_s: float, thread: int | None) -> float:
+        """Either of them, for a name that is known to stay true for so long; without a ``thread`` the first."""
+        left_s = self.granted_s(parent, leased_s)
         if left_s:
-            self._arriving.sent(thread, parent, self._clock_s())
+            now_s = self._clock_s()
+            self._told.tell(parent, ((name, ino),), now_s, _life_s(left_s))
+            if thread is not None:
+                self._arriving.sent(thread, parent, now_s)
         return left_s
 
-    def listed(self, parent: int, name: bytes, ino: int) -> bool:
-        """An entry goes into a page of a directory, for as long as was granted. False: too many are believed."""
+    def listed(self, parent: int, entries: Mapping[bytes, Attr], granted_s: float) -> None:
+        """Entries go into a page of a directory, for as long as was granted."""
         now_s = self._clock_s()
-        if not self._told.room(now_s):
-            return False
-        self._told.tell(parent, name, ino, now_s)
+        self._told.tell(parent, [(name, attr.ino) for name, attr in entries.items()], now_s, _life_s(granted_s))
         self._listed[parent] = now_s
         if len(self._listed) > LISTED_MAX:
             self._listed = {parent: at_s for parent, at_s in self._listed.items() if at_s > now_s - PROOF_S}
-        return True
 
     def missing_s(self, parent: int, name: bytes) -> float:
         """How long it may believe that there is no such name. Not before it was asked for some times: one that is
@@ -157,8 +179,8 @@ class KernelNames:
         told = self._told.told
         if self._forgetting or told(parent, name, now_s) or told(new_parent, new_name, now_s):
             ino, replaced = self._told.means(parent, name), self._told.means(new_parent, new_name)
-            self._told.tell(parent, name, replaced, now_s)
-            self._told.tell(new_parent, new_name, ino, now_s)
+            self._told.tell(parent, ((name, replaced),), now_s, SESSION_LEASE_S)
+            self._told.tell(new_parent, ((new_name, ino),), now_s, SESSION_LEASE_S)
             return ino, replaced
         return ()
 
@@ -188,19 +210,21 @@ class KernelNames:
                 names.setdefault(parent, []).extend(children)
             return names
 
-        await self._forget(take(), take)
+        await self._forget(take(), take, NAMES_MAX + len(inos))  # each inode costs such a call anyway
 
     async def forget_all(self) -> None:
         """Return when no name is."""
         names = self._told.take_all(self._clock_s())
         await self._forget(names, lambda: self._told.take(names, self._clock_s()))
 
-    async def _forget(self, names: dict[int, list[bytes]], again: Callable[[], dict[int, list[bytes]]]) -> None:
-        """``again``: takes those that a rename has carried over meanwhile."""
+    async def _forget(
+        self, names: dict[int, list[bytes]], again: Callable[[], dict[int, list[bytes]]], most: int = NAMES_MAX
+    ) -> None:
+        """``again``: takes those that a rename has carried over meanwhile. ``most``: of them, to go one by one."""
         self._forgetting += 1
         try:
             while names:
-                if self._busy.any_of(names) or sum(map(len, names.values())) > NAMES_MAX:
+                if self._busy.any_of(names) or sum(map(len, names.values())) > most:
                     if await self._void(names):
                         return
                 await self._arrived(names)
@@ -269,8 +293,8 @@ class KernelNames:
 
     def statistics(self) -> dict[str, Any]:
         return {
+            "names_bytes": self._told.weight(self._clock_s()),
             "names": len(self._told),
-            "names_bytes": self._told.weight,
             "asked": len(self._asked),
             "contended": self._contended,
             "brief": int(self._brief),

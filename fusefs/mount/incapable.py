@@ -28,12 +28,13 @@ class Incapable:
         self._table = table
         self._lacks_s = lacks_s
 
-    def look(self, ino: int) -> None:
-        """It may be known by now."""
+    def look(self, ino: int) -> bool:
+        """It may be known by now. Return whether it is certain that it has no extended attributes at all."""
         bare_s = self._lacks_s(ino)
         left_s = (bare_s or self._lacks_s(ino, CAPABILITY)) - MARGIN_S
         if left_s > 0:
             self._table.set_incapable(ino, left_s, bare_s > 0)
+        return bare_s > 0
 
     def forget(self, inos: Iterable[int]) -> None:
         for ino in inos:

@@ -22,7 +22,7 @@ class _Known(Sizes):
     are gone; each finding has its number. ``opened``: it may have pages. ``since``: the time of ours alone in which
     readers were told the truth, 0: none. ``kept``: how many have been spared it since the last write.
     ``unlinked_s``: when it lost one of several names here; 0: not lately. ``listed``: the version of the
-    attributes that a listing has told with a name, to be believed until ``listed_s``."""
+    attributes that were told with a name, to be believed until ``listed_s``."""
 
     count: int = 0
     version: int = 0  # data version that the kernel was told last
@@ -49,6 +49,13 @@ def _access(attr: Attr) -> int:
 
 def _acls(attr: Attr) -> int:
     return attr.version if attr.flags & (ATTR_ACCESS_ACL | ATTR_DEFAULT_ACL) else 0
+
+
+def _first(attr: Attr) -> _Known:
+    known = _Known(attr.size, attr.size, attr.size)  # keywords would take twice the time
+    known.count, known.version, known.mtime_ns = 1, attr.data_version, attr.mtime_ns
+    known.access, known.acls = _access(attr), _acls(attr)
+    return known
 
 
 def _notices(known: _Known, attr: Attr) -> bool:
@@ -84,14 +91,35 @@ class KernelView:
         """A reply hands this inode to the kernel, which now holds one reference more. Returns what ``told`` does."""
         known = self._inodes.get(attr.ino)
         if known is None:
-            size = attr.size
-            self._inodes[attr.ino] = _Known(
-                count=1, version=attr.data_version, mtime_ns=attr.mtime_ns, size=size, least=size, shown=size,
-                access=_access(attr), acls=_acls(attr),
-            )  # fmt: skip
+            self._inodes[attr.ino] = _first(attr)
             return False
         known.count += 1
         return self._told(known, attr, compared=True)
+
+    def plain(self, attr: Attr) -> bool:
+        """Whether the kernel does not know this inode, or knows its data and rights to be so, and nothing is owed to
+        it: then no reply with these attributes has to wait, to be made void or to be spared that."""
+        known = self._inodes.get(attr.ino)
+        return known is None or (
+            known.version == attr.data_version
+            and known.mtime_ns == attr.mtime_ns
+            and known.least <= known.size == attr.size
+            and not (known.stale or known.unlinked_s or known.named)
+            and known.access == _access(attr)
+            and known.acls == _acls(attr)
+        )
+
+    def plainly(self, attrs: Iterable[Attr], until_s: float) -> None:
+        """``looked_up`` and ``listed``, for what is ``plain``."""
+        inodes = self._inodes
+        for attr in attrs:
+            known = inodes.get(attr.ino)
+            if known is None:
+                known = inodes[attr.ino] = _first(attr)
+            else:
+                known.count += 1
+                known.sends(attr.size, self._crossings.now_s() if known.opened else 0.0)
+            known.listed, known.listed_s = attr.version, until_s
 
     def listed(self, attr: Attr, until_s: float) -> None:
         """That reply is a listing, and name and attributes may be believed until then."""

@@ -2,128 +2,136 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+import math
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 
-NAME_BYTES = 280  # of memory for one name, beside its own length
+NAME_BYTES = 190  # of memory for one name, beside its own length
+DIRECTORY_BYTES = 240  # and for a directory that has any
 COOL_S_MIN = 2.0
 COOL_S_MAX = 60.0
 COOL_MAX = 1024
 
-Names = dict[int, dict[bytes, int]]  # directory -> names in it -> what they mean, 0: nothing, or that is not known
-Places = dict[int, list[tuple[int, bytes]]]  # inode -> names that meant it when they were told
+Place = tuple[int, bytes]
+
+
+class _Generation:
+    """What was told from ``began_s`` on; all of it is over at ``ends_s``."""
+
+    __slots__ = ("began_s", "ends_s", "names", "places", "further", "weight")
+
+    def __init__(self, now_s: float) -> None:
+        self.began_s = self.ends_s = now_s
+        self.names: dict[int, dict[bytes, int]] = {}  # directory -> name -> what it means; 0: nothing, or not known
+        self.places: dict[int, Place] = {}  # inode -> the first name that meant it when it was told
+        self.further: dict[int, set[Place]] = {}  # and the others: few have any
+        self.weight = 0
 
 
 class ToldNames:
     """Names that the kernel was told and may still believe.
 
-    None is believed longer than ``life_s``, so two generations hold them all: what the older one holds is over when
-    the younger one gets old. That bounds the memory by what was told lately, and ``bytes_max`` bounds it absolutely.
+    They are kept in generations, each of which goes as a whole when its last name is over. That bounds the memory by
+    what was told lately.
     """
 
-    def __init__(self, life_s: float, bytes_max: int) -> None:
-        self._life_s = life_s
-        self._max = bytes_max
-        self._young: Names = {}
-        self._old: Names = {}
-        self._young_places: Places = {}
-        self._old_places: Places = {}
-        self._turned_s = 0.0
-        self._young_bytes = 0
-        self._old_bytes = 0
+    def __init__(self) -> None:
+        self._generations: list[_Generation] = []  # the youngest first
+        self._ends_s = math.inf  # none does sooner
+        self._weight = 0
 
-    @property
-    def weight(self) -> int:
-        return self._young_bytes + self._old_bytes
+    def weight(self, now_s: float) -> int:
+        """Bytes of memory."""
+        self._expire(now_s)
+        return self._weight
 
-    def room(self, now_s: float) -> bool:
-        """Whether another name may be told."""
-        self._turn(now_s)
-        return self._young_bytes + self._old_bytes < self._max
-
-    def tell(self, parent: int, name: bytes, ino: int, now_s: float) -> None:
-        """The kernel may believe this name from now on. Beyond ``bytes_max`` only by those who cannot help it."""
-        self._turn(now_s)
-        names = self._young.get(parent)
-        if names is None:
-            names = self._young[parent] = {}
-        if name not in names:
-            self._young_bytes += NAME_BYTES + len(name)
-        elif names[name] == ino:
-            return
-        names[name] = ino
-        if ino:
-            self._young_places.setdefault(ino, []).append((parent, name))
+    def tell(self, parent: int, entries: Iterable[tuple[bytes, int]], now_s: float, life_s: float) -> None:
+        """The kernel may believe from now on that these names mean these inodes, for less than ``life_s``."""
+        if not self._generations or now_s >= self._generations[0].began_s + life_s / 2:
+            self._expire(now_s)
+            self._generations.insert(0, _Generation(now_s))
+            self._ends_s = min(self._ends_s, now_s + life_s)
+        young = self._generations[0]
+        if young.ends_s < now_s + life_s:
+            young.ends_s = now_s + life_s
+        weight = 0 if parent in young.names else DIRECTORY_BYTES
+        names = young.names.setdefault(parent, {})
+        for name, ino in entries:
+            if name not in names:
+                weight += NAME_BYTES + len(name)
+            names[name], place = ino, (parent, name)
+            if ino and young.places.setdefault(ino, place) != place:
+                young.further.setdefault(ino, set()).add(place)
+        young.weight += weight
+        self._weight += weight
 
     def told(self, parent: int, name: bytes, now_s: float) -> bool:
         """Whether the kernel may believe this name."""
-        self._turn(now_s)
-        return name in self._young.get(parent, ()) or name in self._old.get(parent, ())
+        self._expire(now_s)
+        for one in self._generations:
+            if name in one.names.get(parent, ()):
+                return True
+        return False
 
     def means(self, parent: int, name: bytes) -> int:
         """What the kernel was told that this name means; 0: nothing, or it was not."""
-        return self._young.get(parent, {}).get(name) or self._old.get(parent, {}).get(name, 0)
+        for one in self._generations:
+            if parent in one.names and (ino := one.names[parent].get(name)):
+                return ino
+        return 0
 
     def named(self, ino: int, now_s: float) -> bool:
         """Whether the kernel may believe that a name means this inode."""
-        self._turn(now_s)
-        return ino in self._young_places or ino in self._old_places
+        self._expire(now_s)
+        return any([ino in one.places for one in self._generations])
 
-    def take_of(self, inos: Iterable[int], now_s: float) -> dict[int, list[bytes]]:
+    def take_of(self, inos: Collection[int], now_s: float) -> dict[int, list[bytes]]:
         """The names of these inodes that may be believed, by directory: they are forgotten here."""
-        self._turn(now_s)
+        self._expire(now_s)
         taken: dict[int, list[bytes]] = {}
-        for ino in inos:
-            places = self._young_places.pop(ino, []) + self._old_places.pop(ino, [])
-            for parent, name in dict.fromkeys(places):
-                if self._drop(parent, name):
-                    taken.setdefault(parent, []).append(name)
+        for one in self._generations:
+            for ino in filter(one.places.__contains__, inos):
+                for parent, name in (one.places.pop(ino), *one.further.pop(ino, ())):
+                    if self._drop(parent, name):
+                        taken.setdefault(parent, []).append(name)
         return taken
 
     def _drop(self, parent: int, name: bytes) -> bool:
-        young, old = self._young.get(parent), self._old.get(parent)
-        if young is not None and young.pop(name, None) is not None:
-            self._young_bytes -= NAME_BYTES + len(name)
-        elif old is None or name not in old:
-            return False
-        if old is not None and old.pop(name, None) is not None:
-            self._old_bytes -= NAME_BYTES + len(name)
-        return True
+        holding = [one for one in self._generations if name in one.names.get(parent, ())]
+        for one in holding:
+            del one.names[parent][name]
+            self._lighten(one, NAME_BYTES + len(name))
+        return bool(holding)
 
-    def take(self, parents: Iterable[int], now_s: float) -> dict[int, list[bytes]]:
+    def take(self, parents: Collection[int], now_s: float) -> dict[int, list[bytes]]:
         """The names in these directories that may be believed: they are forgotten here."""
-        self._turn(now_s)
-        taken: dict[int, list[bytes]] = {}
-        for parent in parents:
-            young, old = self._young.pop(parent, None), self._old.pop(parent, None)
-            if young is not None:
-                self._young_bytes -= _weight(young)
-                taken[parent] = list(young)
-            if old is not None:
-                self._old_bytes -= _weight(old)
-                taken[parent] = list(old if young is None else young | old)
-        return taken
+        self._expire(now_s)
+        taken: dict[int, dict[bytes, int]] = {}
+        for one in self._generations:
+            for parent in filter(one.names.__contains__, parents):
+                names = one.names.pop(parent)
+                self._lighten(one, DIRECTORY_BYTES + NAME_BYTES * len(names) + sum(map(len, names)))
+                taken.setdefault(parent, {}).update(names)
+        return {parent: list(names) for parent, names in taken.items()}
 
     def take_all(self, now_s: float) -> dict[int, list[bytes]]:
         """All names that may be believed."""
-        self._young_places, self._old_places = {}, {}
-        return self.take([*self._young, *self._old], now_s)
+        taken = self.take([parent for one in self._generations for parent in one.names], now_s)
+        self._generations.clear()
+        return taken
 
-    def _turn(self, now_s: float) -> None:
-        if now_s < self._turned_s + self._life_s:
-            return
-        late = now_s >= self._turned_s + 2 * self._life_s
-        self._old, self._old_bytes = ({}, 0) if late else (self._young, self._young_bytes)
-        self._young, self._young_bytes = {}, 0
-        self._old_places, self._young_places = {} if late else self._young_places, {}
-        self._turned_s = now_s
+    def _lighten(self, generation: _Generation, weight: int) -> None:
+        generation.weight -= weight
+        self._weight -= weight
+
+    def _expire(self, now_s: float) -> None:
+        if now_s >= self._ends_s:
+            self._generations = [one for one in self._generations if now_s < one.ends_s]
+            self._ends_s = min([one.ends_s for one in self._generations], default=math.inf)
+            self._weight = sum([one.weight for one in self._generations])
 
     def __len__(self) -> int:
-        return sum(map(len, self._young.values())) + sum(map(len, self._old.values()))
-
-
-def _weight(names: dict[bytes, int]) -> int:
-    return sum(map(len, names)) + NAME_BYTES * len(names)
+        return sum([len(names) for one in self._generations for names in one.names.values()])
 
 
 class Cooling:

@@ -12,11 +12,12 @@ from fusefs.mount.handlers.attributes import AttributeHandlers
 from fusefs.mount.handlers.directories import DirectoryHandlers
 from fusefs.mount.handlers.files import FileHandlers
 from fusefs.mount.handlers.names import NameHandlers
+from fusefs.mount.handlers.plain import PlainAnswers
 
-QUIET = ("flush", "getxattr", "readdir", "getattr", "lookup", "write", "lazy")  # as the extension counts them
+QUIET = ("flush", "getxattr", "readdir", "getattr", "lookup", "write", "lazy", "plain")  # as the extension counts
 
 
-class Operations(NameHandlers, AttributeHandlers, FileHandlers, DirectoryHandlers):
+class Operations(NameHandlers, AttributeHandlers, FileHandlers, DirectoryHandlers, PlainAnswers):
     """The mount of one volume."""
 
     @handler

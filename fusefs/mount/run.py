@@ -26,6 +26,7 @@ from fusefs.client.options import ClientOptions, Cluster, Peer
 from fusefs.client.volume import Volume
 from fusefs.mount import syncing, table, utab
 from fusefs.mount.arrival import Replies
+from fusefs.mount.attributes import IO_BYTES
 from fusefs.mount.caching import KernelCache
 from fusefs.mount.calls import KernelCalls
 from fusefs.mount.entries import KernelNames
@@ -318,6 +319,7 @@ class _Kernel:
         operations.writer, operations.only = extension.take_writer, extension.take_only
         operations.maps_direct = extension.maps_direct
         operations.keep_listing, operations.name_only = extension.keep_listing, extension.NAME_ONLY
+        operations.listing_room = extension.listing_room
         operations.quiet, operations.quiet_answers = extension.QUIET, extension.quiet
         operations.incapable = Incapable(extension, self._volume.leased.lacks_s)
         if self._loop_of_ours is not None:  # which knows when something else is about to run
@@ -325,6 +327,7 @@ class _Kernel:
             operations.follow = extension.follow
             extension.open_lazily(False, operations.may_open, operations.take_files)
             extension.open_lazily(True, operations.may_opendir, operations.take_directories)
+            extension.answer_plainly(IO_BYTES, operations.plain_lookup, operations.plain_stat, operations.plain_xattr)
             self._loop_of_ours.gather(extension.hand_over)
             requests.on_begun = self._loop_of_ours.lowlevel.pause
 

@@ -39,8 +39,10 @@ class Sizes(Struct, eq=False, gc=False):
 
     def sends(self, size: int, now_s: float) -> None:
         """That reply goes now."""
-        self.shown = max(self.shown, size)
-        self.sent = size if self.sent_s < now_s - QUEUE_S else max(self.sent, size)
+        if size > self.shown:
+            self.shown = size
+        if size > self.sent or self.sent_s < now_s - QUEUE_S:
+            self.sent = size
         self.sent_s = now_s
 
     def takes(self, size: int, now_s: float) -> None:

@@ -32,7 +32,7 @@ class Whereabouts:
         """The kernel is told what a name means; None: nothing."""
         if attr is not None and stat.S_ISDIR(attr.mode) and name not in (b".", b".."):
             self._put((parent, name), attr.ino)
-        else:
+        elif (parent, name) in self._inos:
             self._take((parent, name))
 
     def renamed(self, old: Name, new: Name, *, exchanged: bool) -> None:

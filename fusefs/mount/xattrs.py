@@ -10,11 +10,14 @@ ACLS = (acl.ACCESS, acl.DEFAULT)
 _SPACES = (b"user.", TRUSTED, b"security.")
 
 
+def may_exist(name: bytes) -> bool:
+    """Whether a local filesystem takes this name."""
+    return name in ACLS or (name.startswith(_SPACES) and name not in _SPACES)
+
+
 def check_xattr(name: bytes) -> None:
-    """Refuse what no local filesystem takes."""
-    if name in ACLS:
-        return
+    """Refuse any other."""
     if name in _SPACES:
         raise FsError(Code.INVALID, f"the attribute name {name.decode()}")
-    if not name.startswith(_SPACES):
+    if not may_exist(name):
         raise FsError(Code.NOT_SUPPORTED, name.decode(errors="replace"))

@@ -30,7 +30,7 @@ from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
 from fusefs.mount.whereabouts import Whereabouts
 from metadata.api import Attr
-from node.wire.limits import REQUEST_TIMEOUT_S
+from node.wire.limits import READDIR_PAGE_MAX, REQUEST_TIMEOUT_S
 from node.wire.types import Buffer
 
 if TYPE_CHECKING:
@@ -84,6 +84,7 @@ class Handlers(pyfuse3.Operations):
         self.void: Callable[[Iterable[int]], object] = list  # makes void what is on its way about inodes
         self.incapable: Incapable | None = None  # set where something is made of it
         self.keep_listing: Callable[[bool], None] | None = None  # has the kernel keep the listing that is opened next
+        self.listing_room: Callable[[], int] = lambda: READDIR_PAGE_MAX  # when a listing begins: entries at most
         self.name_only = 0  # marks entries of a listing that go without attributes; 0: none can
         self.unmasked: Callable[[], bool] = bool  # says whether the kernel leaves the umask to us
         self.cache_pages = True  # else every file is opened for direct I/O

@@ -16,6 +16,7 @@ from node.wire.errors import Code, FsError
 
 if TYPE_CHECKING:
     from fusefs.client.directories import DirHandle
+    from fusefs.mount.caching import Page
 
 # Directory offsets that the kernel sees: 0 the start, 1 after ".", 2 after "..", then the volume's own plus 2.
 DOT, DOTDOT = 1, 2
@@ -75,25 +76,39 @@ class DirectoryHandlers(Handlers):
     async def _list(self, directory: DirHandle, start: int, token: pyfuse3.ReaddirToken) -> None:
         """Reply with what is left of one page. From its first entry on nothing is awaited until the kernel has it: what
         it may believe of these entries could be recalled meanwhile."""
-        parent, bare = directory.ino, bool(self.name_only)
-        page = await self.volume.readdir(directory, start, plus=not bare)
+        room = self.listing_room()  # before anything is awaited
+        page = (await self.volume.readdir(directory, start, plus=not self.name_only))[:room]
         if self.mappable.has_pages:
             await self._drop_stale([attr for _, attr, _ in page if attr.version and self.mappable.shows(attr.ino)])
-        times_s = repeat(None) if self.cache is None else self.cache.entries_s(parent, page, bare=bare)
-        for (name, attr, following), time_s in zip(page, times_s):
-            position = following + DOTDOT
-            if position >= END:
-                if following > start + 1:
-                    return  # the next request is told
-                raise FsError(Code.FILE_TOO_BIG, f"entry {following} of directory {parent}")
-            if directory.ends(following):
-                position |= END
-            if time_s is None and bare:
+        left = END - 1 - DOTDOT - start  # positions
+        if page and left <= 0:
+            raise FsError(Code.FILE_TOO_BIG, f"entry {start + 1} of directory {directory.ino}")
+        if page:
+            self._reply(directory, page[:left], token)
+
+    def _reply(self, directory: DirHandle, page: Page, token: pyfuse3.ReaddirToken) -> None:
+        """With as many entries as there is room for."""
+        parent, bare, cache = directory.ino, bool(self.name_only), self.cache
+        plain, attr_s, name_s = ({}, 0.0, 0.0) if cache is None else cache.plain_entries(parent, page)
+        others = (entry for entry in page if entry[0] not in plain)
+        times_s = repeat(None) if cache is None else cache.entries_s(parent, others, bare=bare)
+        last = page[-1][2] if directory.ends(page[-1][2]) else 0
+        told: dict[bytes, Attr] = {}
+        for name, attr, following in page:
+            position = (following + DOTDOT) | (END if following == last else 0)
+            if name in plain:
+                fits = pyfuse3.readdir_reply(token, name, entry_of(attr, attr_s, name_s), position)
+                if fits:
+                    told[name] = attr
+                    self.whereabouts.told(parent, name, attr)
+            elif (time_s := next(times_s)) is None and bare:
                 fits = pyfuse3.readdir_reply(token, name, bare_entry(attr.ino, attr.mode, self.name_only), position)
             else:
                 fits = self._look_up(token, parent, name, attr, position, *(time_s or (0.0, 0.0)))
             if not fits:
-                return
+                break
+        if told and cache is not None:
+            cache.told_plainly(parent, told, attr_s, name_s)
 
     def _look_up(
         self, token: pyfuse3.ReaddirToken, parent: int, name: bytes, attr: Attr, position: int, attr_s: float,

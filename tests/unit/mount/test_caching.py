@@ -16,10 +16,10 @@ from trio.testing import MockClock
 
 from fusefs.mount.caching import ARRIVAL_S, CONTENDED_MAX, CONTENDED_S, WANTED_S, KernelCache
 from fusefs.mount.calls import KernelCalls
-from fusefs.mount.entries import BRIEF_S, NEGATIVE_AFTER
+from fusefs.mount.entries import BRIEF_S, NAMES_MAX, NEGATIVE_AFTER, SHORT_S
 from fusefs.mount.kernel import MARGIN_S, KernelView
 from fusefs.mount.mapped import Mappable
-from fusefs.mount.names import Busy
+from fusefs.mount.names import NAME_BYTES, Busy
 from fusefs.mount.notify import Notifier
 from fusefs.mount.options import parse_options
 from metadata.api import ATTR_ACCESS_ACL, Attr
@@ -324,7 +324,7 @@ async def test_names_are_recalled_one_by_one(leased: Leased, kernel: Kernel) -> 
     cache, _ = made(leased, 3)
     assert kernel.epochs == 1, "to see whether the kernel knows how"
     cache.names.name_s(1, b"n", 5)
-    cache.names.listed(1, b"m", 6)
+    cache.names.listed(1, {b"m": attr_of(6)}, 9.0)
     cache.names.name_s(2, b"o", 7)
     await cache.forget([3])
     assert not kernel.names
@@ -333,6 +333,29 @@ async def test_names_are_recalled_one_by_one(leased: Leased, kernel: Kernel) -> 
     assert sorted(kernel.names) == [b"m", b"n"] and kernel.epochs == 1
     leased.now_s = WANTED_S
     assert cache.names.name_s(1, b"n", 5)
+
+
+def test_a_walk_that_outgrows_the_memory_for_names_is_told_them_for_less_time(leased: Leased, kernel: Kernel) -> None:
+    bytes_max, times_s = 1000 * NAME_BYTES, []
+    names = KernelCache(leased, KernelView(), Notifier(3), lambda: leased.now_s, Busy(), bytes_max).names
+    for number in range(6000):
+        leased.now_s, leased.until_s = number / 125, number / 125 + 10
+        times_s.append(names.name_s(1, b"%d" % number, 5 + number))
+    assert min(times_s) == SHORT_S < times_s[0]
+    assert not all(names.name_s(2, b"%d" % number, 0) for number in range(1000)), "the limit holds all the same"
+    assert names.statistics()["names_bytes"] < bytes_max + 2 * NAME_BYTES
+
+
+async def test_surplus_leases_go_without_the_epoch_and_shorten_what_follows(leased: Leased, kernel: Kernel) -> None:
+    cache, _ = made(leased, 3)
+    inos = range(5, 6 + NAMES_MAX)
+    for ino in inos:
+        assert cache.attr_s(attr_of(ino)) and cache.names.name_s(1, b"%d" % ino, ino)
+    await cache.forget(inos)
+    assert len(kernel.names) == len(inos) and kernel.epochs == 1
+    assert cache.names.name_s(2, b"short", 3) == SHORT_S
+    leased.now_s = SHORT_S + MARGIN_S
+    assert cache.names.told(2, b"short", leased.now_s) and cache.names.name_s(2, b"long", 4) > SHORT_S
 
 
 def told_by_listing(cache: KernelCache, view: KernelView, *attrs: Attr, bare: bool = True) -> list[int]:

@@ -5,71 +5,69 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fusefs.mount.names import COOL_S_MAX, COOL_S_MIN, NAME_BYTES, Arriving, Busy, Cooling, ToldNames
+from fusefs.mount.names import COOL_S_MAX, COOL_S_MIN, DIRECTORY_BYTES, NAME_BYTES, Arriving, Busy, Cooling, ToldNames
 
-LIFE_S = 10.0
+LIVES_S = {"l": 10.0, "s": 2.0}
 
 
-@given(st.lists(st.tuples(st.floats(0, 4), st.sampled_from("tk"), st.integers(1, 3), st.integers(0, 5))))
+@given(st.lists(st.tuples(st.floats(0, 4), st.sampled_from("lsk"), st.integers(1, 3), st.integers(0, 5))))
 def test_what_may_be_believed_is_taken(steps: list[tuple[float, str, int, int]]) -> None:
     """A name that was told less than a life ago and not taken since is always among those taken; weight follows."""
-    told = ToldNames(LIFE_S, 1 << 20)
+    told = ToldNames()
     believed: dict[tuple[int, bytes], float] = {}
     now_s = 0.0
     for pause_s, what, parent, number in steps:
         now_s += pause_s
         name = b"n%d" % number
-        if what == "t":
-            told.tell(parent, name, 0, now_s)
-            believed[parent, name] = now_s
+        if what in LIVES_S:
+            told.tell(parent, [(name, 0)], now_s, LIVES_S[what])
+            believed[parent, name] = now_s + LIVES_S[what]
             continue
         taken = told.take([parent], now_s).get(parent, [])
         assert len(set(taken)) == len(taken)
-        for (directory, child), at_s in list(believed.items()):
+        for (directory, child), until_s in list(believed.items()):
             if directory == parent:
-                assert child in taken or now_s >= at_s + LIFE_S
+                assert child in taken or now_s >= until_s
                 del believed[directory, child]
     told.take_all(now_s)
-    assert len(told) == told.weight == 0
+    assert len(told) == told.weight(now_s) == 0
 
 
-@given(st.lists(st.tuples(st.floats(0, 4), st.sampled_from("tkd"), st.integers(1, 3), st.integers(0, 3))))
+@given(st.lists(st.tuples(st.floats(0, 4), st.sampled_from("lskd"), st.integers(1, 3), st.integers(0, 3))))
 def test_names_are_taken_by_what_they_mean(steps: list[tuple[float, str, int, int]]) -> None:
     """The same for those that were last told to mean an inode, whatever directories they are in."""
-    told = ToldNames(LIFE_S, 1 << 20)
+    told = ToldNames()
     believed: dict[tuple[int, bytes], tuple[int, float]] = {}
     now_s = 0.0
     for pause_s, what, ino, number in steps:
         now_s += pause_s
         place = number // 2, b"n%d" % number
-        if what == "t":
-            told.tell(*place, ino, now_s)
-            believed[place] = ino, now_s
+        if what in LIVES_S:
+            told.tell(place[0], [(place[1], ino)], now_s, LIVES_S[what])
+            believed[place] = ino, now_s + LIVES_S[what]
+            assert told.means(*place) == ino and told.told(*place, now_s)
             continue
         if what == "d":
             told.take([place[0]], now_s)
             believed = {known: of for known, of in believed.items() if known[0] != place[0]}
             continue
         taken = {(parent, name) for parent, names in told.take_of([ino], now_s).items() for name in names}
-        for known, (meant, at_s) in list(believed.items()):
+        for known, (meant, until_s) in list(believed.items()):
             if meant == ino:
-                assert known in taken or now_s >= at_s + LIFE_S
+                assert known in taken or now_s >= until_s
                 del believed[known]
         believed = {known: of for known, of in believed.items() if known not in taken}
         assert not told.named(ino, now_s)
     told.take_all(now_s)
-    assert len(told) == told.weight == 0
+    assert len(told) == told.weight(now_s) == 0
 
 
-def test_names_are_bounded_and_end_by_themselves() -> None:
-    told = ToldNames(LIFE_S, 10 * (NAME_BYTES + 1))
-    count = 0
-    while told.room(0.0):
-        told.tell(1, b"%c" % count, 0, 0.0)
-        count += 1
-    assert count == 10
-    assert not told.room(LIFE_S + 1), "in the older generation now"
-    assert told.room(2 * LIFE_S + 1) and len(told) == 0
+def test_names_end_by_themselves_and_short_lived_ones_first() -> None:
+    told = ToldNames()
+    told.tell(1, [(b"a", 5), (b"b", 6)], 0.0, 10.0)
+    told.tell(1, [(b"c", 7)], 1.0, 2.0)
+    short, long = [DIRECTORY_BYTES + count * (NAME_BYTES + 1) for count in (1, 2)]
+    assert [told.weight(now_s) for now_s in (2.9, 3.0, 9.9, 10.0)] == [long + short, long, long, 0]
 
 
 def test_a_directory_cools_for_longer_each_time() -> None:
