@@ -107,7 +107,7 @@ __all__ = [  # what the outside may use
     "SessionStatus", "StatusReply", "ChangeMembers", "ChangeMembersReply", "ChangeServer", "CollectGarbage",
     "FindReferences", "ListReferences", "References", "GetHealing", "HealingReply", "ServerHealing", "SetStrategy",
     "StartScrub", "GarbageReply", "CATALOGUE", "Heartbeat", "HeartbeatReply", "MemberAddress", "changed", "named",
-    "gone", "shown", "told", "ListExtents", "ExtentsOfFiles", "FindNames", "FoundNames", "Named",
+    "gone", "shown", "told", "ListExtents", "ExtentsOfFiles", "FindNames", "FoundNames", "Named", "Unused",
 ]  # fmt: skip
 
 
@@ -290,6 +290,14 @@ class Settled(msgspec.Struct, frozen=True, array_like=True):
     session: int
     sequence: int
     ino: int
+
+
+class Unused(msgspec.Struct, frozen=True, array_like=True):
+    """One way: the session has dropped what it knew of these inodes, the least recently used first. Their leases stand,
+    and are the first to be recalled when it holds too many. Where this is lost, others are."""
+
+    session: int
+    inos: tuple[int, ...]
 
 
 class LocksGranted(msgspec.Struct, frozen=True, array_like=True):
@@ -521,6 +529,7 @@ CATALOGUE = Catalogue(
         Method(0x209, Recalled, RecalledReply),
         Method(0x20A, ChangeMembers, ChangeMembersReply),
         Method(0x20B, Settled, None),
+        Method(0x20C, Unused, None),
         Method(0x210, LocksGranted, None),
         Method(0x211, Elected, None),
         Method(0x220, CollectGarbage, GarbageReply),

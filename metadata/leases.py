@@ -43,9 +43,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import islice
 
 from metadata.cooling import Cooling
+from metadata.holdings import Holdings
 from metadata.turns import Turns
 
 SURPLUS_SHARE = 100  # of the leases that a session may hold, one in so many is recalled when they are too many
@@ -78,8 +78,7 @@ class LeaseTable:
         self.term = 0  # of this leadership, 0: none
         self._grace_s = 0.0  # grace ends then at the latest
         self._doubtful: set[int] = set()  # sessions that may hold leases of an earlier leader
-        self._held: dict[int, dict[int, None]] = {}  # session -> inodes, least recently granted first
-        self._holders: dict[int, tuple[int, ...]] = {}  # the inverse of _held; a set would take 216 bytes each
+        self.holdings = Holdings()
         self._until_s: dict[int, float] = {}  # session -> when its leases have ended for certain
         self._owed: dict[int, set[Debt]] = {}  # inode -> debts
         self._recalls: dict[Debt, tuple[int, ...]] = {}  # debt -> inodes
@@ -119,7 +118,8 @@ class LeaseTable:
     def end(self) -> None:
         """The leadership is over; those who wait are answered by whoever failed them."""
         self.term = 0
-        for table in (self._held, self._holders, self._until_s, self._owed, self._recalls, self._waiting):
+        self.holdings = Holdings()
+        for table in (self._until_s, self._owed, self._recalls, self._waiting):
             table.clear()
         self._again.clear()
         self._exclusive.clear()
@@ -149,7 +149,8 @@ class LeaseTable:
             return False
         for ino in inos:
             if ino not in self._exclusive:
-                self._hold_alone(session, ino)
+                self.holdings.add(session, (ino,))
+                self._possess(session, ino)
         self.counts["reclaimed"] += 1
         self.prolong(session, now_s)
         return True
@@ -182,23 +183,14 @@ class LeaseTable:
         """Lease all of ``inos`` to the session, or none: where one is not ``free``."""
         if self._doubtful or not self.term or session in self._condemned or not self.free(session, inos, now_s):
             return False
-        held = self._held.get(session)
-        if held is None:
-            held = self._held[session] = {}
-        holders, alone = self._holders, (session,)
-        for ino in inos:
-            if ino in held:
-                del held[ino]  # to the end: most recently granted
-            else:
-                holders[ino] = holders.get(ino, ()) + alone
-            held[ino] = None
+        self.holdings.add(session, inos)
         self.counts["grants"] += len(inos)
         self.prolong(session, now_s)
         return True
 
     def unleased(self, session: int, inos: Iterable[int]) -> tuple[int, ...]:
         """Those that the session has no lease on, and could have one."""
-        held, owed, exclusive = self._held.get(session, {}), self._owed, self._exclusive
+        held, owed, exclusive = self.holdings.of(session), self._owed, self._exclusive
         return tuple(
             [ino for ino in dict.fromkeys(inos) if ino not in held and ino not in owed and ino not in exclusive]
         )
@@ -211,7 +203,7 @@ class LeaseTable:
             if self._exclusive.get(ino) == session:
                 continue
             if (
-                len(self._holders[ino]) > 1
+                len(self.holdings.holders(ino)) > 1
                 or (ino in self._pending and any(other != session for other in self._pending[ino]))
                 or self._unsettled.get(ino, (session, 0))[0] != session
                 or self._cooling.bars(ino, session, now_s)
@@ -224,12 +216,6 @@ class LeaseTable:
     def _possess(self, session: int, ino: int) -> None:
         self._exclusive[ino] = session
         self._owned[session] = self._owned.get(session, 0) + 1
-
-    def _hold_alone(self, session: int, ino: int) -> None:
-        """Put an exclusive lease into the table, where nobody holds one."""
-        self._held.setdefault(session, {})[ino] = None
-        self._holders[ino] = (session,)
-        self._possess(session, ino)
 
     def _dispossess(self, session: int, ino: int) -> bool:
         if self._exclusive.get(ino) != session:
@@ -246,12 +232,10 @@ class LeaseTable:
         self._until_s[session] = now_s + self._lease_s + self._margin_s
 
     def surplus(self, session: int) -> tuple[int, ...]:
-        """Inodes to recall because the session holds too many: the least recently granted. Few at a time, because it
+        """Inodes to recall because the session holds too many: the least recently used. Few at a time, because it
         remembers what was recalled lately, and believes no answer that is on its way once that is too much."""
-        held = self._held.get(session, {})
-        if len(held) <= self._max:
-            return ()
-        return tuple(islice(held, len(held) - self._max + self._max // SURPLUS_SHARE))
+        beyond = self.held(session) - self._max
+        return self.holdings.oldest(session, beyond + self._max // SURPLUS_SHARE) if beyond > 0 else ()
 
     def may_hold(self, session: int) -> bool:
         """Whether the session may hold leases, so that what it owes ends by time or by a fence."""
@@ -259,11 +243,11 @@ class LeaseTable:
 
     def holds(self, session: int, ino: int) -> bool:
         """Whether a session has a lease on an inode."""
-        return ino in self._held.get(session, ())
+        return ino in self.holdings.of(session)
 
     def held(self, session: int) -> int:
         """How many leases a session holds."""
-        return len(self._held.get(session, ()))
+        return len(self.holdings.of(session))
 
     # --- recalls ----------------------------------------------------------------------------------------------
 
@@ -279,7 +263,7 @@ class LeaseTable:
                 affected.setdefault(last[0], []).append(ino)
         recalls = [self.recall(session, tuple(mine)) for session, mine in affected.items()]
         if by in self._until_s and not journal:  # one that holds nothing serves no old view
-            held = self._held.get(by, {})  # nor of a directory that it has no lease on
+            held = self.holdings.of(by)  # nor of a directory that it has no lease on
             inos = tuple([ino for ino in inos if ino in held or not self._turns.known(ino)])
             for ino in inos:
                 if ino in settled and (ino not in self._unsettled or ino in self._blank):
@@ -295,7 +279,7 @@ class LeaseTable:
         of leases on the directory: each change would wait for the others to forget what they have just looked at. So
         nobody has any for a while."""
         for ino in directories:
-            self._turns.change(ino, by, now_s, self._contend_s, alone=self._holders.get(ino) in (None, (by,)))
+            self._turns.change(ino, by, now_s, self._contend_s, alone=self.holdings.holders(ino) in ((), (by,)))
 
     def come(self, inos: Iterable[int], asking: int, now_s: float) -> None:
         """``asking`` comes with a request about these. Where its turn is long it may have leases."""
@@ -312,7 +296,7 @@ class LeaseTable:
         """Who else holds leases on these, and on which."""
         affected: dict[int, list[int]] = {}
         for ino in inos:
-            for session in self._holders.get(ino, ()):
+            for session in self.holdings.holders(ino):
                 if session != asking:
                     affected.setdefault(session, []).append(ino)
         return affected
@@ -386,12 +370,7 @@ class LeaseTable:
 
     def _release(self, session: int, ino: int) -> bool:
         """Take a lease from the table; return whether it was exclusive."""
-        if self.holds(session, ino):
-            del self._held[session][ino]
-            holders = self._holders.pop(ino)
-            if len(holders) > 1:
-                at = holders.index(session)
-                self._holders[ino] = holders[:at] + holders[at + 1 :]
+        self.holdings.discard(session, ino)
         return self._dispossess(session, ino)
 
     def seize(self, inos: Iterable[int], asking: int, now_s: float, *, reading: bool = False) -> list[Recall]:
@@ -529,7 +508,7 @@ class LeaseTable:
 
     def _silence(self, session: int) -> None:
         """The session's time is over. Its exclusive leases stand, and what it owes of such, until it is fenced."""
-        mine = {ino for ino in self._held.get(session, ()) if self._exclusive.get(ino) == session}
+        mine = {ino for ino in self.holdings.of(session) if self._exclusive.get(ino) == session}
         owed = {debt for debts in self._unsaid.values() for debt in debts if debt[0] == session}
         if mine or owed:
             self._silent.add(session)
@@ -560,10 +539,8 @@ class LeaseTable:
 
     def _drop(self, session: int, inos: Collection[int] = (), debts: Collection[Debt] = ()) -> None:
         """End all leases and debts of a session but these. They stand all the time: who waited is answered in here."""
-        for ino in [ino for ino in self._held.get(session, ()) if ino not in inos]:
+        for ino in [ino for ino in self.holdings.of(session) if ino not in inos]:
             self._release(session, ino)
-        if not inos:
-            self._held.pop(session, None)
         self._until_s.pop(session, None)
         for sequence, changed in self._changes.pop(session, ()):
             self.arrived(session, sequence, changed)
@@ -572,9 +549,8 @@ class LeaseTable:
 
     def statistics(self) -> dict[str, float]:
         """Counters and gauges."""
-        leases = sum(len(held) for held in self._held.values())
         return {
-            "leases": leases,
+            "leases": len(self.holdings),
             "exclusive": len(self._exclusive),
             "owed": len(self._recalls),
             "doubtful": len(self._doubtful),

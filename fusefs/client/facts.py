@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import stat
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Optional
 
 from msgspec import Struct
@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from metadata.api import Attr, Changes, Commit, Committed, Extent, Op, PunchHole, Result, SetAttr, Xattrs
 from metadata.extents import amend, erase, meeting
+from node.wire.limits import LEASES_UNUSED_MAX, LEASES_USED_MAX
 
 NO_END = 1 << 63
 ABSENT = 0  # instead of an inode number: there is no such name
@@ -89,7 +90,9 @@ class Facts:
         self._types: OrderedDict[int, int] = OrderedDict()  # modes, the oldest first
         self._erased: dict[int, deque[tuple[int, int]]] = {}  # in files, by what the journal has still to bring
         self._max = bytes_max
-        self.listed_max = bytes_max // _LISTED_BYTES  # names that fit with their attributes
+        self.listed_max = min(bytes_max // _LISTED_BYTES, LEASES_USED_MAX)  # names that fit with their attributes
+        self._unused: list[int] = []  # evicted since ``on_unused`` was told last
+        self.on_unused: Callable[[tuple[int, ...]], None] = lambda inos: None
         self.bytes = 0
         self.evicted = 0
 
@@ -146,7 +149,7 @@ class Facts:
     def _add(self, ino: int, record: Record) -> Record:
         self._records[ino] = record
         self.bytes += record.weight
-        if self.bytes > self._max:
+        if self.bytes > self._max or len(self._records) > LEASES_USED_MAX:
             self._evict()
         return record
 
@@ -426,10 +429,15 @@ class Facts:
 
     def _evict(self) -> None:
         """The newest record stays, whatever it weighs, until another one comes."""
-        while self.bytes > self._max and len(self._records) > 1:
-            _, record = self._records.popitem(last=False)
+        records = self._records
+        while (self.bytes > self._max and len(records) > 1) or len(records) > LEASES_USED_MAX:
+            ino, record = records.popitem(last=False)
             self.bytes -= record.weight
             self.evicted += 1
+            self._unused.append(ino)
+            if len(self._unused) >= LEASES_UNUSED_MAX:
+                unused, self._unused = self._unused, []
+                self.on_unused(tuple([one for one in unused if one > 0 and one not in records]))
 
 
 def _hand_over(source: Record, target: Record) -> None:

@@ -87,6 +87,7 @@ class Registration(ABC):
         self.room_bytes = 0
         self.log_room_bytes = -1  # as in RenewSessionReply
         self.id = self.incarnation = 0
+        self.leases.facts.on_unused = lambda inos: self._leader.tell(api.Unused(self.id, inos))
         self.gc_epoch = self.pg_epoch = 0
         self.on_lost: Callable[[], bool] = lambda: False  # whether closed files have lost bytes
         self.holds_locks: Callable[[], bool] = lambda: False  # programs believe in locks of this session

@@ -17,7 +17,7 @@ from metadata.state.machine import Machine, Outcome
 from node.host.logging import get_logger
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
-from node.wire.limits import LEASE_MARGIN_S, LEASES_PER_SESSION_MAX, SESSION_LEASE_S
+from node.wire.limits import LEASE_MARGIN_S, LEASES_PER_SESSION_MAX, LEASES_UNUSED_MAX, SESSION_LEASE_S
 
 log = get_logger(__name__)
 
@@ -115,6 +115,11 @@ class Leasing:
         """Handle Settled."""
         request: api.Settled = call.request
         self.table.arrived(request.session, request.sequence, (request.ino,))
+
+    def unused(self, call: Call) -> None:
+        """Handle Unused."""
+        request: api.Unused = call.request
+        self.table.holdings.unused(request.session, request.inos[:LEASES_UNUSED_MAX])
 
     # --- changes and answers ----------------------------------------------------------------------------------
 

@@ -78,6 +78,7 @@ class Service:
             api.Elected: self.misdirected,
             api.Recalled: leasing.recalled,
             api.Settled: leasing.settled,
+            api.Unused: leasing.unused,
             api.ChangeMembers: change_members,
             api.CollectGarbage: collect_garbage or self.misdirected,
             api.ListReferences: self.list_references,

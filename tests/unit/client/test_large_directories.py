@@ -14,7 +14,7 @@ import pytest
 import trio
 import trio.testing
 
-from fusefs.client import directories, neighbours, prefetch, subdirectories, trails
+from fusefs.client import directories, facts, neighbours, prefetch, subdirectories, trails
 from fusefs.client.facts import sketch
 from fusefs.client.questions import ALONG_S
 from fusefs.client.volume import Volume
@@ -213,5 +213,29 @@ def test_a_file_that_is_not_given_back_holds_up_one_look_up_of_others(monkeypatc
         began_s = trio.current_time()
         await look_up(second, wanted)
         assert trio.current_time() - began_s == pytest.approx(ALONG_S)
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("bound", ["bytes", "count", "none"])
+def test_a_walk_takes_no_lease_from_what_is_in_use(bound: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It was granted before all others. Only a mount that remembers more than it may hold would lose it."""
+    monkeypatch.setattr(facts, "LEASES_UNUSED_MAX", 4)
+    monkeypatch.setattr(facts, "LEASES_USED_MAX", 30 if bound == "count" else FILES)
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        table, session = truth.leasing.table, second._session
+        used, *others = [(await first.mknod(ROOT_INO, b"%d" % n, 0o100644, 0, 0, 0)).ino for n in range(200)]
+        table._max = 50
+        if bound == "bytes":
+            session.leases.facts._max = 30 * facts.Record().weight
+        await second.getattr(used)
+        lost = 0
+        for ino in others:
+            await second.getattr(ino)
+            lost += not table.holds(session.id, used)
+            await second.getattr(used)
+            assert table.held(session.id) <= 50
+        assert bool(lost) == (bound == "none")
 
     with_two_mounts(scene)

@@ -136,7 +136,7 @@ def compare(truth: Truth, volume: Volume) -> None:
     for ino, record in facts._records.items():
         if ino > 0 and ino not in leases.changing:
             compare_record(truth, ino, record)
-            assert session.id in table._holders.get(ino, ()) or not (record.attr or record.names), f"no lease on {ino}"
+            assert table.holds(session.id, ino) or not (record.attr or record.names), f"no lease on {ino}"
             assert table._exclusive.get(ino) == session.id or not record.exclusive, f"{ino} is not its own"
 
 
