@@ -13,7 +13,7 @@ from typing import NamedTuple, Optional, TypeVar
 
 from fusefs.client.facts import NO_END, Record
 from metadata import api
-from node.wire.limits import READDIR_PAGE_MAX
+from node.wire.limits import MIB, READDIR_PAGE_MAX
 
 T = TypeVar("T")
 
@@ -25,7 +25,7 @@ NAMES_MAX = 8  # who knows more of a directory does not wait for a certain one
 LISTED_MAX = 128  # names of a directory that is listed again, and whose files are looked at
 EXTENTS_MAX = 64
 GROWN_BYTES = 65_536  # a file may be longer by now
-LITTLE_BYTES = 65_536  # of a file whose name is looked up where files are read
+LITTLE_BYTES = 4 * MIB  # of a file whose name is looked up where files are read
 
 
 class _Noted(NamedTuple):

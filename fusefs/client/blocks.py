@@ -1,7 +1,8 @@
 """Blocks from chunk servers, verified, and a cache of their plaintext.
 
 A block never changes, so what is cached is true for ever. Fetches of whole blocks are shared by all who want the
-block and run in tasks of their own; a part of a block is fetched by whoever wants it.
+block and run in tasks of their own; a part of a block is fetched by whoever wants it, and so is a small one that lies
+on this host.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from fusefs.client.pace import BYTES_MAX
 from fusefs.client.placement import Placement
 from metadata.api import Extents, Result
 from node.wire.errors import Code, FsError
-from node.wire.limits import KIB, MIB, PIECE_BYTES
+from node.wire.limits import BLOCK_BYTES_MAX, KIB, MIB, PIECE_BYTES, SHORT_CIRCUIT_LOOP_BYTES
 from node.wire.types import Buffer
 from storage.api import name_block
 
@@ -33,7 +34,7 @@ FETCHES_AHEAD_MAX, AHEAD_BYTES_MAX = 4096, 256 * MIB  # whole blocks under way; 
 PARTS_MAX = 4  # pieces of one block; then it comes whole: sparse readers lose 4 %, dense ones gain 40 % (measured)
 PARTS_HERE_MAX = 8  # where it lies on this host, because the next piece costs less there
 PIECES_HERE_BYTES = 1 * MIB  # for pieces of blocks on this host, which are kept apart from the cache
-WATCHED_MAX = 1024  # blocks whose pieces are counted
+WATCHED_TIMES = 2  # pieces are counted of so many times as many blocks as the cache holds
 
 
 class BlockCache:
@@ -106,6 +107,10 @@ class Blocks:
         if block not in self.cache and name_block(plain) == block:
             self.cache.put(block, plain)
 
+    def _comes(self, block: bytes) -> bool:
+        """Whether all of a block is here, or on its way."""
+        return block in self.cache or block in self._fetches
+
     # --- on suspicion -----------------------------------------------------------------------------------------------
 
     def ahead(self, blocks: Sequence[tuple[bytes, int]]) -> None:
@@ -114,7 +119,7 @@ class Blocks:
         While the first of them is there or on its way, and only a few are not, more are waited for: one request
         brings several.
         """
-        missing = [one for one in dict(blocks).items() if one[0] not in self.cache and one[0] not in self._fetches]
+        missing = [one for one in dict(blocks).items() if not self._comes(one[0])]
         if not missing:
             return
         if 2 * len(missing) < len(blocks) and missing[0] != blocks[0] and missing[-1] == blocks[-1]:
@@ -123,7 +128,7 @@ class Blocks:
 
     def bring(self, blocks: Sequence[tuple[bytes, int]]) -> None:
         """Fetch whole blocks (name, length) of several files, as far as not too many are under way."""
-        missing = [one for one in dict(blocks).items() if one[0] not in self.cache and one[0] not in self._fetches]
+        missing = [one for one in dict(blocks).items() if not self._comes(one[0])]
         self._batches(self._affordable(missing))
 
     def _affordable(self, blocks: Sequence[tuple[bytes, int]]) -> Sequence[tuple[bytes, int]]:
@@ -151,7 +156,7 @@ class Blocks:
         one request, large ones side by side."""
         small: list[tuple[bytes, int]] = []
         for block, length in blocks:
-            if block in self.cache or block in self._fetches:
+            if self._comes(block):
                 continue
             if length <= SMALL_BLOCK_BYTES:
                 small.append((block, length))
@@ -167,7 +172,7 @@ class Blocks:
             if block in self._fetches:
                 continue  # named twice
             servers = self._fetcher.order(block)
-            if not servers or self.short.knows(block):
+            if not servers or (self.short.knows(block) and (length > SMALL_BLOCK_BYTES or len(blocks) == 1)):
                 self._start(block, length)
                 continue
             self._fetches[block] = _Fetch(length)
@@ -187,6 +192,11 @@ class Blocks:
 
     async def whole(self, block: bytes, length: int, deadline: float) -> Buffer:
         """Return the plaintext of a block. IO, with a log line that names it, when no server has it intact."""
+        if length <= SHORT_CIRCUIT_LOOP_BYTES and self.short.knows(block) and not self._comes(block):
+            plain = await self.short.read(block, 0, length)  # a task that others could share would cost as much
+            if plain is not None:
+                self.cache.put(block, plain)
+                return plain
         while True:
             plain = self.cache.get(block)
             if plain is not None:
@@ -232,14 +242,15 @@ class Blocks:
         return piece
 
     def _count_part(self, block: bytes, block_length: int) -> None:
-        """Where many pieces of a block are read, have the whole of it come."""
+        """Where many pieces of a block are read, have the whole of it come. Only where that is soon: among more blocks
+        than can be kept it would be gone before the next piece is wanted."""
         count = self._parts.pop(block, 0) + 1
         if count >= (PARTS_HERE_MAX if self.short.knows(block) else PARTS_MAX):
             if self._affordable([(block, block_length)]):
                 self._start(block, block_length)
             return
         self._parts[block] = count
-        if len(self._parts) > WATCHED_MAX:
+        if len(self._parts) > WATCHED_TIMES * (self.cache.bytes_max // BLOCK_BYTES_MAX + 1):
             self._parts.popitem(last=False)
 
     # --- whole blocks under way -------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from node.wire.limits import KIB
 from node.wire.types import Buffer
 from storage.api import decode_block, encode_block, name_block
 
-THREAD_BYTES_MIN = 64 * KIB  # up to here a thread hop costs more than the work
+THREAD_BYTES_MIN = 256 * KIB  # up to here a thread hop costs more than the work
 BLOCK_COST_BYTES = 16 * KIB  # as much is hashed and packed while Python deals with one block
 INLINE_BYTES_MAX = 512 * KIB
 THREADS = 2

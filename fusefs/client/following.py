@@ -10,14 +10,16 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import Any, Optional
+from itertools import chain
+from typing import Any
 
 import trio
 
+from fusefs.client import beginnings
 from fusefs.client.blocks import SMALL_BLOCK_BYTES, Blocks
 from fusefs.client.order import Course, Order
 from fusefs.client.session import Session
-from metadata.api import Attr, Extent, GetExtents
+from metadata.api import Attr
 from node.wire.errors import FsError
 from node.wire.limits import MIB
 
@@ -76,23 +78,16 @@ class Following:
             self._nursery.start_soon(self._fetch, walk.next[:AHEAD])
 
     async def _fetch(self, files: Sequence[Attr]) -> None:
-        unknown = [attr for attr in files if self._extents(attr) is None]
+        unknown = [attr for attr in files if beginnings.known(self._session, attr, KNOWN_BYTES) is None]
         try:
             if files[0] in unknown or len(unknown) > AHEAD // 2:
-                await self._session.read(*[GetExtents(attr.ino, 0, min(attr.size, KNOWN_BYTES)) for attr in unknown])
-                found = [extent for attr in unknown for extent in self._extents(attr) or ()]
+                found = chain(*await beginnings.ask(self._session, unknown, KNOWN_BYTES))
                 self._blocks.short.expect([one.block for one in found if one.block_length > SMALL_BLOCK_BYTES])
         except FsError:
             return  # whoever reads them asks
         self._files += 1
-        begin = [extent for extent in self._extents(files[0]) or () if extent.offset < BEGIN_BYTES]
+        begin = beginnings.known(self._session, files[0], BEGIN_BYTES) or ()
         self._blocks.bring([(extent.block, extent.block_length) for extent in begin])
-
-    def _extents(self, attr: Attr) -> Optional[Sequence[Extent]]:
-        """What the beginning of a file consists of, if that is known."""
-        leases, now_s = self._session.leases, self._session.now_s()
-        layout = leases.layout(attr.ino, 0, min(attr.size, KNOWN_BYTES), now_s)
-        return None if layout is None else layout[1]
 
     def statistics(self) -> dict[str, Any]:
         return {"files": self._files, "walks": len(self._walks)}

@@ -21,14 +21,16 @@ from typing import Any, Optional
 
 import trio
 
+from fusefs.client import beginnings
 from fusefs.client.blocks import Blocks
 from fusefs.client.following import Following
 from fusefs.client.order import Course, Order
 from fusefs.client.session import Session
 from fusefs.client.subdirectories import Subdirectories
+from fusefs.client.survey import Survey
 from fusefs.client.tour import Tour
 from fusefs.client.trails import Trails
-from metadata.api import Attr, Extents, GetExtents
+from metadata.api import Attr
 from node.wire.errors import FsError
 from node.wire.limits import KIB, MIB
 
@@ -144,6 +146,7 @@ class Neighbours:
         self._walks: OrderedDict[int, _Walk] = OrderedDict()  # by directory
         self._tour = Tour()
         self._following = Following(session, blocks, nursery, order, self._larger)
+        self._survey = Survey(session, blocks, nursery)
         self._parents: OrderedDict[int, int] = OrderedDict()  # directory -> the one in which it was found last
         self._inside: dict[int, tuple[tuple[int, bool], list[int]]] = {}  # of ``_directories``, and as of when
         self._credit = 0  # what was of use, less what was fetched for the first file of a directory
@@ -192,6 +195,7 @@ class Neighbours:
         attr = self._session.leases.attr(ino, self._session.now_s())
         if attr is not None and not _is_small(attr):
             self._following.reading(parent, name, ino)
+            self._survey.reading(parent, name, attr)
             return
         walk = self._walks.get(parent) or self._walk(parent)
         self._walks.move_to_end(parent)
@@ -199,6 +203,8 @@ class Neighbours:
         if walk.read(ino):
             self._hits += 1
             self._credit = min(self._credit + 2, CREDIT_MAX)
+        elif attr is not None:
+            self._survey.reading(parent, name, attr)
         first = walk.reads == 1
         if first:
             self._entered(parent)
@@ -287,13 +293,7 @@ class Neighbours:
                 attrs = self._order.sort([attr for _, attr in page[0]])
                 begin = bisect_right(attrs, course.ino, key=lambda attr: attr.ino)
                 return (attrs[begin:] + attrs[:begin])[:limit]
-        page = leases.listing(parent, course.place or b"", limit, now_s)
-        if page is None:
-            return []
-        entries, end = page
-        if end and len(entries) < limit:
-            entries += (leases.listing(parent, b"", limit - len(entries), now_s) or ([], True))[0]
-        return [attr for _, attr in entries]
+        return [attr for _, attr in beginnings.around(self._session, parent, course.place or b"", limit)]
 
     def _onward(self, directory: int) -> Iterator[int]:
         """Where somebody comes after this directory who goes through a tree, as far as listings are known: what is in
@@ -345,22 +345,11 @@ class Neighbours:
 
     async def _bring(self, files: list[Attr]) -> None:
         """Learn the extents of these files and have their blocks fetched."""
-        leases, now_s = self._session.leases, self._session.now_s()
-        blocks: list[tuple[bytes, int]] = []
-        unknown: list[Attr] = []
-        for attr in files:
-            layout = leases.layout(attr.ino, 0, attr.size, now_s)
-            if layout is None:
-                unknown.append(attr)
-            else:
-                blocks += [(extent.block, extent.block_length) for extent in layout[1]]
-        if unknown:
-            queries = [GetExtents(attr.ino, 0, max(attr.size, 1)) for attr in unknown]
-            for result in await self._session.read(*queries):
-                if isinstance(result, Extents):
-                    blocks += [(extent.block, extent.block_length) for extent in result.extents]
+        known = [beginnings.known(self._session, attr, FILE_BYTES_MAX) for attr in files]
+        unknown = [attr for attr, extents in zip(files, known) if extents is None]
+        found = [*filter(None, known), *await beginnings.ask(self._session, unknown, FILE_BYTES_MAX)]
         self._files += len(files)
-        self._blocks.bring(blocks)
+        self._blocks.bring([(extent.block, extent.block_length) for extents in found for extent in extents])
 
     def statistics(self) -> dict[str, Any]:
         return {
@@ -370,4 +359,5 @@ class Neighbours:
             "places": len(self._places),
             "directories": len(self._tour),
             "following": self._following.statistics(),
+            "survey": self._survey.statistics(),
         }

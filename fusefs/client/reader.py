@@ -373,6 +373,9 @@ class Reader:
             if (extent := segment.extent) is not None
             and (whole or extent.block_length <= max(SMALL_BLOCK_BYTES, segment.length))
         ]
+        if wanted and len(segments) == 1:
+            plain, start = await self._blocks.whole(*wanted[0], deadline), segments[0].block_offset
+            return [memoryview(plain)[start : start + segments[0].length]]
         if wanted:
             self._blocks.want(wanted)
         parts: list[Buffer] = []

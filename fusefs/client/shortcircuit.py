@@ -18,8 +18,8 @@ from fusefs.client.placement import Placement
 from node.host.diskreads import DiskReads
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
-    LOCATE_BLOCKS_MAX, PIECE_BYTES, PIECE_TABLE_BYTES, PLACE_BYTES, PLACES_MAX, SHORT_CIRCUIT_AGAIN_S,
-    SHORT_CIRCUIT_IDLE_S, SHORT_CIRCUIT_PAUSE_S, SHORT_CIRCUIT_READING_MAX, SHORT_CIRCUIT_S, SHORT_CIRCUIT_THREADS,
+    LOCATE_BLOCKS_MAX, PIECE_TABLE_BYTES, PLACE_BYTES, PLACES_MAX, SHORT_CIRCUIT_AGAIN_S, SHORT_CIRCUIT_IDLE_S,
+    SHORT_CIRCUIT_LOOP_BYTES, SHORT_CIRCUIT_PAUSE_S, SHORT_CIRCUIT_READING_MAX, SHORT_CIRCUIT_S, SHORT_CIRCUIT_THREADS,
 )
 from node.wire.types import Buffer
 from storage.api import Locate, Located, LocateReply, SegmentReader
@@ -136,7 +136,8 @@ class ShortCircuit:
         self._keep_tidy()
         self._reading += 1
         try:
-            plain = await self._little(store, place, block, offset, length) if length <= PIECE_BYTES else None
+            little = length <= SHORT_CIRCUIT_LOOP_BYTES
+            plain = await self._little(store, place, block, offset, length) if little else None
             if plain is None:
                 with trio.fail_after(SHORT_CIRCUIT_S):
                     plain = await trio.to_thread.run_sync(

@@ -271,6 +271,7 @@ PLACE_BYTES = 400  # of memory for one of them
 PIECE_TABLES_MAX = 1024  # of blocks there that are read in part, for each server
 PIECE_TABLE_BYTES = 2048  # of memory for one of them
 SHORT_CIRCUIT_THREADS = 4
+SHORT_CIRCUIT_LOOP_BYTES = 256 * KIB  # so much is read and verified without one: the hop would take longer
 SHORT_CIRCUIT_READING_MAX = 16  # at a time; more are asked for
 SHORT_CIRCUIT_S = 0.5  # what a disk may take; then the block is asked for, and the disk is left alone for:
 SHORT_CIRCUIT_PAUSE_S = 10.0

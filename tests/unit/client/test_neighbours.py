@@ -13,7 +13,7 @@ import pytest
 import trio
 import trio.testing
 
-from fusefs.client import neighbours
+from fusefs.client import neighbours, survey
 from fusefs.client.tour import Tour
 from fusefs.client.volume import Volume
 from metadata import api
@@ -295,7 +295,10 @@ def test_directories_listed_again_keep_their_order() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_files_read_in_no_order_bring_little(seed: int, autojump_clock: object) -> None:
+async def test_files_read_in_no_order_bring_little(
+    seed: int, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(survey, "TINY_BYTES", 0)  # of those all would come
     world = LeasingWorld()
     directory = await fill(world)
     async with world.mount() as volume:

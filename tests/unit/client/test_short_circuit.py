@@ -293,3 +293,19 @@ async def test_of_several_copies_one_server_is_asked(tmp_path: Path) -> None:
         for at in range(300_000, SIZE, MIB):
             await check(volume, handle, at)
         assert short.reads == before + SIZE // MIB
+
+
+@pytest.mark.parametrize(("blocks", "wholes"), [(3, 3), (24, 0)])
+async def test_blocks_come_whole_only_where_they_can_be_kept(blocks: int, wholes: int) -> None:
+    """Who reads pieces all over a file that is larger than the cache would have each pushed out by the next."""
+    world, data = World(), Random(2).randbytes(blocks * MIB)
+    async with world.mount() as volume:
+        handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, data)
+        await volume.release(handle)
+    async with world.mount(cache_bytes_max=4 * MIB, read_ahead_blocks=0) as volume:
+        handle = await volume.open(attr.ino, os.O_RDONLY)
+        for at in [block * MIB + piece * 100_000 for piece in range(1, 9) for block in range(blocks)]:
+            assert bytes(await volume.read(handle, at, 100)) == data[at : at + 100]
+        await volume.release(handle)
+    assert sum(not wanted.length for request in world.store.gets for wanted in request.ranges) == wholes
