@@ -130,3 +130,32 @@ def test_who_is_the_first_to_take_an_inode_may_claim_it(table: LeaseTable) -> No
     seize(table, A)
     claim(table, A)
     assert not owns(table, A), "now it goes to and fro"
+
+
+def contest(table: LeaseTable, changes: int, requests: dict[int, int]) -> bool:
+    """A and B change a directory in turns; before each change the sessions come with so many requests, never in a row.
+    Return whether it is leased to anybody meanwhile."""
+    assert table.grant(C, [INO], 0.0)
+    table.contend([INO], B, 0.0)
+    for change in range(changes):
+        table.contend([INO], (A, B)[change % 2], 0.0)
+        for request in range(max(requests.values())):
+            for session in [session for session, count in requests.items() if request < count]:
+                table.come([INO], session, 0.0)
+        if table.grant(C, [INO], 0.0):
+            return True
+    return False
+
+
+def test_who_work_below_a_contended_directory_get_leases_on_it(table: LeaseTable) -> None:
+    assert contest(table, turns.PASSING, {C: turns.RECALL_COST + 1, C + 1: turns.RECALL_COST + 1})
+
+
+def test_not_where_each_lease_would_be_recalled_before_it_pays(table: LeaseTable) -> None:
+    assert not contest(table, 200, {C: turns.RECALL_COST, C + 1: turns.RECALL_COST})
+
+
+def test_nor_for_what_the_changes_themselves_ask(table: LeaseTable) -> None:
+    assert not contest(table, 200, {A: LONG, B: LONG})
+    table.lapse(2 * CONTEND_S)
+    assert not table._turns._passing
