@@ -286,6 +286,21 @@ def later(system: Plain, scale: Scale) -> Iterator[Figure]:
     shutil.rmtree(top)
 
 
+def shuffled(system: Plain, scale: Scale) -> Iterator[Figure]:
+    """A directory is listed, and its files are read in no order, as samples are for training."""
+    for size_kib, count in ((4, scale.files), (200, scale.files // 4)):
+        top = system.top / "shuffled"
+        top.mkdir()
+        for number in range(count):
+            (top / f"f{number:05}").write_bytes(os.urandom(size_kib * 1024))
+        system.cold()
+        start = now()
+        for path in random.Random(1).sample(sorted(top.iterdir()), count):
+            assert len(path.read_bytes()) == size_kib * 1024
+        yield f"shuffled_{size_kib}k_cold", count / (now() - start), "op/s"
+        shutil.rmtree(top)
+
+
 GROUPS: dict[str, Callable[[Plain, Scale], Iterator[Figure]]] = {
     "small": small,
     "names": names,
@@ -294,4 +309,5 @@ GROUPS: dict[str, Callable[[Plain, Scale], Iterator[Figure]]] = {
     "tools": tools,
     "parallel": parallel,
     "later": later,
+    "shuffled": shuffled,
 }
