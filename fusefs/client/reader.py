@@ -26,6 +26,7 @@ from fusefs.client.handles import Handle
 from fusefs.client.neighbours import FILE_BYTES_MAX, Neighbours
 from fusefs.client.readplan import Segment, gaps, plan
 from fusefs.client.session import Session
+from fusefs.client.tasks import together
 from metadata.api import Attr, Extent, Extents, GetExtents
 from metadata.extents import clip
 from node.wire.errors import Code, FsError
@@ -156,7 +157,7 @@ class Reader:
         if attr.size > BLOCK_BYTES_MAX and near and self._unlocated(extents):
             self._expect(file.ino, offset, extents)
         segments = plan(pieces, near, offset, end)
-        whole = ahead > 0 or length >= BLOCK_BYTES_MAX // 2 or (length > PIECE_BYTES and len(near) > 1)
+        whole = ahead > 0 or (length > PIECE_BYTES and len(segments) > 2)  # or each part would be a request
         if ahead:
             later = [extent for extent in extents[len(near) :] if extent.offset < end + ahead_bytes]
             self._blocks.ahead([(extent.block, extent.block_length) for extent in later])
@@ -378,20 +379,22 @@ class Reader:
             return [memoryview(plain)[start : start + segments[0].length]]
         if wanted:
             self._blocks.want(wanted)
-        parts: list[Buffer] = []
-        for segment in segments:
-            extent = segment.extent
-            if segment.data is not None:
-                parts.append(segment.data)
-            elif extent is None:
-                parts.append(bytes(segment.length))
-            else:
-                parts.append(
-                    await self._blocks.part(
-                        extent.block, segment.block_offset, segment.length, extent.block_length, deadline
-                    )
-                )
-        return parts
+        elif len(segments) == 2 and segments[0].length + segments[1].length > PIECE_BYTES:  # across the end of a chunk
+            parts: list[Buffer] = [b"", b""]
+
+            async def fetch(at: int) -> None:
+                parts[at] = await self._bytes(segments[at], deadline)
+
+            await together(partial(fetch, 0), partial(fetch, 1))
+            return parts
+        return [await self._bytes(segment, deadline) for segment in segments]
+
+    async def _bytes(self, segment: Segment, deadline: float) -> Buffer:
+        extent = segment.extent
+        if extent is None:
+            return bytes(segment.length) if segment.data is None else segment.data
+        block, start = extent.block, segment.block_offset
+        return await self._blocks.part(block, start, segment.length, extent.block_length, deadline)
 
     def came(self, block: bytes, plain: bytes) -> None:
         """The bytes of a block that is written here; it may be on no chunk server yet."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from random import Random
 
+import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -86,3 +87,21 @@ async def test_a_small_read_around_a_new_page_fetches_one_piece_of_the_old_block
     block = storage.name_block(old)
     asked = [one for get in world.store.gets for one in get.ranges if one.block == block]
     assert asked == [storage.BlockRange(block, at, PIECE_BYTES)]
+
+
+async def test_a_large_read_across_two_blocks_fetches_its_parts_side_by_side(autojump_clock: object) -> None:
+    """As the kernel's around a page fault."""
+    world, data, at = World(), Random(0).randbytes(2 * MIB), 13 * PIECE_BYTES
+    async with world.mount() as volume, world.mount() as other:
+        handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, data)
+        await volume.fsync(handle)
+        await volume.release(handle)
+        handle = await other.open(attr.ino, os.O_RDONLY)
+        world.store.before.append(lambda request: trio.sleep(1))
+        began_s = trio.current_time()
+        assert await other.read(handle, at, 6 * PIECE_BYTES) == data[at : at + 6 * PIECE_BYTES]
+        assert trio.current_time() - began_s < 2
+        await other.release(handle)
+    asked = [(one.offset, one.length) for get in world.store.gets for one in get.ranges]
+    assert sorted(asked) == [(0, 3 * PIECE_BYTES), (at, 3 * PIECE_BYTES)]
