@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 
 import pytest
+import trio
 
 from fusefs.client.closing import Closing
 from fusefs.client.exclusive import Exclusive
@@ -66,4 +67,8 @@ def test_each_rule_is_needed(without: str, monkeypatch: pytest.MonkeyPatch) -> N
         except Violation as violation:
             print(f"seed {number}: {violation}")
             return
+        except ExceptionGroup as errors:
+            if errors.split(trio.TooSlowError)[1] is not None:
+                raise
+            print(f"seed {number}: a program waits for ever, which is no word of the checkers")
     pytest.fail(f"nothing was noticed in {SEEDS} schedules without: {without}")
