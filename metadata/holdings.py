@@ -62,6 +62,6 @@ class Holdings:
             self._unused[session].update({ino: None for ino in inos if ino in held})
 
     def oldest(self, session: int, count: int) -> tuple[int, ...]:
-        """Its least recently used inodes; beyond those that it has named, the least recently granted."""
+        """Its least recently used inodes; beyond those that are known to be unused, the least recently granted."""
         unused = self._unused.get(session, {})
         return tuple(islice(chain(unused, filterfalse(unused.__contains__, self.of(session))), count))

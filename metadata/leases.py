@@ -362,12 +362,6 @@ class LeaseTable:
             if debt[0] == session and (debt[1] == number or all(ino in inos for ino in recalled)):
                 self.acknowledge(*debt)
 
-    def removed(self, session: int, inos: Iterable[int]) -> None:
-        """The session has removed these by itself, and forgotten them then: no recall is needed. Left here, the leases
-        of files that come and go would push out those that are in use."""
-        for ino in inos:
-            self._release(session, ino)
-
     def _release(self, session: int, ino: int) -> bool:
         """Take a lease from the table; return whether it was exclusive."""
         self.holdings.discard(session, ino)

@@ -189,12 +189,11 @@ class Leasing:
             free = self.table.free(session, (made.parent.ino,), self._node.running_s)
             if not free or (late and not self._current(made.parent)):  # he needs the file more than its directory
                 results = api.Made(made.attr, made.existed), *results[1:]
-        removed = api.gone(results) if request.journal else set()
-        self.table.removed(session, removed)
-        unwanted = removed.union(request.gives)
-        shown = {attr.ino: attr for result in results for attr in api.told(result) if attr.ino not in unwanted}
+        shown = {attr.ino: attr for result in results for attr in api.told(result) if attr.ino not in request.gives}
         outdated = late and not all(map(self._current, shown.values()))
         grant = NOTHING if outdated else self.grant(session, list(shown), journal=request.journal)
+        if request.journal:  # their leases stand: its kernel may still show what others have open, and change
+            self.table.holdings.unused(session, api.gone(results))
         return api.SubmitReply(results, grant.term, touched, grant.shared, grant.locked)
 
     def _current(self, attr: api.Attr) -> bool:

@@ -40,6 +40,10 @@ def test_nothing_stale_is_read_where_mounts_change_things_by_themselves() -> Non
     assert counts["local"] > 100 and counts["crossed"] > 0, counts
 
 
+def test_what_a_mount_has_removed_is_recalled_where_another_one_changes_it() -> None:
+    play(567106255)
+
+
 CROWDED = (1492, 30180, 30236, 43756, 43873)  # each has shown something stale once
 
 

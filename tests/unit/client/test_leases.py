@@ -573,7 +573,7 @@ def test_a_change_made_here_is_seen_there_at_once() -> None:
 
 
 @pytest.mark.parametrize("brought", [False, True])
-def test_files_that_come_and_go_leave_no_leases(brought: bool) -> None:
+def test_files_that_come_and_go_lose_their_leases_first(brought: bool) -> None:
     """Or a build would push out those on its sources."""
 
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
@@ -591,7 +591,8 @@ def test_files_that_come_and_go_leave_no_leases(brought: bool) -> None:
         await first.syncfs()
         session = first._session
         for name, ino in inos.items():
-            assert truth.leasing.table.holds(session.id, ino) == (ino in session.leases.facts) == (name in names[2:])
+            assert (ino in session.leases.facts) == (name in names[2:])
+        assert set(truth.leasing.table.holdings.oldest(session.id, 2)) == {inos[name] for name in names[:2]}
 
     with_two_mounts(scene)
 
