@@ -224,7 +224,7 @@ def _read_segment(
             for bad in doubtful:
                 _damaged(number, bad, catalog, at, found)
             doubtful.clear()
-        _apply(number, item, catalog, at)
+        _apply(number, item, catalog, at, lacking=bool(found.damaged) and item.record.block not in found.hit)
         found.records += 1
         good_end = item.offset + RECORD_HEADER_BYTES + item.record.stored
         yield
@@ -255,10 +255,15 @@ def _unfinished(
         found.cut_bytes += cut_bytes
 
 
-def _apply(number: int, item: Found, catalog: Catalog, at: Position) -> None:
+def _apply(number: int, item: Found, catalog: Catalog, at: Position, *, lacking: bool = False) -> None:
+    """``lacking``: a record before this one is missing, and may have said that its block is whole again. A deletion
+    then only put that into quarantine, from where it may have been brought back: so it does not end one that seems
+    damaged. What nobody needs is listed, and deleted again."""
     record = item.record
     old = catalog.get(record.block)
     new = transition(old, record, number, item.offset + RECORD_HEADER_BYTES, item.good)
+    if new is None and lacking and record.kind == Kind.DELETE:
+        new = old
     at.change(catalog, record.block, old, new)
     at.sequence = max(at.sequence, record.sequence)
     at.epoch_max = max(at.epoch_max, record.epoch)

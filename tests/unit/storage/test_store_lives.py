@@ -286,3 +286,7 @@ def test_lives() -> None:
     for number in range(first, first + LIVES):
         print(f"SEED={number}")
         Life(number).live()
+
+
+def test_a_block_that_came_back_from_quarantine_outlives_a_start_that_takes_it_for_damaged() -> None:
+    Life(2259000076).live()
