@@ -31,6 +31,7 @@ from tests.sim.registers import History, Key
 from tests.sim.troubles import Troubled, judged
 
 TASKS = 2  # of each mount
+UNRULY_ELECTIONS = 20
 WORK_S, SETTLE_S = 1000.0, 60.0  # nobody waits for ever
 
 
@@ -249,20 +250,20 @@ class Sea(Troubled):
                     await mount.stat(other.homes[0], name)
 
 
-async def _play(number: int, crowded: bool) -> dict[str, int]:
+async def _play(number: int, crowded: bool, unruly: bool) -> dict[str, int]:
     rng = random.Random(number)
     async with trio.open_nursery() as nursery:
         sea = Sea(rng, nursery, rng.choice((0.0, 0.0, 0.05)), 3 if crowded else rng.choice((2, 2, 3)))
         await sea.prepare()
         nursery.start_soon(sea.tick)
         async with trio.open_nursery() as disturbing:
-            if rng.random() < 0.7:
+            if rng.random() < 0.7 or unruly:
                 disturbing.start_soon(sea.stop_some)
             if rng.random() < 0.2:
                 disturbing.start_soon(sea.fill_some)
-            if rng.random() < 0.5:
+            if rng.random() < 0.5 or unruly:
                 disturbing.start_soon(sea.take_servers_away)
-            disturbing.start_soon(sea.fail_over, rng.choice((0, 0, 1, 3)))
+            disturbing.start_soon(sea.fail_over, UNRULY_ELECTIONS if unruly else rng.choice((0, 0, 1, 3)))
             with trio.fail_after(WORK_S):
                 async with trio.open_nursery() as programs:
                     for mount in sea.mounts * TASKS:
@@ -274,7 +275,7 @@ async def _play(number: int, crowded: bool) -> dict[str, int]:
     return sea.counts
 
 
-def play(number: int, *, crowded: bool = False) -> dict[str, int]:
+def play(number: int, *, crowded: bool = False, unruly: bool = False) -> dict[str, int]:
     """Play one schedule; return how often things happened. Raises Violation. ``crowded``: three mounts work on the
-    same two files."""
-    return judged(number, _play, number, crowded)
+    same two files. ``unruly``: leaders come and go all the time, while mounts are stopped and servers away."""
+    return judged(number, _play, number, crowded, unruly)

@@ -58,6 +58,17 @@ def test_nothing_stale_is_read_where_all_want_the_same_files() -> None:
             raise
 
 
+@pytest.mark.timeout(7200)
+def test_nothing_stale_is_read_where_leaders_come_and_go_all_the_time() -> None:
+    base = seed("unruly")
+    for number in range(base, base + SCHEDULES // 4):
+        try:
+            play(number, unruly=True)
+        except BaseException:
+            print(f"this schedule alone: SEED={number}")
+            raise
+
+
 def test_a_schedule_is_its_seeds() -> None:
     assert play(1) == play(1) != play(2)
 
@@ -119,25 +130,26 @@ RARE: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
 }
 
 
-# Where it does not take long
-FIRST = {
-    "recall what a journal has made": 13, "grace": 14, "tell a new leader what is kept": 86,
-    "show what is written when it is committed": 101,
-}  # fmt: skip
+# Schedules in which these matter far more often. A seed that is known to do would be another with each change of the code
+AIMED = {
+    "grace": {"unruly": True},
+    "tell a new leader what is kept": {"unruly": True},
+    "show what is written when it is committed": {"crowded": True},
+}
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("without", [*WEAKENINGS, *(RARE if LONG else ())])
 def test_each_rule_is_needed(without: str, monkeypatch: pytest.MonkeyPatch) -> None:
     (WEAKENINGS | RARE)[without](monkeypatch)
-    first = FIRST.get(without, 0)
-    for number in range(first, first + SEEDS):
+    how = AIMED.get(without, {})
+    for number in range(SEEDS):
         try:
-            play(number)
+            play(number, **how)
         except Violation as violation:
             print(f"seed {number}: {violation}")
             break
     else:
         pytest.fail(f"nothing was noticed in {SEEDS} schedules without: {without}")
     monkeypatch.undo()
-    play(number)
+    play(number, **how)

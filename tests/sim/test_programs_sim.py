@@ -16,7 +16,7 @@ from fusefs.client.journal import Journal
 from fusefs.client.locking import Locking
 from tests.harness import LONG, seed
 from tests.sim.checkers import Violation
-from tests.sim.programs.contents import Shelf
+from tests.sim.programs.contents import LockedShelf, Shelf
 from tests.sim.programs.site import Site, play
 from tests.sim.programs.tree import Garden
 from tests.unit.client.test_leases import nothing
@@ -49,7 +49,7 @@ def test_a_schedule_is_its_seeds(kind: type[Site]) -> None:
 WEAKENINGS: dict[str, tuple[type[Site], Callable[[pytest.MonkeyPatch], None]]] = {
     "bring bytes before the acknowledgement": (Shelf, lambda patch: patch.setattr(Exclusive, "recalled", nothing)),
     "bring names before the acknowledgement": (Garden, lambda patch: patch.setattr(Exclusive, "recalled", nothing)),
-    "hand locks over": (Shelf, lambda patch: patch.setattr(Locking, "hand_over", lambda *_: None)),
+    "hand locks over": (LockedShelf, lambda patch: patch.setattr(Locking, "hand_over", lambda *_: None)),
     "ask where a file ends": (Shelf, lambda patch: patch.setattr(Closing, "size", lambda *_: 0)),
     "take open files along": (Garden, lambda patch: patch.setattr(Closing, "seal_open", lambda *_: None)),
     "wait for the journal": (Garden, lambda patch: patch.setattr(Journal, "concerns", lambda *_: False)),

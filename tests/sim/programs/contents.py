@@ -75,7 +75,7 @@ class Desk(Machine):
             await self.volume.flush(handle)
         finally:
             await self.volume.release(handle)  # noqa: ASYNC102  nobody cancels a program here
-        book.flock = self.rng.choice((None, None, True, False))
+        book.flock = self.rng.choice(self.shelf.locks)
         return book
 
     async def renew(self) -> None:
@@ -412,6 +412,7 @@ class Shelf(Site):
     """All files."""
 
     machines: Sequence[Desk]
+    locks: tuple[Optional[bool], ...] = (None, None, True, False)  # ``Book.flock`` is one of these
 
     def __init__(self, rng: random.Random, nursery: trio.Nursery, harsh: bool) -> None:
         super().__init__(rng, nursery, harsh)
@@ -481,3 +482,14 @@ class Shelf(Site):
                 except FsError as error:
                     if error.code is not Code.STALE or not self.counts["fenced"]:
                         raise
+
+
+class LockedShelf(Shelf):
+    """One file that all lock, and that is often a new one: then its maker decides about locks when others come."""
+
+    locks = (True, False)
+
+    async def prepare(self) -> None:
+        await super().prepare()
+        del self.books[1:]
+        self.shares = [2, 0, 0, 0, 1]
