@@ -154,7 +154,7 @@ class Reader:
             if any(stop > attr.size for _, stop in gaps(pieces, offset, end)):
                 raise Overtaken
         near = [extent for extent in extents if extent.offset < end]
-        if attr.size > BLOCK_BYTES_MAX and near and self._unlocated(extents):
+        if attr.size > BLOCK_BYTES_MAX and near and (self._unlocated(extents) or self._unlocated(near[:1])):
             self._expect(file.ino, offset, extents)
         segments = plan(pieces, near, offset, end)
         whole = ahead > 0 or (length > PIECE_BYTES and len(segments) > 2)  # or each part would be a request

@@ -88,21 +88,21 @@ def test_what_lies_on_this_host_is_read_without_its_servers(made: Cluster, tmp_p
         file.write(data)
         os.fsync(file.fileno())
 
-    def reads() -> float:
-        before: float = counted()
+    def read_here() -> bool:
+        before = requests()
         assert read_anew(mount / "f") == data
-        return counted() - before
+        return requests() == before
 
-    def counted() -> float:
-        found: float = profile(mount)["statistics"]["volume.blocks.short_circuit_reads"]
+    def requests() -> float:
+        found: float = profile(mount)["statistics"]["volume.blocks.requests"]
         return found
 
-    wait_for(lambda: reads() >= 6, 60, "the mount to know where all blocks lie")
+    wait_for(read_here, 60, "the mount to know where all blocks lie")
     pids = [pid for name, pid in made.server_pids().items() if name.startswith("storage-")]
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     try:
-        assert reads() >= 6
+        assert read_here()
     finally:
         for pid in pids:
             os.kill(pid, signal.SIGCONT)

@@ -309,3 +309,14 @@ async def test_blocks_come_whole_only_where_they_can_be_kept(blocks: int, wholes
             assert bytes(await volume.read(handle, at, 100)) == data[at : at + 100]
         await volume.release(handle)
     assert sum(not wanted.length for request in world.store.gets for wanted in request.ranges) == wholes
+
+
+async def test_a_block_that_its_server_got_late_is_asked_about_again(tmp_path: Path) -> None:
+    """As the third copy of a file that is read at once."""
+    world = World()
+    async with reading(world, tmp_path) as (volume, handle, short):
+        block = storage.name_block(DATA[MIB : 2 * MIB])
+        del short._places[block]
+        await volume.read(handle, MIB, MIB + 100)
+        await settled(short)
+        assert short.knows(block)
