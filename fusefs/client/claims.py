@@ -55,16 +55,20 @@ class Claims:
             return False
         place = self._place(ino)
         if place is not None:
-            return await self.name(*place)
-        return self._claimed_s > trio.current_time() - SOON_S and await self._claim(ino, [ino])
+            return await self._from(*place, ())
+        return self._claimed_s > trio.current_time() - SOON_S and await self._claim([ino], [ino])
 
     def replaces(self, parent: int, name: bytes) -> bool:
         """Whether this name means something that others have leases on."""
         return self._shared(self._session.leases.name(parent, name, self._session.now_s()) or 0)
 
     async def name(self, parent: int, name: bytes) -> bool:
-        """What this name means could not be changed here. Return whether that may be tried again: others have given up
-        their leases on it."""
+        """This name could not be changed here. Return whether that may be tried again: others have given up their
+        leases on what it means, and on the directory."""
+        return await self._from(parent, name, (parent,))
+
+    async def _from(self, parent: int, name: bytes, needed: tuple[int, ...]) -> bool:
+        """Ask for a file and those that follow it. Without what else is ``needed`` that counts as denied."""
         leases, journal = self._session.leases, self._session.journal
         record = leases.facts.peek(parent)
         if record is None or not journal.open or not leases.held(self._session.now_s()):
@@ -79,10 +83,11 @@ class Claims:
         at = bisect_left(names, name)
         following = names[at : at + window]
         self._directories[parent].until = following[-1]
-        return await self._claim(ino, list(filter(self._shared, [parent, *map(record.names.__getitem__, following)])))
+        inos = [parent, *map(record.names.__getitem__, following)]
+        return await self._claim([ino, *needed], list(filter(self._shared, inos)))
 
-    async def _claim(self, ino: int, inos: list[int]) -> bool:
-        """Ask for the leases on ``inos``; return whether the one that this is about is ours alone now.
+    async def _claim(self, needed: list[int], inos: list[int]) -> bool:
+        """Ask for the leases on ``inos``; return whether those that are ``needed`` are ours alone now.
 
         Raises IO where locks have ended meanwhile, as ``Session.believe``."""
         self._claims += 1
@@ -94,7 +99,7 @@ class Claims:
             self._session.believe(under)
             return False  # whoever asks the service is told why
         self._session.believe(under)
-        if self._shared(ino):
+        if any(map(self._shared, needed)):
             self._denied()
             return False
         self._claimed_s = trio.current_time()
