@@ -245,9 +245,12 @@ class Session(Questions):
             return
         inos, names = touched(mutation.ops, self._guess)
         mutation.change = self.leases.begin(inos, names, self.now_s(), locking(mutation.ops))
-        # While the kernel changes a size it lets programs read with the old one, whatever it is answered
-        if self.recalls.changing(inos, names) and only_names_and_attributes(mutation.ops):
-            mutation.settled = tuple(inos)
+        if only_names_and_attributes(mutation.ops):  # each by itself: who looks at a directory waits for no file of it
+            mutation.settled = tuple(
+                [ino for ino in inos if self.recalls.changing((ino,), [name for name in names if name[0] == ino])]
+            )
+        else:  # while the kernel changes a size it lets programs read with the old one, whatever it is answered
+            self.recalls.changing(inos, names)
 
     def _guess(self, parent: int, name: bytes) -> int:
         return self.leases.name(parent, name, self.now_s()) or self.guess(parent, name)
