@@ -6,11 +6,13 @@ member leads and is settled.
 
 from __future__ import annotations
 
+import stat
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple, Optional
 
 from metadata import api
+from metadata.awaited import MOVED, Awaited
 from metadata.leases import LeaseTable
 from metadata.server.node import Node
 from metadata.state.machine import Machine, Outcome
@@ -42,6 +44,7 @@ class Leasing:
     def __init__(self, node: Node, machine: Machine, notify: Notify) -> None:
         self.table = LeaseTable(SESSION_LEASE_S, LEASE_MARGIN_S, LEASES_PER_SESSION_MAX, fencing=True)
         self._fence: Callable[[int], None] = lambda session: None
+        self._awaited = Awaited()
         self._node = node
         self._machine = machine
         self._notify = notify
@@ -59,6 +62,7 @@ class Leasing:
     def end(self) -> None:
         """This member leads no longer: whoever waits has to ask the next leader."""
         self.table.end()
+        self._awaited.clear()
         self._peers.clear()
         parked, self._parked = self._parked, {}
         for call in parked.values():
@@ -129,8 +133,10 @@ class Leasing:
         if not table.term:
             return
         if outcome.touched:
+            self._awaited.changed(outcome.touched)
+            settled = outcome.settled if outcome.journal else (*outcome.settled, *_made(outcome))
             for recall in table.change(
-                outcome.touched, outcome.session, outcome.sequence, journal=outcome.journal, settled=outcome.settled
+                outcome.touched, outcome.session, outcome.sequence, journal=outcome.journal, settled=settled
             ):
                 self._send(*recall)
         for session in outcome.fenced:
@@ -146,6 +152,21 @@ class Leasing:
         if held:
             self._send(*self.table.recall(session, held))
 
+    def named(self, request: api.Submit, outcome: Outcome) -> int:
+        """A mutation was applied. Return the inode that it has made where others are likely to come for that at once,
+        and its maker not; else 0. One that was renamed so is recalled now, while those who look are."""
+        if not (self.table.term and outcome.touched and isinstance(outcome.reply, api.SubmitReply)):
+            return 0
+        session, op, result = request.session, request.ops[0], outcome.reply.results[0]
+        if isinstance(op, api.Make) and isinstance(result, api.Made) and not result.existed:
+            ino = result.attr.ino
+            return ino if self._awaited.named((op.parent, stat.S_IFMT(op.mode)), ino, session) else 0
+        # From another directory the kernel may believe its name, and has that locked until it is answered
+        if isinstance(op, api.Rename) and isinstance(result, api.Renamed) and op.parent == op.new_parent:
+            if self._awaited.named((op.parent, MOVED), result.ino, session):
+                self._recall_for(0, (result.ino,))
+        return 0
+
     def _send(self, session: int, number: int, inos: tuple[int, ...]) -> None:
         peer = self._peers.get(session)
         # One that cannot be reached loses its leases by time.
@@ -157,8 +178,9 @@ class Leasing:
         peer = self._peers.get(session)
         return peer is not None and self._notify(peer, message)
 
-    def grant(self, session: int, inos: Sequence[int], *, journal: bool = False) -> Grant:
-        """Lease inodes to a session that is answered now; in a ``journal`` it has changed them by itself."""
+    def grant(self, session: int, inos: Sequence[int], *, journal: bool = False, awaited: int = 0) -> Grant:
+        """Lease inodes to a session that is answered now; in a ``journal`` it has changed them by itself. The one that
+        is ``awaited`` it does not get exclusively."""
         table, now_s = self.table, self._node.running_s
         if self._machine.session(session) is None:
             return NOTHING  # it has ended: no fence would ever take back what it got now
@@ -172,15 +194,17 @@ class Leasing:
         locked = self._machine.locked(inos)
         if locked:
             table.interrupted(self._machine.locked(locked, but=session), now_s)
+        ownable = [ino for ino in inos if ino != awaited] if awaited else inos
         # A full member takes no journal beyond what was promised
-        shared = None if self._node.full else table.own(session, inos, now_s)
+        shared = None if self._node.full else table.own(session, ownable, now_s) + ((awaited,) if awaited else ())
         surplus = table.surplus(session)
         if surplus:
             self._send(*table.recall(session, surplus))
         return Grant(table.term, shared, locked)
 
     def submitted(
-        self, request: api.Submit, results: tuple[api.Result, ...], touched: tuple[int, ...], *, late: bool
+        self, request: api.Submit, results: tuple[api.Result, ...], touched: tuple[int, ...], *, late: bool,
+        awaited: int = 0,
     ) -> api.SubmitReply:
         """The answer to a mutation that is sent now, with leases on all that it shows or on nothing. ``late``: it has
         waited since it was applied, and others may have changed the same, of which not everybody is told."""
@@ -191,7 +215,7 @@ class Leasing:
                 results = api.Made(made.attr, made.existed), *results[1:]
         shown = {attr.ino: attr for result in results for attr in api.told(result) if attr.ino not in request.gives}
         outdated = late and not all(map(self._current, shown.values()))
-        grant = NOTHING if outdated else self.grant(session, list(shown), journal=request.journal)
+        grant = NOTHING if outdated else self.grant(session, list(shown), journal=request.journal, awaited=awaited)
         if request.journal:  # their leases stand: its kernel may still show what others have open, and change
             self.table.holdings.unused(session, api.gone(results))
         return api.SubmitReply(results, grant.term, touched, grant.shared, grant.locked)
@@ -260,6 +284,7 @@ class Leasing:
         table, now_s = self.table, self._node.running_s
         if table.term and not table.in_grace:
             table.come(inos, session, now_s)
+            self._awaited.asked(inos, session)
             if own:
                 for recall in table.claim(inos, session, now_s):
                     self._send(*recall)
@@ -272,14 +297,18 @@ class Leasing:
         if table.in_grace:
             table.wait_grace(self._park(call, then))
             return True
-        seized = table.seize(inos, session, self._node.running_s, reading=True)
-        for recall in [*table.demand(inos, session), *seized]:
-            self._send(*recall)
+        self._recall_for(session, inos)
         debts = table.debts(inos, session)
         if debts:
             table.wait(debts, self._park(call, then))
             return True
         return False
+
+    def _recall_for(self, session: int, inos: Sequence[int]) -> None:
+        """Recall what has to be before this session may see these; 0: anybody."""
+        seized = self.table.seize(inos, session, self._node.running_s, reading=True)
+        for recall in [*self.table.demand(inos, session), *seized]:
+            self._send(*recall)
 
     def _park(self, call: Call, then: Callable[[Call], None]) -> Callable[[], None]:
         self._numbers += 1
@@ -358,6 +387,12 @@ def concerned(ops: Sequence[api.Op], child: Callable[[int, bytes], int]) -> Conc
             ):
                 written[op.ino] = None
     return Concerned(tuple(inos), tuple(guessed), tuple(written), tuple(named))
+
+
+def _made(outcome: Outcome) -> list[int]:
+    """The inodes that an entry has brought into being: nobody can show an older view of them."""
+    results = outcome.reply.results if isinstance(outcome.reply, api.SubmitReply) else ()
+    return [result.attr.ino for result in results if type(result) is api.Made and not result.existed]
 
 
 def spoken_of(queries: Sequence[api.Query], results: Sequence[api.Result]) -> list[int]:

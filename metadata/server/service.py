@@ -159,12 +159,13 @@ class Service:
 
         # Who holds no lease is not told of what others change while his answer waits, so that must not grant any
         told = self.leasing.table.may_hold(request.session)
+        awaited = 0 if request.journal else self.leasing.named(request, outcome)
 
         def settled(call: Call, *, late: bool = False) -> None:
             if not request.lease or (late and not told):
                 call.reply(reply)
                 return
-            call.reply(self.leasing.submitted(request, reply.results, outcome.touched, late=late))
+            call.reply(self.leasing.submitted(request, reply.results, outcome.touched, late=late, awaited=awaited))
 
         if request.journal:
             settled(call)  # it concerns nobody else

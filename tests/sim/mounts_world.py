@@ -17,10 +17,12 @@ import random
 import stat
 from collections.abc import Collection
 from typing import Any, Optional
+from unittest import mock
 
 import trio
 
 from metadata import api
+from metadata.awaited import IN_A_ROW
 from metadata.state.machine import Outcome
 from node.wire.errors import Code, FsError
 from node.wire.limits import LEASES_PER_SESSION_MAX
@@ -57,8 +59,8 @@ class Sea(Troubled):
         self.leasing.table._contend_s = rng.choice((0.0, 0.05, 0.3))
         grant = self.leasing.grant
 
-        def granted(session: int, inos: Collection[int], *, journal: bool = False) -> Any:
-            made = grant(session, tuple(inos), journal=journal)
+        def granted(session: int, inos: Collection[int], *, journal: bool = False, awaited: int = 0) -> Any:
+            made = grant(session, tuple(inos), journal=journal, awaited=awaited)
             self.counts["crossed"] += journal and not made.term and not self.leasing.table.in_grace
             return made
 
@@ -277,5 +279,7 @@ async def _play(number: int, crowded: bool, unruly: bool) -> dict[str, int]:
 
 def play(number: int, *, crowded: bool = False, unruly: bool = False) -> dict[str, int]:
     """Play one schedule; return how often things happened. Raises Violation. ``crowded``: three mounts work on the
-    same two files. ``unruly``: leaders come and go all the time, while mounts are stopped and servers away."""
-    return judged(number, _play, number, crowded, unruly)
+    same two files. ``unruly``: leaders come and go all the time, while mounts are stopped and servers away; in every
+    other such schedule all new names count as awaited."""
+    with mock.patch("metadata.awaited.IN_A_ROW", 0 if unruly and number % 2 else IN_A_ROW):
+        return judged(number, _play, number, crowded, unruly)

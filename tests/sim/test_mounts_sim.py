@@ -130,7 +130,7 @@ RARE: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
 }
 
 
-# Schedules in which these matter far more often. A seed that is known to do would be another with each change of the code
+# Schedules in which these matter far more often. Seeds that are known to do go stale with each change of the code
 AIMED = {
     "grace": {"unruly": True},
     "tell a new leader what is kept": {"unruly": True},
