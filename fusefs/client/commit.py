@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import Optional
 
 import trio
 
@@ -344,6 +345,7 @@ class Committer:
         for group in groups:
             for encoded, plain in zip(group.encoded, group.data):
                 self._reader.came(encoded.block, plain)
+        before = file.known
         if not in_journal(file):
             file.note(committed.attr)
         else:  # what is known by right of the lease may be ahead of it, and what was told by that right of others
@@ -360,7 +362,7 @@ class Committer:
             if committed.offset != start:
                 file.dirty.shift(committed.offset - start)
                 file.moved += committed.offset - start
-                file.forget_bounds()
+                _appended_by_others(file, before, committed.attr)
 
     def _tell_fragmented(self, file: File, groups: Sequence[Group]) -> None:
         for chunk in {chunking.chunk_of(run.start) for group in groups for run in group.runs if not run.fills_chunk}:
@@ -465,6 +467,16 @@ class Committer:
 def in_journal(file: File) -> bool:
     """Whether commits of a file belong to the journal: nobody else sees it before they have arrived."""
     return file.exclusive or file.journaled > 0
+
+
+def _appended_by_others(file: File, before: Optional[Attr], now: Attr) -> None:
+    """An append has landed behind those of others. Each of their commits counts as one more extent: to ask before each
+    line of a shared log would cost as much as the line, and the service refuses what has too many after all."""
+    last = chunking.chunk_of(now.size)
+    bound = file.extents.get(last)
+    file.forget_bounds()
+    if bound is not None and before is not None and before.data_version < now.data_version:
+        file.extents[last] = bound + now.data_version - before.data_version - 1
 
 
 def _in_time(refusal: Code, deadline: float) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import trio
 
+from fusefs.client.chunking import extents_max
 from fusefs.client.leases import Leases
 from fusefs.client.merging import merging
 from fusefs.client.volume import Volume
@@ -130,5 +131,30 @@ def test_where_two_make_files_in_turns_the_next_does_not_wait_for_the_bytes_of_t
             await write(volume, name)
             await trio.sleep(0.03)
             assert number < 30 or not volume._session.journal
+
+    with_two_mounts(scene)
+
+
+def test_who_append_to_one_log_in_turns_seldom_ask_what_it_consists_of() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 1000.0
+        ino = (await first.mknod(ROOT_INO, b"log", 0o100644, 0, 0, 0)).ino
+        await second.lookup(ROOT_INO, b"log")
+        writers = [(volume, await volume.open(ino, os.O_WRONLY | os.O_APPEND)) for volume in (first, second)]
+        asked, serve = [], truth.serve
+
+        def noting(call: Call) -> None:
+            asked.extend([one for one in getattr(call.request, "queries", ()) if isinstance(one, api.GetExtents)])
+            serve(call)
+
+        truth.serve = noting  # type: ignore[method-assign]
+        for line in NAMES:
+            for volume, handle in writers:
+                await volume.write(handle, 0, line)
+                (there,) = truth.world.machine.query([api.GetExtents(ino, 0, 1 << 20)])
+                assert isinstance(there, api.Extents) and len(there.extents) <= extents_max(0) + 1
+        assert len(asked) < len(NAMES) / 2
+        reader = await first.open(ino, os.O_RDONLY)
+        assert bytes(await first.read(reader, 0, 1 << 20)) == b"".join([line * 2 for line in NAMES])
 
     with_two_mounts(scene)
