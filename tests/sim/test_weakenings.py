@@ -15,7 +15,7 @@ FIRST = {  # where the search for the rarer ones ended last
     "a_follower_commits_what_was_not_proved": 22,
     "lost_entries_do_not_count_in_a_vote": 24,
     "a_lease_without_a_quorum": 17,
-    "a_lease_that_voters_do_not_honour": 10,
+    "a_lease_that_voters_do_not_honour": 24,
     "votes_are_counted_by_message": 7,
 }
 
