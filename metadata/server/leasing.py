@@ -161,9 +161,10 @@ class Leasing:
         if isinstance(op, api.Make) and isinstance(result, api.Made) and not result.existed:
             ino = result.attr.ino
             return ino if self._awaited.named((op.parent, stat.S_IFMT(op.mode)), ino, session) else 0
-        # From another directory the kernel may believe its name, and has that locked until it is answered
-        if isinstance(op, api.Rename) and isinstance(result, api.Renamed) and op.parent == op.new_parent:
-            if self._awaited.named((op.parent, MOVED), result.ino, session):
+        if isinstance(op, api.Rename) and isinstance(result, api.Renamed):
+            awaited = self._awaited.named((op.new_parent, MOVED), result.ino, session)
+            # The kernel has both directories locked: a name that it believes would cost the mount all its names
+            if awaited and op.parent in request.settled and op.new_parent in request.settled:
                 self._recall_for(0, (result.ino,))
         return 0
 

@@ -101,6 +101,19 @@ def test_what_is_renamed_for_who_looks_is_recalled_beside_him() -> None:
     with_two_mounts(scene)
 
 
+def test_but_not_while_the_kernel_has_a_name_locked_that_it_believes() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        inos = [(await first.mknod(ROOT_INO, name, 0o100644, 0, 0, 0)).ino for name in NAMES[: IN_A_ROW + 1]]
+        await watched(truth, first, second)
+        first.caches(Shown(True))
+        for name, ino in zip(NAMES, inos):
+            await first.rename(ROOT_INO, name, ROOT_INO, name + b".ready")
+            assert truth.leasing.table.holds(first._session.id, ino)
+            await second.getattr(ino)
+
+    with_two_mounts(scene)
+
+
 def test_who_misses_a_name_does_not_wait_for_what_is_believed_of_its_file() -> None:
     """Nor does who removes them ask for the directory each time, which he does not get."""
 
