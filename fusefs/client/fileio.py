@@ -215,7 +215,7 @@ class FileIO:
             if not file.handles and file.dirty:
                 self._writeback.orphaned(file)
             elif not file.handles:
-                self._session.closed(file.ino)
+                self._session.settle(self._session.last_commit(file.ino))
 
 
 def is_setid(attr: Attr) -> bool:

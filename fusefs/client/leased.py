@@ -8,7 +8,7 @@ from typing import Optional
 from fusefs.client.facts import ABSENT
 from fusefs.client.files import Files
 from fusefs.client.session import Session
-from metadata.api import Attr
+from metadata.api import Attr, Settled
 
 
 class Leased:
@@ -74,3 +74,13 @@ class Leased:
     def name_known(self, parent: int, name: bytes) -> bool:
         """Whether it is known under a lease what a name means, or that it means nothing."""
         return self._session.leases.name(parent, name, self._session.now_s()) is not None
+
+    def last_commit(self, ino: int) -> Optional[Settled]:
+        """Of the write to this file that has just returned, where others have it recalled until it is ``shown``."""
+        return self._session.last_commit(ino)
+
+    def shown(self, commit: Settled) -> None:
+        """The kernel has taken the answer to that write. That will do where nobody else here has the file open."""
+        file = self._files.get(commit.ino)
+        if file is not None and file.handles == 1:
+            self._session.settle(commit)

@@ -31,7 +31,7 @@ R = TypeVar("R")
 class Session(Questions):
     """A ``Registration`` that asks and changes. Its methods may be called from any task."""
 
-    _committed: Optional[api.Settled] = None  # what ``closed`` may say of the last commit past the journal
+    _committed: Optional[api.Settled] = None  # what ``settle`` may say of the last commit past the journal
 
     def _channel(self) -> Channel:
         return SessionChannel(self)
@@ -128,12 +128,15 @@ class Session(Questions):
         self.abandon(mutation)
         return results
 
-    def closed(self, ino: int) -> None:
-        """Nobody here has this file open any more, so every write to it has returned. The leader is told: who looks
-        next would else wait for a recall, because the kernel might not have looked at its answer (``Window.lowest``).
-        """
-        if self._committed is not None and self._committed.ino == ino:
-            self._leader.tell(self._committed)
+    def last_commit(self, ino: int) -> Optional[api.Settled]:
+        """The last commit past the journal, where that was of this file and is not settled yet."""
+        return self._committed if self._committed is not None and self._committed.ino == ino else None
+
+    def settle(self, commit: Optional[api.Settled]) -> None:
+        """Every write that has led to this commit has returned. The leader is told: who looks next would else wait for
+        a recall, because the kernel might not have looked at its answer (``Window.lowest``)."""
+        if commit is not None and commit is self._committed:
+            self._leader.tell(commit)
             self._committed = None
 
     async def _number(self, mutation: Mutation, deadline: float) -> None:

@@ -153,6 +153,7 @@ static void op_flush(fuse_req_t req, fuse_ino_t ino, struct fuse_file_info *fi)
         return;
     }
     flusher = fi->lock_owner; /* pyfuse3's handler begins to run before anything else does */
+    origin_thread(req);
     original.flush(req, ino, fi);
 }
 

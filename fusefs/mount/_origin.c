@@ -11,16 +11,21 @@
 static bool paged;      /* a read or write is of pages in the kernel */
 static bool by_handle;  /* a question for attributes names an open file */
 static uid_t writer;    /* whose a write is */
-static pid_t thread;    /* and which thread's, or whose a read is */
+static pid_t thread;    /* and which thread's, or whose a read, flush or fsync is */
 static int write_flags; /* and by which flags of open(2) it goes */
 static int only;        /* XATTR_CREATE or XATTR_REPLACE of an attribute that is set, or 0 */
 static struct fuse_lowlevel_ops behind;
+
+void origin_thread(fuse_req_t req)
+{
+    thread = fuse_req_ctx(req)->pid;
+}
 
 /* A read that fills pages is nobody's: only one that goes past them has an owner of locks. */
 static void op_read(fuse_req_t req, fuse_ino_t ino, size_t size, off_t off, struct fuse_file_info *fi)
 {
     paged = !fi->lock_owner;
-    thread = fuse_req_ctx(req)->pid;
+    origin_thread(req);
     behind.read(req, ino, size, off, fi);
 }
 
@@ -29,9 +34,15 @@ static void op_write_buf(fuse_req_t req, fuse_ino_t ino, struct fuse_bufvec *buf
 {
     paged = fi->writepage;
     writer = fuse_req_ctx(req)->uid;     /* who has opened the file may be another */
-    thread = fuse_req_ctx(req)->pid;
     write_flags = paged ? 0 : fi->flags; /* since then fcntl(2) may have changed them, and pwritev2(2) adds some */
+    origin_thread(req);
     behind.write_buf(req, ino, bufv, off, fi);
+}
+
+static void op_fsync(fuse_req_t req, fuse_ino_t ino, int datasync, struct fuse_file_info *fi)
+{
+    origin_thread(req);
+    behind.fsync(req, ino, datasync, fi);
 }
 
 /* Who reads has the size asked for through the open file; stat and fstat do not name it. */
@@ -73,6 +84,8 @@ void origin_before(struct fuse_lowlevel_ops *ops)
         ops->read = op_read;
     if (behind.write_buf)
         ops->write_buf = op_write_buf;
+    if (behind.fsync)
+        ops->fsync = op_fsync;
     if (behind.getattr)
         ops->getattr = op_getattr;
     if (behind.setattr)
@@ -112,7 +125,7 @@ PyObject *take_writer(PyObject *module, PyObject *nothing)
     return Py_BuildValue("(kii)", (unsigned long)writer, (int)thread, write_flags);
 }
 
-PyObject *take_reader(PyObject *module, PyObject *nothing)
+PyObject *take_thread(PyObject *module, PyObject *nothing)
 {
     (void)module;
     (void)nothing;

@@ -12,11 +12,14 @@
 /* Put ourselves before these operations. */
 __attribute__((visibility("hidden"))) void origin_before(struct fuse_lowlevel_ops *ops);
 
+/* Note whose a request is that does not pass through them. */
+__attribute__((visibility("hidden"))) void origin_thread(fuse_req_t req);
+
 /* Said once, to the handler that begins now. */
 __attribute__((visibility("hidden"))) PyObject *take_paged(PyObject *module, PyObject *nothing);
 __attribute__((visibility("hidden"))) PyObject *take_by_handle(PyObject *module, PyObject *nothing);
 __attribute__((visibility("hidden"))) PyObject *take_writer(PyObject *module, PyObject *nothing);
-__attribute__((visibility("hidden"))) PyObject *take_reader(PyObject *module, PyObject *nothing);
+__attribute__((visibility("hidden"))) PyObject *take_thread(PyObject *module, PyObject *nothing);
 __attribute__((visibility("hidden"))) PyObject *take_only(PyObject *module, PyObject *nothing);
 
 #define ORIGIN_METHODS \
@@ -26,7 +29,7 @@ __attribute__((visibility("hidden"))) PyObject *take_only(PyObject *module, PyOb
      "Whether the question for attributes that begins now is a reader's; then False."}, \
     {"take_writer", take_writer, METH_NOARGS, \
      "Whose the write is that begins now, and by which flags of open(2) it goes."}, \
-    {"take_reader", take_reader, METH_NOARGS, "The thread whose read begins now."}, \
+    {"take_thread", take_thread, METH_NOARGS, "The thread whose read, flush or fsync begins now."}, \
     {"take_only", take_only, METH_NOARGS, \
      "XATTR_CREATE or XATTR_REPLACE, where the attribute that is set now must be new or there; else 0."},
 

@@ -314,7 +314,7 @@ class _Kernel:
         extension.set_handler(requests.handle)
         operations.flusher = extension.take_flusher
         operations.unmasked = extension.unmasked
-        operations.paged, operations.reader = extension.take_paged, extension.take_reader
+        operations.paged, operations.thread = extension.take_paged, extension.take_thread
         operations.of_reader = extension.take_by_handle
         operations.writer, operations.only = extension.take_writer, extension.take_only
         operations.maps_direct = extension.maps_direct

@@ -265,7 +265,8 @@ class Mount:
         if handle is None:
             return
         async with self._released(handle):
-            await self._write(handle)
+            if commit := await self._write(handle):
+                self.volume.leased.shown(commit)
             if self.sea.rng.random() < 0.3:
                 async with self._locks[handle.ino]:
                     await self.volume.fsync(handle)
@@ -331,9 +332,10 @@ class Mount:
                 sea.history.saw(key, floor, value, self._at("storing"))
                 sea.sync(handle.ino, value)
 
-    async def _write(self, handle: Handle) -> None:
+    async def _write(self, handle: Handle) -> Optional[api.Settled]:
         async with self._locks[handle.ino]:
             await self._write_locked(handle)
+            return self.volume.leased.last_commit(handle.ino)
 
     async def _write_locked(self, handle: Handle) -> None:
         sea = self.sea

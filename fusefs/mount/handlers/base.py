@@ -29,7 +29,7 @@ from fusefs.mount.names import Busy
 from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
 from fusefs.mount.whereabouts import Whereabouts
-from metadata.api import Attr
+from metadata.api import Attr, Settled
 from node.wire.limits import READDIR_PAGE_MAX, REQUEST_TIMEOUT_S
 from node.wire.types import Buffer
 
@@ -69,7 +69,7 @@ class Handlers(pyfuse3.Operations):
         self.statahead: Statahead | None = None
         self.flusher: Callable[[], int] = int  # says, when a flush begins, whose locks end
         self.paged: Callable[[], bool] | None = None  # says, when a read or write begins, whether it is of pages
-        self.reader: Callable[[], int] = int  # the thread of a read that begins; 0: not known
+        self.thread: Callable[[], int] = int  # of a read, flush or fsync that begins; 0: not known
         self.writer: Callable[[], tuple[int, int, int]] | None = None  # of a write that begins: user, thread, flags
         self.follow: Callable[[int, int, int], None] | None = None  # has writes that follow one gathered, for ``take``
         self.only: Callable[[], int] = int  # when an attribute is set, XATTR_CREATE or _REPLACE where it is asked for
@@ -79,6 +79,7 @@ class Handlers(pyfuse3.Operations):
         self.quiet_answers: Callable[[], tuple[int, ...]] = lambda: ()
         self.store: Callable[[int, Buffer], bool] | None = None  # puts a file into pages of the kernel, which has none
         self._copier: int | None = None  # a thread that copies what it opens, and so has no use for that
+        self._unsettled: tuple[int, Settled | None] = 0, None  # the thread that has written last, and its commit
         self.extend: Extend | None = None  # ``Notifier.extend``
         self.forget_pages: ForgetPages | None = None  # ``Notifier.forget_pages``
         self.void: Callable[[Iterable[int]], object] = list  # makes void what is on its way about inodes

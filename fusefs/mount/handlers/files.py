@@ -153,7 +153,7 @@ class FileHandlers(Handlers):
     @handler
     async def read(self, fh: int, off: int, size: int) -> Any:
         fills = None if self.paged is None else self.paged()  # before anything is awaited
-        handle, came_s, thread = self.files[fh], self._crossings.now_s(), self.reader()
+        handle, came_s, thread = self.files[fh], self._crossings.now_s(), self.thread()
         self.kernel.accessed(handle.ino)
         if fills or (fills is None and not handle.direct):
             data = await self._fill(handle, off, size, thread)
@@ -252,6 +252,8 @@ class FileHandlers(Handlers):
             if misplaced and not handle.direct:
                 self.doubt(handle.ino)
                 self._dropper.drop(handle.ino)  # the kernel has it in its pages where the file ended before
+            elif thread and not paged:
+                self._unsettled = thread, self.volume.leased.last_commit(handle.ino)
             if strips:
                 await self.strip(handle, uid, thread)
             self.kernel.grown(handle.ino, off + written, paged=not handle.direct)  # nothing is awaited from here on
@@ -318,9 +320,17 @@ class FileHandlers(Handlers):
         self.grown(handle.ino, max([offset + len(data) for offset, data in pieces]), 0)
         self.profile.operations["write"].add_quick(count, sum([len(data) for _, data in pieces]))
 
+    def _has_written(self, thread: int) -> None:
+        """This thread is in another call, so the kernel has taken the answer to its write; and those before it, for it
+        lets one thread write at a time. The release would tell that too, but only after close(2) has returned."""
+        writer, commit = self._unsettled
+        if commit is not None and thread == writer:
+            self.volume.leased.shown(commit)
+
     @handler
     async def flush(self, fh: int) -> None:
         owner = self.flusher()  # before anything is awaited
+        self._has_written(self.thread())
         handle = self.files[fh]
         try:
             await self.volume.flush(handle, owner)
@@ -330,6 +340,7 @@ class FileHandlers(Handlers):
 
     @handler
     async def fsync(self, fh: int, datasync: bool) -> None:
+        self._has_written(self.thread())  # before anything is awaited
         handle = self.files[fh]
         try:
             await self.volume.fsync(handle, datasync)

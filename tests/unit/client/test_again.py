@@ -392,3 +392,26 @@ def test_while_a_size_is_changed_the_kernel_may_show_the_old_one() -> None:
         assert counts["recalls"] == recalls + 1
 
     with_two_mounts(scene)
+
+
+@pytest.mark.parametrize(("why", "waits"), [("", 0), ("another has it open", 1), ("it was written again", 1)])
+def test_nobody_waits_for_a_writer_whose_kernel_has_shown_what_it_wrote(why: str, waits: int) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 1000.0
+        ino = (await first.mknod(ROOT_INO, b"a", 0o100644, 0, 0, 0)).ino
+        await second.getattr(ino)
+        handle = await first.open(ino, os.O_WRONLY)
+        await first.write(handle, 0, b"new")
+        commit = first.leased.last_commit(ino)
+        assert commit is not None
+        if why == "another has it open":
+            await first.open(ino, os.O_RDONLY)
+        elif why:
+            await first.write(handle, 0, b"NEW")
+        first.leased.shown(commit)
+        await trio.sleep(1.0)
+        recalls = truth.leasing.table.counts["recalls"]
+        assert (await second.getattr(ino)).size == 3
+        assert truth.leasing.table.counts["recalls"] == recalls + waits
+
+    with_two_mounts(scene)

@@ -6,6 +6,7 @@ import errno
 import os
 import threading
 from collections.abc import Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -82,7 +83,7 @@ class Followed:
         return entry
 
     async def read(self, thread: int = 0) -> Any:
-        self.operations.reader = lambda: thread
+        self.operations.thread = lambda: thread
         return await self.operations.read(self.number, 0, 4096)
 
 
@@ -224,6 +225,18 @@ async def test_a_page_that_may_have_been_filled_behind_a_write_goes(
     await file.write(offset, thread)
     await file.write(offset, thread)
     assert file.heard == [("forgot", 0, 4096)] * forgets
+
+
+@pytest.mark.parametrize("call", ["flush", "fsync"])
+async def test_a_write_counts_as_shown_when_its_own_thread_closes_or_syncs(call: str, file: Followed) -> None:
+    await file.open_for_writing()
+    for thread in (7, 8):
+        file.volume.answers["commit"] = thread
+        await file.write(0, thread)
+    for thread, shown in ((0, []), (7, []), (8, [8])):
+        file.operations.thread = partial(int, thread)
+        await (file.operations.flush(file.writing) if call == "flush" else file.operations.fsync(file.writing, False))
+        assert file.volume.shown == shown
 
 
 async def test_a_write_waits_for_its_own_pages_but_the_last_whoever_else_waits(

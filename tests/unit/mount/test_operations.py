@@ -36,6 +36,8 @@ class FakeVolume:
     def __init__(self, **answers: Any) -> None:
         self.answers = answers
         self.calls: list[tuple[Any, ...]] = []
+        self.shown: list[Any] = []
+        self.leased = SimpleNamespace(last_commit=lambda ino: self.answers.get("commit"), shown=self.shown.append)
 
     def forgotten(self, ino: int) -> None:
         self.calls.append(("forgotten", ino))
