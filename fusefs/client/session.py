@@ -249,9 +249,7 @@ class Session(Questions):
         inos, names = touched(mutation.ops, self._guess)
         mutation.change = self.leases.begin(inos, names, self.now_s(), locking(mutation.ops))
         if only_names_and_attributes(mutation.ops):  # each by itself: who looks at a directory waits for no file of it
-            mutation.settled = tuple(
-                [ino for ino in inos if self.recalls.changing((ino,), [name for name in names if name[0] == ino])]
-            )
+            mutation.settled = tuple([ino for ino in inos if self.recalls.changing((ino,), names)])
         else:  # while the kernel changes a size it lets programs read with the old one, whatever it is answered
             self.recalls.changing(inos, names)
 
