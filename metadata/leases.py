@@ -288,6 +288,10 @@ class LeaseTable:
             if wanted and self._turns.come(ino, asking, now_s):
                 self._cooling.end(ino)
 
+    def expect(self, ino: int, now_s: float) -> None:
+        """Others are about to look at an inode: nobody has it exclusively, as if they just had."""
+        self._cooling.begin((ino,), self._cool_s * READING_COOLS, now_s)
+
     def interrupted(self, inos: Iterable[int], now_s: float) -> None:
         """Others have locks on these, so whoever comes now does not begin his turn."""
         self._cooling.begin([ino for ino in inos if self._turns.interrupted(ino)], self._cool_s, now_s)

@@ -152,21 +152,21 @@ class Leasing:
         if held:
             self._send(*self.table.recall(session, held))
 
-    def named(self, request: api.Submit, outcome: Outcome) -> int:
-        """A mutation was applied. Return the inode that it has made where others are likely to come for that at once,
-        and its maker not; else 0. One that was renamed so is recalled now, while those who look are."""
+    def named(self, request: api.Submit, outcome: Outcome) -> None:
+        """A mutation was applied. Where others are likely to come at once for what it has named, that is made ready for
+        them: it is nobody's alone, and what has to be recalled for that is, while they are."""
         if not (self.table.term and outcome.touched and isinstance(outcome.reply, api.SubmitReply)):
-            return 0
+            return
         session, op, result = request.session, request.ops[0], outcome.reply.results[0]
         if isinstance(op, api.Make) and isinstance(result, api.Made) and not result.existed:
-            ino = result.attr.ino
-            return ino if self._awaited.named((op.parent, stat.S_IFMT(op.mode)), ino, session) else 0
-        if isinstance(op, api.Rename) and isinstance(result, api.Renamed):
+            if self._awaited.named((op.parent, stat.S_IFMT(op.mode)), result.attr.ino, session):
+                self.table.expect(result.attr.ino, self._node.running_s)
+        elif isinstance(op, api.Rename) and isinstance(result, api.Renamed):
             awaited = self._awaited.named((op.new_parent, MOVED), result.ino, session)
             # The kernel has both directories locked: a name that it believes would cost the mount all its names
             if awaited and op.parent in request.settled and op.new_parent in request.settled:
                 self._recall_for(0, (result.ino,))
-        return 0
+                self.table.expect(result.ino, self._node.running_s)
 
     def _send(self, session: int, number: int, inos: tuple[int, ...]) -> None:
         peer = self._peers.get(session)
@@ -179,9 +179,8 @@ class Leasing:
         peer = self._peers.get(session)
         return peer is not None and self._notify(peer, message)
 
-    def grant(self, session: int, inos: Sequence[int], *, journal: bool = False, awaited: int = 0) -> Grant:
-        """Lease inodes to a session that is answered now; in a ``journal`` it has changed them by itself. The one that
-        is ``awaited`` it does not get exclusively."""
+    def grant(self, session: int, inos: Sequence[int], *, journal: bool = False) -> Grant:
+        """Lease inodes to a session that is answered now; in a ``journal`` it has changed them by itself."""
         table, now_s = self.table, self._node.running_s
         if self._machine.session(session) is None:
             return NOTHING  # it has ended: no fence would ever take back what it got now
@@ -195,17 +194,15 @@ class Leasing:
         locked = self._machine.locked(inos)
         if locked:
             table.interrupted(self._machine.locked(locked, but=session), now_s)
-        ownable = [ino for ino in inos if ino != awaited] if awaited else inos
         # A full member takes no journal beyond what was promised
-        shared = None if self._node.full else table.own(session, ownable, now_s) + ((awaited,) if awaited else ())
+        shared = None if self._node.full else table.own(session, inos, now_s)
         surplus = table.surplus(session)
         if surplus:
             self._send(*table.recall(session, surplus))
         return Grant(table.term, shared, locked)
 
     def submitted(
-        self, request: api.Submit, results: tuple[api.Result, ...], touched: tuple[int, ...], *, late: bool,
-        awaited: int = 0,
+        self, request: api.Submit, results: tuple[api.Result, ...], touched: tuple[int, ...], *, late: bool
     ) -> api.SubmitReply:
         """The answer to a mutation that is sent now, with leases on all that it shows or on nothing. ``late``: it has
         waited since it was applied, and others may have changed the same, of which not everybody is told."""
@@ -216,7 +213,7 @@ class Leasing:
                 results = api.Made(made.attr, made.existed), *results[1:]
         shown = {attr.ino: attr for result in results for attr in api.told(result) if attr.ino not in request.gives}
         outdated = late and not all(map(self._current, shown.values()))
-        grant = NOTHING if outdated else self.grant(session, list(shown), journal=request.journal, awaited=awaited)
+        grant = NOTHING if outdated else self.grant(session, list(shown), journal=request.journal)
         if request.journal:  # their leases stand: its kernel may still show what others have open, and change
             self.table.holdings.unused(session, api.gone(results))
         return api.SubmitReply(results, grant.term, touched, grant.shared, grant.locked)

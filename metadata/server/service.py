@@ -159,17 +159,17 @@ class Service:
 
         # Who holds no lease is not told of what others change while his answer waits, so that must not grant any
         told = self.leasing.table.may_hold(request.session)
-        awaited = 0 if request.journal else self.leasing.named(request, outcome)
 
         def settled(call: Call, *, late: bool = False) -> None:
             if not request.lease or (late and not told):
                 call.reply(reply)
                 return
-            call.reply(self.leasing.submitted(request, reply.results, outcome.touched, late=late, awaited=awaited))
+            call.reply(self.leasing.submitted(request, reply.results, outcome.touched, late=late))
 
         if request.journal:
             settled(call)  # it concerns nobody else
             return
+        self.leasing.named(request, outcome)
         about: Sequence[int] = outcome.touched
         if not about:  # perhaps it was executed before, and those who were recalled for that have not forgotten yet
             about = [ino for op, result in zip(request.ops, reply.results) for ino in api.changed(op, result)]

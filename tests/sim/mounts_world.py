@@ -59,8 +59,8 @@ class Sea(Troubled):
         self.leasing.table._contend_s = rng.choice((0.0, 0.05, 0.3))
         grant = self.leasing.grant
 
-        def granted(session: int, inos: Collection[int], *, journal: bool = False, awaited: int = 0) -> Any:
-            made = grant(session, tuple(inos), journal=journal, awaited=awaited)
+        def granted(session: int, inos: Collection[int], *, journal: bool = False) -> Any:
+            made = grant(session, tuple(inos), journal=journal)
             self.counts["crossed"] += journal and not made.term and not self.leasing.table.in_grace
             return made
 

@@ -114,6 +114,28 @@ def test_but_not_while_the_kernel_has_a_name_locked_that_it_believes() -> None:
     with_two_mounts(scene)
 
 
+def test_a_file_is_not_settled_while_the_kernel_believes_the_name_that_it_loses() -> None:
+    """Its recall takes that name back."""
+
+    class ShowsNames(Shown):
+        def expire(self, inos: Collection[int], names: Any = ()) -> bool:
+            return not names
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        ino = (await first.mknod(ROOT_INO, b"a", 0o100644, 0, 0, 0)).ino
+        await first.link(ino, ROOT_INO, b"b")
+        await watched(truth, first, second)
+        for volume in (second, first):
+            await volume.lookup(ROOT_INO, b"a")
+        first.caches(ShowsNames(True))
+        await first.unlink(ROOT_INO, b"a")
+        before = recalls(truth)
+        assert (await second.getattr(ino)).nlink == 1
+        assert recalls(truth) == before + 1
+
+    with_two_mounts(scene)
+
+
 def test_who_misses_a_name_does_not_wait_for_what_is_believed_of_its_file() -> None:
     """Nor does who removes them ask for the directory each time, which he does not get."""
 
