@@ -26,16 +26,21 @@ SCHEDULES = 2000 if LONG else 15
 SEEDS = 800 if LONG else 200  # for a rule that is missing; most need less than SCHEDULES
 
 
-@pytest.mark.timeout(7200)
-def test_nothing_stale_is_read_where_mounts_change_things_by_themselves() -> None:
-    base = seed("mounts")
+def play_all(numbers: Iterable[int], **how: bool) -> Counter[str]:
     counts: Counter[str] = Counter()
-    for number in range(base, base + SCHEDULES):
+    for number in numbers:
         try:
-            counts.update(play(number))
+            counts.update(play(number, **how))
         except BaseException:
             print(f"this schedule alone: SEED={number}")
             raise
+    return counts
+
+
+@pytest.mark.timeout(7200)
+def test_nothing_stale_is_read_where_mounts_change_things_by_themselves() -> None:
+    base = seed("mounts")
+    counts = play_all(range(base, base + SCHEDULES))
     print(dict(counts))
     assert counts["local"] > 100 and counts["crossed"] > 0, counts
 
@@ -50,23 +55,13 @@ CROWDED = (1492, 30180, 30236, 43756, 43873)  # each has shown something stale o
 @pytest.mark.timeout(7200)
 def test_nothing_stale_is_read_where_all_want_the_same_files() -> None:
     base = seed("crowded")
-    for number in (*CROWDED, *range(base, base + (SCHEDULES if LONG else 0))):
-        try:
-            play(number, crowded=True)
-        except BaseException:
-            print(f"this schedule alone: SEED={number}")
-            raise
+    play_all((*CROWDED, *range(base, base + (SCHEDULES if LONG else 0))), crowded=True)
 
 
 @pytest.mark.timeout(7200)
 def test_nothing_stale_is_read_where_leaders_come_and_go_all_the_time() -> None:
     base = seed("unruly")
-    for number in range(base, base + SCHEDULES // 4):
-        try:
-            play(number, unruly=True)
-        except BaseException:
-            print(f"this schedule alone: SEED={number}")
-            raise
+    play_all(range(base, base + SCHEDULES // 4), unruly=True)
 
 
 def test_a_schedule_is_its_seeds() -> None:

@@ -11,3 +11,9 @@ from fusefs.client import codec
 def _no_thread_to_overtake(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if "autojump_clock" in request.fixturenames:
         monkeypatch.setattr(codec, "THREAD_BYTES_MIN", 1 << 30)
+
+
+@pytest.fixture
+def quick_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Messages between the mounts of ``test_leases`` and their leader take a millisecond."""
+    monkeypatch.setattr("tests.unit.client.test_leases.SHORT_S", (0.001,))

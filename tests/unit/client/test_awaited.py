@@ -14,18 +14,14 @@ from metadata import api
 from metadata.awaited import IN_A_ROW, MOVED, PLACES_MAX, Awaited
 from node.wire.types import ROOT_INO
 
-from . import test_leases
 from .test_again import Shown, missing
 from .test_changing_shared import NAMES, served
 from .test_leases import Truth, with_two_mounts
 
+pytestmark = pytest.mark.usefixtures("quick_line")
+
 A, B = 1, 2
 PLACE = ROOT_INO, MOVED
-
-
-@pytest.fixture(autouse=True)
-def quick_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(test_leases, "SHORT_S", (0.001,))
 
 
 class ShowsFiles(Shown):

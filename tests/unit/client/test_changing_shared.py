@@ -16,24 +16,20 @@ from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.types import ROOT_INO
 
-from . import test_leases
 from .test_leases import Call, Truth, attr_of, with_two_mounts
+
+pytestmark = pytest.mark.usefixtures("quick_line")
 
 NAMES = [b"%03d" % number for number in range(200)]
 
 
-@pytest.fixture(autouse=True)
-def quick_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(test_leases, "SHORT_S", (0.001,))
-
-
-def served(truth: Truth) -> list[Any]:
-    """The questions, and the operations outside of journals, that reach the leader from now on."""
+def served(truth: Truth, *, journals: bool = False) -> list[Any]:
+    """The questions and operations that reach the leader from now on; those of ``journals`` too, or not."""
     seen: list[Any] = []
     serve = truth.serve
 
     def noting(call: Call) -> None:
-        if not getattr(call.request, "journal", False):
+        if journals or not getattr(call.request, "journal", False):
             seen.extend([*getattr(call.request, "queries", ()), *getattr(call.request, "ops", ())])
         serve(call)
 
@@ -141,19 +137,13 @@ def test_who_append_to_one_log_in_turns_seldom_ask_what_it_consists_of() -> None
         ino = (await first.mknod(ROOT_INO, b"log", 0o100644, 0, 0, 0)).ino
         await second.lookup(ROOT_INO, b"log")
         writers = [(volume, await volume.open(ino, os.O_WRONLY | os.O_APPEND)) for volume in (first, second)]
-        asked, serve = [], truth.serve
-
-        def noting(call: Call) -> None:
-            asked.extend([one for one in getattr(call.request, "queries", ()) if isinstance(one, api.GetExtents)])
-            serve(call)
-
-        truth.serve = noting  # type: ignore[method-assign]
+        seen = served(truth, journals=True)
         for line in NAMES:
             for volume, handle in writers:
                 await volume.write(handle, 0, line)
                 (there,) = truth.world.machine.query([api.GetExtents(ino, 0, 1 << 20)])
                 assert isinstance(there, api.Extents) and len(there.extents) <= extents_max(0) + 1
-        assert len(asked) < len(NAMES) / 2
+        assert sum([isinstance(one, api.GetExtents) for one in seen]) < len(NAMES) / 2
         reader = await first.open(ino, os.O_RDONLY)
         assert bytes(await first.read(reader, 0, 1 << 20)) == b"".join([line * 2 for line in NAMES])
 
