@@ -50,6 +50,11 @@ class Cooling:
             if cool is not None and cool.heir == session:
                 self._cool[ino] = _Cool(cool.until_s, spared=session)
 
+    def lasts(self, ino: int, until_s: float) -> bool:
+        """Whether an inode is cool for longer than that."""
+        cool = self._cool.get(ino)
+        return cool is not None and until_s < cool.until_s
+
     def bars(self, ino: int, session: int, now_s: float) -> bool:
         """Whether a session must not have this inode exclusively now."""
         cool = self._cool.get(ino)

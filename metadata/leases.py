@@ -290,7 +290,8 @@ class LeaseTable:
 
     def expect(self, ino: int, now_s: float) -> None:
         """Others are about to look at an inode: nobody has it exclusively, as if they just had."""
-        self._cooling.begin((ino,), self._cool_s * READING_COOLS, now_s)
+        if not self._cooling.lasts(ino, now_s + self._cool_s * READING_COOLS):
+            self._cooling.begin((ino,), self._cool_s * READING_COOLS, now_s)
 
     def interrupted(self, inos: Iterable[int], now_s: float) -> None:
         """Others have locks on these, so whoever comes now does not begin his turn."""

@@ -61,6 +61,7 @@ from fusefs.mount.mapped import Mappable
 from fusefs.mount.names import Busy
 from fusefs.mount.notify import Notifier
 from fusefs.mount.pages import CHANGED, READ, Pages, Patience
+from fusefs.mount.wanted import WANTED_S, Wanted
 from metadata.api import Attr
 from node.wire.limits import KERNEL_NAMES_BYTES
 
@@ -69,7 +70,6 @@ BULK_MIN = 512  # inodes in one recall
 LISTINGS_MAX = 16_384
 TIDIED_MAX = 64  # at a time: more go than come
 SHOWN_S = 1.0  # what is to be believed for less is promised anew
-WANTED_S = 0.25  # the kernel is told nothing for so long of what was recalled, or made where others look
 CONTENDED_S = 3.0  # a file is opened for direct I/O for so long after a recall
 CONTENDED_MAX = 4096
 AGAIN_S_MIN = 0.0005
@@ -137,9 +137,9 @@ class KernelCache:
         self._clock_s = clock_s
         self._attrs: OrderedDict[int, _Told] = OrderedDict()  # inodes whose attributes the kernel may believe, by age
         self._tidy_at_s = -math.inf
-        self.names = KernelNames(leased, notifier, clock_s, busy, self._wanted, names_bytes_max)
+        self._wanted = Wanted()
+        self.names = KernelNames(leased, notifier, clock_s, busy, self._wanted.now, names_bytes_max)
         self._recalled: OrderedDict[int, float] = OrderedDict()  # inodes by the time when they were recalled last
-        self._wants: OrderedDict[int, float] = OrderedDict()  # inodes that others want, until when it counts
         self._wake = trio.Event()
         self.names.on_renamed = lambda: self._wake.set()
         self._notifier = notifier
@@ -160,7 +160,7 @@ class KernelCache:
     def _attr_s(self, attr: Attr, leased_s: float, thread: int = 0) -> float:
         left_s, now_s = leased_s - MARGIN_S, self._clock_s()
         older = self._attrs.pop(attr.ino, None)
-        if left_s <= 0 or self._wanted(attr.ino, now_s) or self._acls_lag(attr, older, now_s):
+        if left_s <= 0 or self._wanted.now(attr.ino, now_s) or self._acls_lag(attr, older, now_s):
             left_s = 0.0
         until_s = now_s + left_s + MARGIN_S if left_s else now_s
         if older is not None:
@@ -204,12 +204,14 @@ class KernelCache:
         """Names of this directory were just changed from here. The kernel asks for its attributes before the next one,
         and whether what it is to make is there already, and is told how it is now, as long as it may believe that."""
         self.overtake(ino, thread)
+        if not self._leased.alone(ino):
+            self._wanted.changed(ino, self._clock_s())
         shown = self._shown
         attr, names = self._leased.directory(ino)
         if shown is None or attr is None:
             return
         now_s, older = self._clock_s(), self._attrs.get(ino)
-        if self._wanted(ino, now_s):
+        if self._wanted.now(ino, now_s):
             return
         if older is None or older.until_s - MARGIN_S < now_s + SHOWN_S:
             left_s = self._leased.attr_left_s(attr) - MARGIN_S
@@ -239,8 +241,8 @@ class KernelCache:
     def made_s(self, parent: int, name: bytes, attr: Attr, thread: int = 0, *, new: bool) -> tuple[float, float]:
         """How long it may believe attributes and name of what was just made, ``new`` to it: where others look at the
         directory they are likely to come for that next, and would have to wait for its being taken back."""
-        if not self._leased.alone(parent) or self._wanted(parent, self._clock_s()):
-            self._want((attr.ino,))
+        if not self._leased.alone(parent) or self._wanted.now(parent, self._clock_s()):
+            self._wanted.note((attr.ino,), self._clock_s())
             return 0.0, 0.0
         attr_s = self.attr_s(attr, thread) if new else 0.0
         leased = attr_s or self._leased.alone(attr.ino)
@@ -283,12 +285,12 @@ class KernelCache:
         They need no ``entries_s``: ``told_plainly`` is due for those that have gone, before anything is awaited."""
         leased_s, holds = self._leased.listing(parent)
         name_s, now_s = self.names.granted_s(parent, leased_s), self._clock_s()
-        view, written, wants = self._view, self._mapped.written, self._wants
+        view, written, wanted = self._view, self._mapped.written, self._wanted.now
         plain = {
             name: attr
             for name, attr, _ in (page if name_s else ())
             if view.listed_s(attr) <= now_s + SHOWN_S and holds(name, attr) and view.plain(attr)
-            and not written(attr.ino) and not (attr.ino in wants and self._wanted(attr.ino, now_s))
+            and not written(attr.ino) and not wanted(attr.ino, now_s)
         }
         return plain, leased_s - MARGIN_S, name_s
 
@@ -385,25 +387,12 @@ class KernelCache:
         at_s = self._recalled.get(ino)
         return at_s is not None and self._clock_s() < at_s + CONTENDED_S
 
-    def _wanted(self, ino: int, now_s: float) -> bool:
-        """Whether others are likely to want this at any moment: then the kernel asks us each time, which costs less
-        than to make it forget."""
-        return now_s < self._wants.get(ino, now_s)
-
-    def _want(self, inos: Iterable[int]) -> None:
-        until_s, wants = self._clock_s() + WANTED_S, self._wants
-        for ino in inos:
-            wants[ino] = until_s
-            wants.move_to_end(ino)
-        while len(wants) > CONTENDED_MAX:
-            wants.popitem(last=False)
-
     def _note(self, inos: Collection[int]) -> None:
         """Others change these from now on."""
         if self._incapable is not None:
             self._incapable.forget(inos)
         self.changed(inos)
-        self._want(inos)
+        self._wanted.note(inos, self._clock_s())
         self._view.lag(inos)
         self._view.outdate([ino for ino in inos if not self._mapped.readable(ino)])
         now_s, recalled = self._clock_s(), self._recalled

@@ -13,6 +13,7 @@ from typing import NamedTuple, Optional
 
 from metadata import api
 from metadata.awaited import MOVED, Awaited
+from metadata.followed import Followed
 from metadata.leases import LeaseTable
 from metadata.server.node import Node
 from metadata.state.machine import Machine, Outcome
@@ -45,6 +46,7 @@ class Leasing:
         self.table = LeaseTable(SESSION_LEASE_S, LEASE_MARGIN_S, LEASES_PER_SESSION_MAX, fencing=True)
         self._fence: Callable[[int], None] = lambda session: None
         self._awaited = Awaited()
+        self._followed = Followed()
         self._node = node
         self._machine = machine
         self._notify = notify
@@ -63,6 +65,7 @@ class Leasing:
         """This member leads no longer: whoever waits has to ask the next leader."""
         self.table.end()
         self._awaited.clear()
+        self._followed.clear()
         self._peers.clear()
         parked, self._parked = self._parked, {}
         for call in parked.values():
@@ -134,6 +137,7 @@ class Leasing:
             return
         if outcome.touched:
             self._awaited.changed(outcome.touched)
+            self._followed.changed(outcome.touched, outcome.session, self._node.running_s)
             settled = outcome.settled if outcome.journal else (*outcome.settled, *_made(outcome))
             for recall in table.change(
                 outcome.touched, outcome.session, outcome.sequence, journal=outcome.journal, settled=settled
@@ -262,6 +266,7 @@ class Leasing:
             return True
         table.come(concerned.inos, session, self._node.running_s)
         table.contend(concerned.named, session, self._node.running_s)
+        self._about_to_change(concerned.inos)
         debts = table.debts(concerned.written, session)
         if table.others_own(session):
             busy = table.applying(concerned.guessed)
@@ -284,8 +289,13 @@ class Leasing:
             table.come(inos, session, now_s)
             self._awaited.asked(inos, session)
             if own:
+                self._about_to_change(inos)
                 for recall in table.claim(inos, session, now_s):
                     self._send(*recall)
+
+    def _about_to_change(self, inos: Sequence[int]) -> None:
+        for ino in self._followed.among(inos, self._node.running_s):
+            self.table.expect(ino, self._node.running_s)
 
     def waits(self, call: Call, inos: Sequence[int], session: int, then: Callable[[Call], None]) -> bool:
         """Whether an answer about ``inos`` has to wait; then ``then(call)`` is called when it need not any more."""
@@ -295,6 +305,7 @@ class Leasing:
         if table.in_grace:
             table.wait_grace(self._park(call, then))
             return True
+        self._followed.shown(inos, session, self._node.running_s)
         self._recall_for(session, inos)
         debts = table.debts(inos, session)
         if debts:

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from fusefs.mount.caching import WANTED_S
+from fusefs.mount.wanted import WANTED_S
 from node.wire.limits import SESSION_LEASE_S
 from tests.harness import LONG, run, seed
 

@@ -17,6 +17,7 @@ import pytest
 from tests.harness import LONG, spread
 
 TRIALS = 10_000 if LONG else 500
+SELDOM = 40, 0.3  # trials, and seconds before each: by then both kernels may keep what they are told again
 LISTED = 20
 SHARED = 100  # changes of one file, then of another: what two mounts want is treated differently
 
@@ -110,14 +111,16 @@ KINDS = {
 
 @pytest.mark.timeout(1200 if LONG else 300)
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_first_look_is_never_stale(work: Path, second_mount: Path, kind: str) -> None:
+@pytest.mark.parametrize(("trials", "pause_s"), [(TRIALS, 0.0), *([SELDOM] if LONG else [])])
+def test_the_first_look_is_never_stale(work: Path, second_mount: Path, kind: str, trials: int, pause_s: float) -> None:
     change, look, prepare = KINDS[kind]
     a, b = work, second_mount / work.name
     prepare(a)
     stale, took, changes = [], [], []
-    for i in range(TRIALS):
+    for i in range(trials):
         for _ in range(4 if i % 5 == 0 else 1):  # a name that is missing the kernel believes after some times
             assert not look(b, i), f"{kind}: change {i} is seen before it was made"
+        time.sleep(pause_s)
         before = time.perf_counter()
         change(a, i)
         began = time.perf_counter()
@@ -125,5 +128,5 @@ def test_the_first_look_is_never_stale(work: Path, second_mount: Path, kind: str
         if not look(b, i):
             stale.append(i)
         took.append(time.perf_counter() - began)
-    print(f"{kind}: {TRIALS} first looks, {len(stale)} stale, {spread(took)}; the changes {spread(changes)}")
-    assert not stale, f"{kind}: {len(stale)} first looks of {TRIALS} were stale: {stale[:10]}"
+    print(f"{kind}: {trials} first looks, {len(stale)} stale, {spread(took)}; the changes {spread(changes)}")
+    assert not stale, f"{kind}: {len(stale)} first looks of {trials} were stale: {stale[:10]}"

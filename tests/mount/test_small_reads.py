@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from fusefs.mount.caching import WANTED_S
+from fusefs.mount.wanted import WANTED_S
 from tests.harness import MAPS_APPENDED, Cluster, profile, requests, run
 
 FILES = 200

@@ -14,7 +14,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from fusefs.mount.caching import ARRIVAL_S, CONTENDED_MAX, CONTENDED_S, WANTED_S, KernelCache
+from fusefs.mount.caching import ARRIVAL_S, CONTENDED_MAX, CONTENDED_S, KernelCache
 from fusefs.mount.calls import KernelCalls
 from fusefs.mount.entries import BRIEF_S, NAMES_MAX, NEGATIVE_AFTER, SHORT_S
 from fusefs.mount.kernel import MARGIN_S, KernelView
@@ -22,6 +22,7 @@ from fusefs.mount.mapped import Mappable
 from fusefs.mount.names import NAME_BYTES, Busy
 from fusefs.mount.notify import Notifier
 from fusefs.mount.options import parse_options
+from fusefs.mount.wanted import WANTED_S
 from metadata.api import ATTR_ACCESS_ACL, Attr
 from node.host.exitcodes import UsageError
 

@@ -12,10 +12,11 @@ import pytest
 import trio
 
 from fusefs.mount.arrival import ARRIVAL_S
-from fusefs.mount.caching import WANTED_S, KernelCache
+from fusefs.mount.caching import KernelCache
 from fusefs.mount.kernel import MARGIN_S, KernelView
 from fusefs.mount.names import Busy
 from fusefs.mount.notify import Notifier
+from fusefs.mount.wanted import CALL_S, WANTED_S
 from metadata.api import Attr
 
 from .attrs import attr
@@ -183,3 +184,17 @@ def test_the_table() -> None:
     """
     ended = subprocess.run([sys.executable, "-c", textwrap.dedent(script)], capture_output=True, text=True)
     assert not ended.returncode, ended.stderr
+
+
+def test_nothing_is_kept_of_what_comes_before_the_next_change_of_a_shared_directory(
+    leased: Leased, kernel: Kernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else the leader would have to recall that, while another mount waits to see the change."""
+    monkeypatch.setattr(leased, "alone", lambda ino: False)
+    cache = made(leased, Table())
+    for leased.now_s in (1.0, 2.0, 5.0):
+        cache.show(5)
+        leased.now_s += 0.9
+        assert not cache.attr_s(attr(5)) and not cache.names.granted_s(5, 10.0)
+    leased.now_s += 2 * CALL_S
+    assert cache.attr_s(attr(5)), "who only walks through it is not kept asking"
