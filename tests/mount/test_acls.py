@@ -130,7 +130,7 @@ def make_step(rng: random.Random) -> Step:
     return step
 
 
-@pytest.mark.parametrize("number", range(20 if LONG else 3))
+@pytest.mark.parametrize("number", range(20 if LONG else 2))
 def test_permissions_are_those_of_tmpfs(work: Path, local: Path, second_mount: Path, number: int) -> None:
     rng = random.Random(seed("acls") + number)
     for top in (work, local):

@@ -14,7 +14,7 @@ import pytest
 from node.wire.limits import SESSION_LEASE_S
 from tests.harness import LONG, Cluster, cluster, need_fuse, spread, wait_for
 
-TRIALS = 1000 if LONG else 50
+TRIALS = 1000 if LONG else 30
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ import pytest
 from tests.harness import KERNEL, LONG, Cluster, profile
 
 FILES = 200
-TRIALS = 2000 if LONG else 100
+TRIALS = 2000 if LONG else 50
 
 
 def asked(mount: Path) -> tuple[int, int]:

@@ -15,7 +15,7 @@ import pytest
 
 from tests.harness import LONG, MAPS_APPENDED, seed
 
-ROUNDS, STEPS = 100 if LONG else 4, 200
+ROUNDS, STEPS = 100 if LONG else 3, 200
 OPEN_MAX = 6
 ALL_BYTES = 1 << 20
 FLAGS = (os.O_RDONLY, os.O_RDONLY, os.O_RDONLY, os.O_RDWR, os.O_RDWR | os.O_APPEND)

@@ -23,7 +23,7 @@ from node.wire.limits import MIB
 from tests.harness import LONG, Cluster, seed
 from tests.mount.looking import looking
 
-FILES = 200 if LONG else 8
+FILES = 200 if LONG else 5
 CHANGES = 300
 TURNS = 3000 if LONG else 100
 FILE_S = 4.0 if LONG else 1.5

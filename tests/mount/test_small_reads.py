@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fusefs.mount.wanted import WANTED_S
-from tests.harness import MAPS_APPENDED, Cluster, profile, requests, run
+from tests.harness import LONG, MAPS_APPENDED, Cluster, profile, requests, run
 
 FILES = 200
 
@@ -83,7 +83,7 @@ def test_what_nobody_has_open_is_read_anew_when_others_have_changed_it(work: Pat
     """Its pages are left alone until then, though nothing about them tells that they are old."""
     there = second_mount / work.name
     write(work)
-    for turn in range(1, 5):
+    for turn in range(1, 9 if LONG else 3):
         check(there, turn - 1)
         for number in range(FILES):
             path = work / f"{number:04}"

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import Cluster, profile, requests
+from tests.harness import LONG, Cluster, profile, requests
 
-BURSTS = 150
+BURSTS = 300 if LONG else 75
 
 
 def gathered(mount: Path) -> float:

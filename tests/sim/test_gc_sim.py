@@ -25,7 +25,7 @@ from tests.harness import LONG, seed
 from tests.seeded import run_seeded
 from tests.sim.gc_world import GcWorld, RealStore
 
-SCHEDULES = 400 if LONG else 5
+SCHEDULES = 400 if LONG else 2
 MINUTES = 4  # simulated, each of dozens of epochs
 RDWR = 2
 POOL = [random.Random(number).randbytes(size) for number in range(12) for size in (700, 9_000)]

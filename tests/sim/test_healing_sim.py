@@ -294,8 +294,8 @@ def _no_drops(healing: Any, plan: Any, args: Any) -> None:
 @pytest.mark.parametrize(
     "what",
     [
-        "unconditional", "nobody reads", "touches not in segments", "nothing is dropped",
-        "differences are not looked for",
+        "unconditional", "nobody reads", "touches not in segments",
+        *(["nothing is dropped", "differences are not looked for"] if LONG else []),
     ],
 )  # fmt: skip
 def test_each_ingredient_is_needed(what: str, monkeypatch: pytest.MonkeyPatch) -> None:

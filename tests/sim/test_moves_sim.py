@@ -19,6 +19,7 @@ from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
 from node.wire.limits import LOG_DATA_COMMIT_BYTES
+from tests.harness import LONG
 from tests.sim.checkers import Violation, require
 from tests.sim.crowds import Leader, play, play_many
 from tests.unit.client.test_neighbours import list_all
@@ -125,6 +126,7 @@ def test_it_is_noticed_where_others_have_leases_below_what_is_moved(monkeypatch:
     search()
 
 
+@pytest.mark.skipif(not LONG, reason="runs with LONG=1")
 def test_it_is_noticed_where_a_new_leader_is_not_told_of_what_is_below(monkeypatch: pytest.MonkeyPatch) -> None:
     add = Journal.add
     monkeypatch.setattr(Journal, "add", lambda self, op, at_ns, inos, growth: add(self, op, at_ns, inos[:3], growth))

@@ -21,7 +21,7 @@ from tests.sim.programs.site import Site, play
 from tests.sim.programs.tree import Garden
 from tests.unit.client.test_leases import nothing
 
-SCHEDULES = 1000 if LONG else 8
+SCHEDULES = 1000 if LONG else 3
 SEEDS = 200  # for a rule that is missing
 
 
@@ -41,7 +41,7 @@ def test_programs_find_what_they_were_told(kind: type[Site], harsh: bool) -> Non
     assert counts["changes"] > 50, counts
 
 
-@pytest.mark.parametrize("kind", [Shelf, Garden])
+@pytest.mark.parametrize("kind", [Shelf, Garden] if LONG else [Shelf])
 def test_a_schedule_is_its_seeds(kind: type[Site]) -> None:
     assert play(kind, 1) == play(kind, 1) != play(kind, 2)
 

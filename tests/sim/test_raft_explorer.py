@@ -32,7 +32,7 @@ SCOPES = {
     "reads": Scope(Budget(ticks=1, proposals=1, crashes=0, duplicates=1, losses=0, reads=2), prelude=ELECTED),
     "everything": Scope(Budget(ticks=3, proposals=1, crashes=1, duplicates=1, losses=1), prelude=ELECTED),
 }
-STATES = 2_000_000 if LONG else 100_000
+STATES = 2_000_000 if LONG else 40_000
 
 
 REPORTS: dict[str, Report] = {}

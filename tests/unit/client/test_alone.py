@@ -330,7 +330,7 @@ DATA = [
 
 
 @pytest.mark.parametrize("kinds", [MIXED, DATA], ids=["mixed", "data"])
-@pytest.mark.parametrize("seed", range(20 if LONG else 4))
+@pytest.mark.parametrize("seed", range(20 if LONG else 2))
 def test_like_the_service_for_long(seed: int, kinds: list[str]) -> None:
     die = random.Random(seed)
     plan = [(die.choice(kinds), die.randrange(1 << 30)) for _ in range(600)]

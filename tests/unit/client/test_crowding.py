@@ -222,7 +222,7 @@ async def test_a_chunk_in_very_many_pieces_is_put_as_one_block(clock: object) ->
         assert len(work.world.store.blocks) - before == 4
 
 
-@pytest.mark.parametrize("seed", range(200 if LONG else 6))
+@pytest.mark.parametrize("seed", range(200 if LONG else 3))
 async def test_the_service_always_has_what_there_was_at_some_moment(clock: object, seed: int) -> None:
     rng, logs = Random(seed), seed % 3 == 2
     async with working(rng.choice([1, 3]), answer_s=rng.choice([0.0002, 0.002, 0.02]), log_data=logs) as work:

@@ -471,7 +471,7 @@ def fails(seed: int, **options: Any) -> bool:
     return seen
 
 
-SETTINGS = settings(max_examples=100 if LONG else 25, deadline=None, suppress_health_check=list(HealthCheck))
+SETTINGS = settings(max_examples=100 if LONG else 15, deadline=None, suppress_health_check=list(HealthCheck))
 
 
 @SETTINGS

@@ -146,5 +146,5 @@ async def play(seed: int, elections: bool) -> None:
 
 @pytest.mark.parametrize("elections", [False, True])
 def test_nobody_waits_in_a_circle(elections: bool) -> None:
-    for seed in range(500 if LONG else 15):
+    for seed in range(500 if LONG else 8):
         trio.run(play, seed, elections, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -358,7 +358,7 @@ def fails(seed: int, **options: Any) -> bool:
     return wrong
 
 
-SETTINGS = settings(max_examples=200 if LONG else 20, deadline=None, suppress_health_check=list(HealthCheck))
+SETTINGS = settings(max_examples=200 if LONG else 10, deadline=None, suppress_health_check=list(HealthCheck))
 
 
 @SETTINGS

@@ -150,7 +150,7 @@ def fails(seed: int) -> bool:
     return missed
 
 
-SETTINGS = settings(max_examples=200 if LONG else 25, deadline=None, suppress_health_check=list(HealthCheck))
+SETTINGS = settings(max_examples=200 if LONG else 15, deadline=None, suppress_health_check=list(HealthCheck))
 
 
 @SETTINGS
