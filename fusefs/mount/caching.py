@@ -191,6 +191,8 @@ class KernelCache:
     def overtake(self, ino: int, thread: int) -> None:
         """A thread has changed names in this, its name or its extended attributes. The kernel forgets its attributes
         then, but would take those of before from another thread that has not looked at its answer yet."""
+        if not self._leased.alone(ino):
+            self._wanted.changed(ino, self._clock_s())
         told = self._attrs.get(ino)
         if told is None:
             return
@@ -204,8 +206,6 @@ class KernelCache:
         """Names of this directory were just changed from here. The kernel asks for its attributes before the next one,
         and whether what it is to make is there already, and is told how it is now, as long as it may believe that."""
         self.overtake(ino, thread)
-        if not self._leased.alone(ino):
-            self._wanted.changed(ino, self._clock_s())
         shown = self._shown
         attr, names = self._leased.directory(ino)
         if shown is None or attr is None:

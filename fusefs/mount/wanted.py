@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 
 WANTED_S = 0.25  # after a recall, or after it was made where others look
-CALL_S = 0.02  # from the first request of a call that changes a name to the change
+CALL_S = 0.02  # from the first request of a call to the change that it is for
 INODES_MAX = 4096
 
 
@@ -26,8 +26,8 @@ class Wanted:
             self._keep(ino, now_s + WANTED_S)
 
     def changed(self, ino: int, now_s: float) -> None:
-        """A directory that others keep looking at was changed from here. Whenever the kernel asks for it next, that
-        may be for the next change; and who looks after that would wait until it has forgotten the answer."""
+        """An inode that others keep looking at was changed from here. Whenever the kernel asks for it next, that may
+        be for the next change; and who looks after that would wait until it has forgotten the answer."""
         self._keep(ino, max(self._until_s.get(ino, now_s), now_s + CALL_S))
         self._next.add(ino)
 
