@@ -273,10 +273,12 @@ class Recall(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Recalled(msgspec.Struct, frozen=True, array_like=True):
-    """The session caches nothing of recall ``number`` any more."""
+    """The session caches nothing of recall ``number`` any more. ``busy``: of its inodes, those that it had changed by
+    itself again and again; where others have only looked, it would like to go on so. Only speed depends on that."""
 
     session: int
     number: int
+    busy: tuple[int, ...] = ()
 
 
 class RecalledReply(msgspec.Struct, frozen=True, array_like=True):

@@ -2,6 +2,9 @@
 
 To take an inode from its owner once is no quarrel yet: one mount has unpacked a tree, and another removes it. So who
 was the first to do that lately may claim it, and has it then. When it is taken again it is nobody's.
+
+Nor is a look a quarrel with who is busy. If he had to go through the log for a while after each, one mount that polls
+would slow him down all the time. So he is spared, unless somebody has been kept waiting twice by that.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ class _Cool(NamedTuple):
     until_s: float
     spared: int = 0  # this session may have it all the same
     heir: int = 0  # and this one, where it claims it
+    looked: bool = False  # it was taken for a look only
 
 
 class Cooling:
@@ -29,10 +33,12 @@ class Cooling:
         """Forget all."""
         self._cool.clear()
 
-    def begin(self, inos: Iterable[int], for_s: float, now_s: float, *, spared: int = 0, taker: int = 0) -> None:
+    def begin(
+        self, inos: Iterable[int], for_s: float, now_s: float, *, spared: int = 0, taker: int = 0, looked: bool = False
+    ) -> None:
         """Nobody has these exclusively for so long, but for who is ``spared``. ``taker``: for whom they are taken from
-        their owner."""
-        first, again = _Cool(now_s + for_s, spared, taker), _Cool(now_s + for_s, spared)
+        their owner; ``looked``: he only looks."""
+        first, again = _Cool(now_s + for_s, spared, taker, looked), _Cool(now_s + for_s, spared, 0, looked)
         for ino in inos:
             before = self._cool.pop(ino, None)
             self._cool[ino] = first if before is None or before.until_s + LATELY_S < now_s else again
@@ -49,6 +55,20 @@ class Cooling:
             cool = self._cool.get(ino)
             if cool is not None and cool.heir == session:
                 self._cool[ino] = _Cool(cool.until_s, spared=session)
+
+    def spare(self, inos: Iterable[int], session: int) -> None:
+        """A session was busy with these when they were taken from it."""
+        for ino in inos:
+            cool = self._cool.get(ino)
+            if cool is not None and cool.looked:
+                self._cool[ino] = cool._replace(spared=session)
+
+    def insist(self, inos: Iterable[int]) -> None:
+        """Somebody has to see these all at once: nobody is spared for having been busy."""
+        for ino in inos:
+            cool = self._cool.get(ino)
+            if cool is not None and cool.looked:
+                self._cool[ino] = _Cool(cool.until_s, heir=cool.heir)
 
     def lasts(self, ino: int, until_s: float) -> bool:
         """Whether an inode is cool for longer than that."""

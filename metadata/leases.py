@@ -93,7 +93,7 @@ class LeaseTable:
         self._unsaid: dict[int, set[Debt]] = {}  # inode -> debts of sessions that may have changed it by themselves
         self._pending: dict[int, list[int]] = {}  # inode -> sessions with mutations of it that are not applied yet
         self._applying: dict[int, list[Fire]] = {}  # inode -> who waits until nothing is pending
-        self._cooling = Cooling()
+        self.cooling = Cooling()
         self._turns = Turns()
         self._silent: set[int] = set()  # their time is over, their exclusive leases stand
         self._condemned: set[int] = set()  # a fence is on its way to them: whatever they are granted would end with it
@@ -127,7 +127,7 @@ class LeaseTable:
         self._unsaid.clear()
         self._pending.clear()
         self._applying.clear()
-        self._cooling.clear()
+        self.cooling.clear()
         self._turns.clear()
         self._silent.clear()
         self._condemned.clear()
@@ -206,7 +206,7 @@ class LeaseTable:
                 len(self.holdings.holders(ino)) > 1
                 or (ino in self._pending and any(other != session for other in self._pending[ino]))
                 or self._unsettled.get(ino, (session, 0))[0] != session
-                or self._cooling.bars(ino, session, now_s)
+                or self.cooling.bars(ino, session, now_s)
             ):
                 shared.append(ino)
             else:
@@ -284,18 +284,18 @@ class LeaseTable:
     def come(self, inos: Iterable[int], asking: int, now_s: float) -> None:
         """``asking`` comes with a request about these. Where its turn is long it may have leases."""
         for ino in dict.fromkeys(inos):
-            wanted = self._cooling.bars(ino, asking, now_s) or self._turns.known(ino)
+            wanted = self.cooling.bars(ino, asking, now_s) or self._turns.known(ino)
             if wanted and self._turns.come(ino, asking, now_s):
-                self._cooling.end(ino)
+                self.cooling.end(ino)
 
     def expect(self, ino: int, now_s: float) -> None:
         """Others are about to look at an inode: nobody has it exclusively, as if they just had."""
-        if not self._cooling.lasts(ino, now_s + self._cool_s * READING_COOLS):
-            self._cooling.begin((ino,), self._cool_s * READING_COOLS, now_s)
+        if not self.cooling.lasts(ino, now_s + self._cool_s * READING_COOLS):
+            self.cooling.begin((ino,), self._cool_s * READING_COOLS, now_s)
 
     def interrupted(self, inos: Iterable[int], now_s: float) -> None:
         """Others have locks on these, so whoever comes now does not begin his turn."""
-        self._cooling.begin([ino for ino in inos if self._turns.interrupted(ino)], self._cool_s, now_s)
+        self.cooling.begin([ino for ino in inos if self._turns.interrupted(ino)], self._cool_s, now_s)
 
     def _others(self, inos: Iterable[int], asking: int) -> dict[int, list[int]]:
         """Who else holds leases on these, and on which."""
@@ -310,7 +310,7 @@ class LeaseTable:
         """``asking`` is about to change these inodes by itself: recall what others hold and may only look at, and what
         they may change where turns are long."""
         affected = self._others([ino for ino in dict.fromkeys(inos) if ino not in self._exclusive], asking)
-        self._cooling.claim(inos, asking)
+        self.cooling.claim(inos, asking)
         long = self.seize([ino for ino in inos if self._turns.long(ino, now_s, again=True)], asking, now_s)
         return long + [self.recall(session, tuple(mine)) for session, mine in affected.items()]
 
@@ -357,7 +357,7 @@ class LeaseTable:
     def give(self, session: int, inos: tuple[int, ...], now_s: float) -> Recall:
         """The session gives leases back with what it brings now: it owes that this is executed. Nobody else has them
         exclusively for a while, because it may look again."""
-        self._cooling.begin(inos, self._cool_s * READING_COOLS, now_s, spared=session)
+        self.cooling.begin(inos, self._cool_s * READING_COOLS, now_s, spared=session)
         self.counts["given"] += 1
         return self.recall(session, inos)
 
@@ -383,7 +383,8 @@ class LeaseTable:
             if owner is not None and owner != asking:
                 affected.setdefault(owner, []).append(ino)
         seized = [ino for mine in affected.values() for ino in mine if reading or not self._turns.long(ino, now_s)]
-        self._cooling.begin(seized, self._cool_s * READING_COOLS if reading else self._cool_s, now_s, taker=asking)
+        for_s = self._cool_s * READING_COOLS if reading else self._cool_s
+        self.cooling.begin(seized, for_s, now_s, taker=asking, looked=reading)
         self.counts["seized"] += len(affected)
         return [self.recall(owner, tuple(mine)) for owner, mine in affected.items()]
 

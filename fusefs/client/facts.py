@@ -34,6 +34,7 @@ _LISTED_BYTES = _RECORD_BYTES + _NAME_BYTES + 32
 RECALLED_MAX = 1024  # inodes
 TYPES_MAX = 16_384  # inodes
 SKETCHES_MAX = 32  # in a page of a listing: should the files be looked at after all, each may cost a question
+BUSY = 3  # changes; more than it takes to replace a file, or what is in it
 INSPECTED_FIRST, INSPECTED = 3, 8  # listings: the first ones, and those after somebody has looked at a file
 OVERLAID_MAX = 16_384  # extents of a file; with more it costs less to ask where its data is
 
@@ -66,6 +67,7 @@ class Record(Struct, eq=False, gc=False):
     listed: Optional[bytes] = None  # all names up to this one are in ``names``, or absent
     exclusive: bool = False  # nobody else sees or changes the inode before we are asked
     owned_at: int = 0  # since when, in the order of what happens here; names that were changed here since are known
+    changes: int = 0  # that were made here since then
     unlocked: bool = False  # nobody had a lock on it when it was leased exclusively, so we decide about its locks
     order: Optional[list[bytes]] = None  # of ``ordered``, since the names changed last
 
@@ -169,6 +171,18 @@ class Facts:
         if record is not None:
             self.bytes -= record.weight
         return record
+
+    def worked(self, inos: Iterable[int]) -> None:
+        """One change of these is made here, which would else have been an entry of the log."""
+        for ino in inos:
+            record = self.peek(ino)
+            if record is not None:
+                record.changes += 1
+
+    def busy(self, inos: Iterable[int]) -> tuple[int, ...]:
+        """Those whose exclusive lease has saved more than its recall costs."""
+        records = ((ino, self.peek(ino)) for ino in inos)
+        return tuple([ino for ino, one in records if one is not None and one.exclusive and one.changes >= BUSY])
 
     def recall(self, ino: int) -> None:
         """Forget an inode that others want to see; but for its ctime, which what is still to be brought must keep."""

@@ -243,7 +243,7 @@ class Leases:
                 if ino in shared:
                     record.exclusive = False
                 elif not record.exclusive:
-                    record.exclusive, record.owned_at = True, self._count
+                    record.exclusive, record.owned_at, record.changes = True, self._count, 0
                 record.unlocked = ino not in locked and self._lock_word(ticket, ino)
 
     def confirmed(self, ticket: Ticket, inos: Iterable[int], shared: Collection[int] | None) -> None:

@@ -412,6 +412,7 @@ class Local:
     def _record(self, op: api.Op, now: int, *inos: int, growth: Growth = SAME) -> None:
         self.done += 1
         self._leases.changed(inos)
+        self._facts.worked(inos)
         self._journal.add(op, now, inos, growth)
 
 

@@ -105,8 +105,9 @@ class Recalls:
         """A member pushed a message."""
         if isinstance(message, api.Recall) and (message.session, message.number) not in self._serving:
             self._serving.add((message.session, message.number))
+            answer = api.Recalled(message.session, message.number, self._leases.facts.busy(message.inos))
             self._leases.recall(message.inos, self._now_s())
-            self._nursery.start_soon(self._recalled, member, message, self._begin(message.inos))
+            self._nursery.start_soon(self._recalled, member, message, answer, self._begin(message.inos))
 
     def _dropped(self) -> None:
         if self.kernel is not None:
@@ -221,7 +222,7 @@ class Recalls:
         finally:
             self._end(number)
 
-    async def _recalled(self, member: int, message: api.Recall, number: int) -> None:
+    async def _recalled(self, member: int, message: api.Recall, answer: api.Recalled, number: int) -> None:
         task = self._running[number]
         try:
             seen = await self._forget_recalled(message.inos)
@@ -234,7 +235,7 @@ class Recalls:
                     del self._passed[ino]
             caller = self._members.get(member)
             if caller is not None:  # else it is a member no more, and cannot lead
-                await self._acknowledge(caller, message)
+                await self._acknowledge(caller, answer)
         finally:
             self._serving.discard((message.session, message.number))
             self._end(number)
@@ -250,14 +251,14 @@ class Recalls:
             await self.kernel.forget(inos)
         return seen
 
-    async def _acknowledge(self, caller: Caller, message: api.Recall) -> None:
+    async def _acknowledge(self, caller: Caller, answer: api.Recalled) -> None:
         """Tell whoever recalled, once: it recalls again where it does not hear of it. Trying on would hold up all that
         is asked here, also of its successor."""
         try:
-            await caller.call(api.Recalled(message.session, message.number), timeout_s=ACKNOWLEDGE_S)
+            await caller.call(answer, timeout_s=ACKNOWLEDGE_S)
         except FsError as error:
             self._failed += 1
-            log.info("recall %d could not be acknowledged: %s", message.number, error)
+            log.info("recall %d could not be acknowledged: %s", answer.number, error)
 
     def statistics(self) -> dict[str, Any]:
         return {"recalls_under_way": len(self._running), "recalls_unacknowledged": self._failed}

@@ -115,6 +115,7 @@ class Leasing:
     def recalled(self, call: Call) -> None:
         """Handle Recalled."""
         request: api.Recalled = call.request
+        self.table.cooling.spare(request.busy, request.session)
         self.table.acknowledge(request.session, request.number)
         call.reply(api.RecalledReply())
 
@@ -297,8 +298,11 @@ class Leasing:
         for ino in self._followed.among(inos, self._node.running_s):
             self.table.expect(ino, self._node.running_s)
 
-    def waits(self, call: Call, inos: Sequence[int], session: int, then: Callable[[Call], None]) -> bool:
-        """Whether an answer about ``inos`` has to wait; then ``then(call)`` is called when it need not any more."""
+    def waits(
+        self, call: Call, inos: Sequence[int], session: int, then: Callable[[Call], None], *, again: bool = False
+    ) -> bool:
+        """Whether an answer about ``inos`` has to wait; then ``then(call)`` is called when it need not any more.
+        ``again``: it has waited before."""
         table = self.table
         if not table.term:
             return False
@@ -309,6 +313,8 @@ class Leasing:
         self._recall_for(session, inos)
         debts = table.debts(inos, session)
         if debts:
+            if again:  # else each of several who are busy might have his back before the last one has answered
+                table.cooling.insist(inos)
             table.wait(debts, self._park(call, then))
             return True
         return False

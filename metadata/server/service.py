@@ -256,7 +256,7 @@ class Service:
             return
         if not again:  # once: who is faster than this one keeps what he gets
             self.leasing.asked(inos, request.session, own=request.own)
-        if self.leasing.waits(call, inos, request.session, self._read_again):
+        if self.leasing.waits(call, inos, request.session, self._read_again, again=again):
             return
         leased = request.lease and leasable(request.queries)
         call.reply(api.ReadReply(results, *(self.leasing.grant(request.session, inos) if leased else NOTHING)))
