@@ -28,7 +28,8 @@ reader is answered from the state after the acknowledgement, and a mutation is n
 (``pend``). An exclusive lease ends with its acknowledgement or with a fence in the log, never by time alone: whoever
 is silent until its leases have ended keeps them as long as nobody needs them, so a machine that slept loses nothing.
 An inode that two want to change is given to nobody exclusively for a while. And nobody has any lease on a directory in
-which several change names in turns (``contend``). Both is otherwise where their turns are long (``metadata.turns``).
+which several change names in turns (``contend``). Both is otherwise where their turns are long (``metadata.turns``),
+or are made so (``metadata.timeslices``).
 
 Leases are this leader's memory. One that begins does not know what its predecessors granted, so until every session
 has said that it holds nothing of theirs, or the longest of their leases has ended, it answers neither reads nor
@@ -46,6 +47,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 
 from metadata.cooling import Cooling
 from metadata.holdings import Holdings
+from metadata.timeslices import TimeSlices
 from metadata.turns import Turns
 
 SURPLUS_SHARE = 100  # of the leases that a session may hold, one in so many is recalled when they are too many
@@ -95,6 +97,7 @@ class LeaseTable:
         self._applying: dict[int, list[Fire]] = {}  # inode -> who waits until nothing is pending
         self.cooling = Cooling()
         self._turns = Turns()
+        self.slices = TimeSlices()
         self._silent: set[int] = set()  # their time is over, their exclusive leases stand
         self._condemned: set[int] = set()  # a fence is on its way to them: whatever they are granted would end with it
         self._late = False  # grace is over, and not all have named the term
@@ -129,6 +132,7 @@ class LeaseTable:
         self._applying.clear()
         self.cooling.clear()
         self._turns.clear()
+        self.slices.clear()
         self._silent.clear()
         self._condemned.clear()
         self._unsettled.clear()
@@ -177,7 +181,8 @@ class LeaseTable:
         owed, exclusive = self._owed, self._exclusive
         if owed and any(ino in owed for ino in inos):
             return False
-        return all(exclusive.get(ino, session) == session for ino in inos) and not self._turns.contended(inos, now_s)
+        others = [ino for ino in inos if not self.slices.entitles(ino, session)] if self.slices else inos
+        return all(exclusive.get(ino, session) == session for ino in inos) and not self._turns.contended(others, now_s)
 
     def grant(self, session: int, inos: Sequence[int], now_s: float) -> bool:
         """Lease all of ``inos`` to the session, or none: where one is not ``free``."""
@@ -206,11 +211,12 @@ class LeaseTable:
                 len(self.holdings.holders(ino)) > 1
                 or (ino in self._pending and any(other != session for other in self._pending[ino]))
                 or self._unsettled.get(ino, (session, 0))[0] != session
-                or self.cooling.bars(ino, session, now_s)
+                or (self.cooling.bars(ino, session, now_s) and not self.slices.entitles(ino, session))
             ):
                 shared.append(ino)
             else:
                 self._possess(session, ino)
+                self.slices.owned(ino, session, now_s)
         return tuple(shared)
 
     def _possess(self, session: int, ino: int) -> None:
@@ -554,6 +560,7 @@ class LeaseTable:
             "exclusive": len(self._exclusive),
             "owed": len(self._recalls),
             "doubtful": len(self._doubtful),
+            "time_slices": self.slices.count,
             **self.counts,
         }
 

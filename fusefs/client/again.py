@@ -46,7 +46,10 @@ class Again:
 
     def recalled(self, ino: int, record: Record, now_s: float) -> None:
         """This is known of an inode, and about to be forgotten."""
-        self.visited((ino,), now_s)
+        if record.busy:  # to hurry each file would cost more than who looks could gain
+            self._visited.pop(ino, None)
+        else:
+            self.visited((ino,), now_s)
         queries = tuple(_questions(ino, record))
         if not queries:
             return

@@ -71,6 +71,11 @@ class Record(Struct, eq=False, gc=False):
     unlocked: bool = False  # nobody had a lock on it when it was leased exclusively, so we decide about its locks
     order: Optional[list[bytes]] = None  # of ``ordered``, since the names changed last
 
+    @property
+    def busy(self) -> bool:
+        """Whether its exclusive lease has saved more than a recall costs."""
+        return self.exclusive and self.changes >= BUSY
+
     def ordered(self) -> list[bytes]:
         """The names that exist, in order."""
         if self.order is None:
@@ -180,9 +185,8 @@ class Facts:
                 record.changes += 1
 
     def busy(self, inos: Iterable[int]) -> tuple[int, ...]:
-        """Those whose exclusive lease has saved more than its recall costs."""
-        records = ((ino, self.peek(ino)) for ino in inos)
-        return tuple([ino for ino, one in records if one is not None and one.exclusive and one.changes >= BUSY])
+        """Those that are ``Record.busy``."""
+        return tuple([ino for ino in inos if (record := self.peek(ino)) is not None and record.busy])
 
     def recall(self, ino: int) -> None:
         """Forget an inode that others want to see; but for its ctime, which what is still to be brought must keep."""

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple, Optional
 
+import trio
+
 from metadata import api
 from metadata.awaited import MOVED, Awaited
 from metadata.followed import Followed
@@ -37,6 +39,7 @@ class Grant(NamedTuple):
 
 
 NOTHING = Grant(0, None)
+TIMER_S_MIN = 0.001
 
 
 class Leasing:
@@ -53,6 +56,7 @@ class Leasing:
         self._peers: dict[int, bytes] = {}  # session -> the connection that its last request came by
         self._parked: dict[int, Call] = {}  # answers that wait
         self._numbers = 0
+        self._timed = False  # ``run`` runs
 
     # --- leadership -------------------------------------------------------------------------------------------
 
@@ -85,6 +89,15 @@ class Leasing:
             log.info("recall is not acknowledged, and is sent again", session=recall[0], number=recall[1])
             self._send(*recall)
 
+    async def run(self) -> None:
+        """End time slices until cancelled; without this there are none. A tick of the node would be too long."""
+        slices, self._timed = self.table.slices, True
+        while True:
+            slices.due(self._node.running_s)
+            with trio.move_on_after(max(slices.next_s - self._node.running_s, TIMER_S_MIN)) as pause:
+                slices.on_sooner = pause.cancel
+                await trio.sleep_forever()
+
     # --- what sessions say ------------------------------------------------------------------------------------
 
     def hear(self, call: Call, session: int, lease_term: int) -> None:
@@ -116,6 +129,7 @@ class Leasing:
         """Handle Recalled."""
         request: api.Recalled = call.request
         self.table.cooling.spare(request.busy, request.session)
+        self.table.slices.busy(request.busy, request.session)
         self.table.acknowledge(request.session, request.number)
         call.reply(api.RecalledReply())
 
@@ -250,6 +264,19 @@ class Leasing:
         return became
 
     # --- before a mutation ------------------------------------------------------------------------------------
+
+    def queues(self, call: Call, inos: Sequence[int], session: int, then: Callable[[Call], None]) -> bool:
+        """Whether a request that has just come waits for its session's time slice; then ``then(call)`` is called."""
+        slices = self.table.slices
+        ino = slices.holds_up(inos, session, self._node.running_s) if slices else 0
+        if ino:
+            slices.wait(ino, session, self._park(call, then))
+        return bool(ino)
+
+    def submitting(self, concerned: Concerned, session: int) -> None:
+        """A mutation has come that is of no journal."""
+        if self._timed:
+            self.table.slices.changed((*concerned.named, *concerned.written), session, self._node.running_s)
 
     def withholds(self, call: Call, concerned: Concerned, session: int, then: Callable[..., None]) -> bool:
         """Whether a mutation must not be proposed yet; then ``then(call)`` is called when it may be tried again, with

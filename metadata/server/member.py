@@ -201,6 +201,8 @@ class MetadataMember:
                 await nursery.start(self.receiver.run)
                 await nursery.start(self.node.run)
                 await nursery.start(self.leader.run)
+                assert self.leasing is not None
+                nursery.start_soon(self.leasing.run)
                 assert self.chunk_servers is not None and self.collector is not None and self.healer is not None
                 assert self.mover is not None and self.backups is not None
                 await nursery.start(self.backups.run)

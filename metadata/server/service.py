@@ -116,9 +116,9 @@ class Service:
             except FsError as error:
                 then(call, None, error)
         else:
-            self._submit(call)
+            self._submit(call, new=True)
 
-    def _submit(self, call: Call, *, told: bool = False) -> None:
+    def _submit(self, call: Call, *, new: bool = False, told: bool = False) -> None:
         """Propose a mutation when nobody can have changed by himself what it is about. ``told``: what others had taken
         when it came has arrived."""
         request: api.Submit = call.request
@@ -128,6 +128,10 @@ class Service:
         if not table.term:
             raise FsError(Code.RETRY, "the new leader does not know yet what the last one has acknowledged")
         about = concerned(request.ops, self.machine.child)
+        if new:
+            self.leasing.submitting(about, request.session)
+            if self.leasing.queues(call, about.inos, request.session, self._submit):
+                return
         if told:
             about = about._replace(written=())
         if self.leasing.withholds(call, about, request.session, partial(self._submit, told=told)):
@@ -204,7 +208,7 @@ class Service:
         self._counts["queries"] += len(request.queries)
         if self.node.role is Role.LEADER:
             self.leasing.hear(call, request.session, request.lease_term)
-        self._read(call, self._answer_read)
+        self._read(call, partial(self._answer_read, new=True))
 
     def _check_fence(self, session: int, fence: int) -> None:
         """Whoever was fenced hears of it before it is shown what others did since: it may believe in locks of its."""
@@ -241,7 +245,7 @@ class Service:
         if error is not None:
             call.fail(error)
 
-    def _answer_read(self, call: Call, *, again: bool = False) -> None:
+    def _answer_read(self, call: Call, *, new: bool = False, again: bool = False) -> None:
         request: api.Read = call.request
         if request.fence is not None:
             if self.machine.session(request.session) is None:
@@ -254,12 +258,17 @@ class Service:
         if request.journal:  # grace waits for what it is asked for; and nobody else can have changed that
             call.reply(api.ReadReply(results))
             return
+        if new and self.leasing.queues(call, inos, request.session, self._read_in_turn):
+            return
         if not again:  # once: who is faster than this one keeps what he gets
             self.leasing.asked(inos, request.session, own=request.own)
         if self.leasing.waits(call, inos, request.session, self._read_again, again=again):
             return
         leased = request.lease and leasable(request.queries)
         call.reply(api.ReadReply(results, *(self.leasing.grant(request.session, inos) if leased else NOTHING)))
+
+    def _read_in_turn(self, call: Call) -> None:
+        self._read(call, self._answer_read)
 
     def _read_again(self, call: Call) -> None:
         """A read that waited for acknowledgements looks at the state as it is now."""

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any, TypeVar
+from unittest import mock
 
 import trio
 
@@ -75,11 +77,21 @@ class Troubled(Truth):
             self.elect()
 
 
+@contextmanager
+def _time_sliced() -> Iterator[None]:
+    """Slices begin at once, and suit the slow lines of a simulation."""
+    eager = {"CHANGES": 1, "QUIET_S": 2.0, "SLICE_S": 0.1, "HANDOVER_S": 0.4, "PAUSE_S_MAX": 1.0}
+    with mock.patch.object(Truth, "TIME_SLICES", True), mock.patch.multiple("metadata.timeslices", **eager):
+        yield
+
+
 def judged(seed: int, main: Callable[..., Awaitable[T]], *arguments: Any) -> T:
-    """Run on simulated time. Raises the first Violation, in whichever task it was found."""
+    """Run on simulated time, every fifth seed with time slices. Raises the first Violation, in whichever task it was
+    found."""
     violations: list[Violation] = []
     try:
-        return run_seeded(seed, main, *arguments)
+        with _time_sliced() if seed % 5 == 4 else nullcontext():
+            return run_seeded(seed, main, *arguments)
     except* Violation as group:
         found: BaseException = group
         while isinstance(found, BaseExceptionGroup):

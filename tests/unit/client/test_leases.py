@@ -214,6 +214,8 @@ class Link:
 class Truth:
     """The leader, what was ever true, and what everybody must see by now."""
 
+    TIME_SLICES = False
+
     def __init__(self, rng: random.Random, nursery: trio.Nursery, loss: float, replicas: int = 1) -> None:
         self.rng, self.nursery, self.loss = rng, nursery, loss
         self.world = World(servers=replicas, replicas=replicas, log_data=rng.random() < 0.5)
@@ -224,6 +226,8 @@ class Truth:
         self.leasing.table._contend_s = rng.choice((0.0, 0.0, 0.05, 0.5))
         self.leasing.begin()
         self.leasing.fences(self.fence)
+        if self.TIME_SLICES:
+            nursery.start_soon(self.leasing.run)
         self.service = Service(
             self.node,  # type: ignore[arg-type]
             self.world.machine,
