@@ -32,9 +32,10 @@ STALL_S = 5.0  # longer than anything takes where nobody waits for a lease or a 
 TRIALS = 300 if LONG else 60
 ATTEMPTS = 30  # to miss a rule, on a machine that is busy with other things
 
-# Where two mounts change a directory in turns, neither has leases that could be recalled: here they have
+# Where two mounts change a directory in turns, neither has leases that could be recalled, or one waits: not so here
 ALWAYS_LEASED = """
-import metadata.leases
+import metadata.leases, metadata.timeslices
+metadata.timeslices.CHANGES = float("inf")
 metadata.leases.LeaseTable.__init__.__kwdefaults__["contend_s"] = 0.0
 """
 

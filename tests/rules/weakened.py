@@ -43,6 +43,7 @@ def told_what_others_want() -> None:
     """No rule: the kernel is also given names to remember in directories that others look at."""
     import fusefs.mount.interpose  # noqa: F401
     from fusefs.mount.caching import KernelCache
+    from fusefs.mount.wanted import Wanted
     from metadata.api import Attr
 
     def made_s(
@@ -50,7 +51,7 @@ def told_what_others_want() -> None:
     ) -> tuple[float, float]:
         return self.attr_s(attr, thread) if new else 0.0, self.names.name_s(parent, name, attr.ino)
 
-    KernelCache._wanted = lambda *_: False  # type: ignore[method-assign]
+    Wanted.now = lambda *_: False  # type: ignore[method-assign]
     KernelCache.made_s = made_s  # type: ignore[method-assign]
 
 
