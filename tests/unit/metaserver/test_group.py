@@ -14,6 +14,7 @@ from metadata.raft.core import Role
 from metadata.raft.messages import Kind, Message
 from metadata.server.peers import Wiped
 from metadata.store.replay import Damaged
+from metadata.timeslices import CHANGES
 from node.wire.errors import Code, FsError
 from node.wire.limits import RAFT_ELECTION_TICKS, RAFT_TICK_S, UNAPPLIED_ENTRIES_MAX
 from tests.unit.metaserver.test_member import FaultyDisk
@@ -40,6 +41,15 @@ async def test_members_agree(tmp_path: Path) -> None:
             await session.do(make(b"%d" % number))
         await caught_up(made, 1, 2, 3)
         assert len({node_of(made, number).machine.digest() for number in (1, 2, 3)}) == 1
+
+
+async def test_the_leader_has_time_slices_and_ends_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("metadata.timeslices.QUIET_S", 600.0)
+    async with world(tmp_path, 1) as made:
+        sessions = [await Session.open(made) for _ in range(2)]
+        for number in range(4 * CHANGES):  # each waits for the end of the other's, in the end
+            await sessions[number % 2].do(make(b"%d" % number))
+        assert made[1].statistics()["time_slices"] > 1
 
 
 async def test_an_entry_is_one_append_to_each_follower(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
