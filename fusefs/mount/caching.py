@@ -191,8 +191,7 @@ class KernelCache:
     def overtake(self, ino: int, thread: int) -> None:
         """A thread has changed names in this, its name or its extended attributes. The kernel forgets its attributes
         then, but would take those of before from another thread that has not looked at its answer yet."""
-        if not self._leased.alone(ino):
-            self._wanted.changed(ino, self._clock_s())
+        self._wanted.changed(ino, self._clock_s(), alone=self._leased.alone(ino))
         told = self._attrs.get(ino)
         if told is None:
             return

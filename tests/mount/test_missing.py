@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import time
 from pathlib import Path
 
 import pytest
 
+from fusefs.mount.wanted import WANTED_S
 from tests.harness import KERNEL, LONG, Cluster, profile
 
 FILES = 200
@@ -21,6 +23,7 @@ def asked(mount: Path) -> tuple[int, int]:
 
 
 def test_what_is_made_is_not_looked_up_before(volume: Cluster, work: Path) -> None:
+    time.sleep(WANTED_S)  # another mount may look at the root: then the kernel keeps nothing of what is made so soon
     (work / "first").mkdir()
     before = asked(volume.mounts[0])
     for number in range(FILES):

@@ -198,3 +198,17 @@ def test_nothing_is_kept_of_what_comes_before_the_next_change_of_a_shared_direct
         assert not cache.attr_s(attr(5)) and not cache.names.granted_s(5, 10.0)
     leased.now_s += 2 * CALL_S
     assert cache.attr_s(attr(5)), "who only walks through it is not kept asking"
+
+
+def test_that_ends_when_the_directory_is_this_mounts_again(
+    leased: Leased, kernel: Kernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else what is made there next would count as wanted, too."""
+    cache = made(leased, Table())
+    with monkeypatch.context() as patch:
+        patch.setattr(leased, "alone", lambda ino: False)
+        cache.show(5)
+    leased.now_s = 1.0
+    assert not cache.attr_s(attr(5))
+    cache.show(5)
+    assert cache.made_s(5, b"n", attr(6), new=True)[0]
