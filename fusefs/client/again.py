@@ -9,13 +9,12 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from mmap import PAGESIZE
-from typing import NamedTuple, Optional, TypeVar
+from typing import NamedTuple, Optional
 
 from fusefs.client.facts import NO_END, Record
+from fusefs.client.newest import keep_newest
 from metadata import api
 from node.wire.limits import MIB, READDIR_PAGE_MAX
-
-T = TypeVar("T")
 
 SOON_S = 1.0
 WATCHED_S = 0.5
@@ -53,12 +52,12 @@ class Again:
         queries = tuple(_questions(ino, record))
         if not queries:
             return
-        _keep(self._noted, ino, _Noted(now_s + SOON_S, queries))
+        keep_newest(self._noted, ino, _Noted(now_s + SOON_S, queries), INODES_MAX)
 
     def visited(self, inos: Iterable[int], now_s: float) -> None:
         """Others look at these too, as the service says."""
         for ino in inos:
-            _keep(self._visited, ino, (now_s, 0))
+            keep_newest(self._visited, ino, (now_s, 0), INODES_MAX)
 
     def watched(self, ino: int, now_s: float) -> bool:
         """A file is made in this directory. Return whether others have looked at it lately; they may have been asked
@@ -71,7 +70,7 @@ class Again:
 
     def reading(self, parent: int) -> None:
         """A file of this directory is read: who looks up others is likely to read them too."""
-        _keep(self._readers, parent, None)
+        keep_newest(self._readers, parent, None, INODES_MAX)
 
     def along(
         self, queries: Sequence[api.Query], now_s: float, *, own: bool = False, child: int = 0
@@ -98,14 +97,6 @@ class Again:
         if isinstance(query, api.Lookup) and query.parent in self._readers and query.name not in (b".", b".."):
             return (api.GetExtents(api.FOUND, 0, LITTLE_BYTES),)
         return ()
-
-
-def _keep(known: OrderedDict[int, T], ino: int, value: T) -> None:
-    """Remember this as the newest; the oldest go."""
-    known[ino] = value
-    known.move_to_end(ino)
-    if len(known) > INODES_MAX:
-        known.popitem(last=False)
 
 
 def subject(query: api.Query) -> Optional[int]:

@@ -24,6 +24,7 @@ from fusefs.client.facts import NO_END, extents_in
 from fusefs.client.files import File
 from fusefs.client.handles import Handle
 from fusefs.client.neighbours import FILE_BYTES_MAX, Neighbours
+from fusefs.client.newest import keep_newest
 from fusefs.client.readplan import Segment, gaps, plan
 from fusefs.client.session import Session
 from fusefs.client.tasks import together
@@ -62,10 +63,7 @@ def _seldom(times: OrderedDict[int, float], ino: int, every_s: float) -> bool:
     now_s = trio.current_time()
     if times.get(ino, -every_s) > now_s - every_s:
         return False
-    times[ino] = now_s
-    times.move_to_end(ino)
-    if len(times) > WIDE_MAX:
-        times.popitem(last=False)
+    keep_newest(times, ino, now_s, WIDE_MAX)
     return True
 
 

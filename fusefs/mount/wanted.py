@@ -7,13 +7,12 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import TypeVar
+
+from fusefs.client.newest import keep_newest
 
 WANTED_S = 0.25  # after a recall, or after it was made where others look
 CALL_S = 0.02  # from the first request of a call to the change that it is for
 INODES_MAX = 4096
-
-T = TypeVar("T")
 
 
 class Wanted:
@@ -26,7 +25,7 @@ class Wanted:
     def note(self, inos: Iterable[int], now_s: float) -> None:
         """Others want these, or are about to."""
         for ino in inos:
-            _keep(self._noted, ino, now_s + WANTED_S)
+            keep_newest(self._noted, ino, now_s + WANTED_S, INODES_MAX)
 
     def changed(self, ino: int, now_s: float, *, alone: bool) -> None:
         """An inode was changed from here. Unless this mount has it ``alone`` now, others keep looking at it: whenever
@@ -35,7 +34,7 @@ class Wanted:
         if alone:
             self._changed.pop(ino, None)
         else:
-            _keep(self._changed, ino, (now_s + CALL_S, True))
+            keep_newest(self._changed, ino, (now_s + CALL_S, True), INODES_MAX)
 
     def now(self, ino: int, now_s: float) -> bool:
         """Whether the kernel, which asks now, had better believe nothing of this."""
@@ -47,10 +46,3 @@ class Wanted:
         if once_more and now_s >= until_s:
             self._changed[ino] = now_s + CALL_S, False
         return once_more or now_s < until_s
-
-
-def _keep(known: OrderedDict[int, T], ino: int, value: T) -> None:
-    known[ino] = value
-    known.move_to_end(ino)
-    if len(known) > INODES_MAX:
-        known.popitem(last=False)
