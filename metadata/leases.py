@@ -294,10 +294,11 @@ class LeaseTable:
             if wanted and self._turns.come(ino, asking, now_s):
                 self.cooling.end(ino)
 
-    def expect(self, ino: int, now_s: float) -> None:
-        """Others are about to look at an inode: nobody has it exclusively, as if they just had."""
+    def expect(self, ino: int, now_s: float, heir: int = 0) -> None:
+        """Others are about to look at an inode: nobody has it exclusively, as if they just had; but for the ``heir``,
+        where he claims it."""
         if not self.cooling.lasts(ino, now_s + self._cool_s * READING_COOLS):
-            self.cooling.begin((ino,), self._cool_s * READING_COOLS, now_s)
+            self.cooling.begin((ino,), self._cool_s * READING_COOLS, now_s, taker=heir)
 
     def interrupted(self, inos: Iterable[int], now_s: float) -> None:
         """Others have locks on these, so whoever comes now does not begin his turn."""

@@ -294,7 +294,7 @@ class Leasing:
             return True
         table.come(concerned.inos, session, self._node.running_s)
         table.contend(concerned.named, session, self._node.running_s)
-        self._about_to_change(concerned.inos)
+        self._about_to_change(concerned.inos, heir=session)  # it may turn out to be the first of many
         debts = table.debts(concerned.written, session)
         if table.others_own(session):
             busy = table.applying(concerned.guessed)
@@ -321,9 +321,9 @@ class Leasing:
                 for recall in table.claim(inos, session, now_s):
                     self._send(*recall)
 
-    def _about_to_change(self, inos: Sequence[int]) -> None:
+    def _about_to_change(self, inos: Sequence[int], heir: int = 0) -> None:
         for ino in self._followed.among(inos, self._node.running_s):
-            self.table.expect(ino, self._node.running_s)
+            self.table.expect(ino, self._node.running_s, heir)
 
     def waits(
         self, call: Call, inos: Sequence[int], session: int, then: Callable[[Call], None], *, again: bool = False

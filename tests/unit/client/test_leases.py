@@ -785,7 +785,7 @@ def test_files_that_others_have_seen_are_changed_here_after_one_question(kind: s
         before = first._session.statistics()["leader"]["calls"]
         for name, attr, _ in listed:
             await change(first, parent, name, attr.ino)
-        assert first._session.statistics()["leader"]["calls"] - before < files / 4
+        assert first._session.statistics()["leader"]["calls"] - before <= 5
         assert first._claims.statistics()["inodes"] >= files - 2
         names = [name for name, _, _ in await second.readdir(second.opendir(parent), 0)]
         assert names == {"remove": [], "chmod": [name for name, _, _ in listed]}.get(
