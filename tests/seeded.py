@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 from unittest import mock
 
@@ -13,7 +14,12 @@ import trio.testing
 T = TypeVar("T")
 
 
+def order_of_tasks(seed: int) -> AbstractContextManager[Any]:
+    """Within this, trio shuffles the tasks that are ready as follows from the seed."""
+    return mock.patch.multiple("trio._core._run", _ALLOW_DETERMINISTIC_SCHEDULING=True, _r=random.Random(seed))
+
+
 def run_seeded(seed: int, main: Callable[..., Awaitable[T]], *arguments: Any) -> T:
     """Run on simulated time, with the order of tasks following from the seed."""
-    with mock.patch.multiple("trio._core._run", _ALLOW_DETERMINISTIC_SCHEDULING=True, _r=random.Random(seed)):
+    with order_of_tasks(seed):
         return trio.run(main, *arguments, clock=trio.testing.MockClock(autojump_threshold=0))

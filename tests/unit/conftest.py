@@ -1,0 +1,18 @@
+"""For all unit tests."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+
+import pytest
+
+from tests.harness import LONG, seed
+from tests.seeded import order_of_tasks
+
+
+@pytest.fixture(autouse=True)
+def _tasks_in_an_order_that_can_be_repeated() -> Iterator[None]:
+    """Else a test on simulated time could fail once and never again."""
+    with order_of_tasks(seed("order of tasks") if LONG or os.environ.get("SEED") else 0):
+        yield
