@@ -220,7 +220,8 @@ class Closing:
                 for file in filter(_owed, files):
                     self._journal.add_data(file, self._written_ns(file), carry=True)
                 await self._journal.drain(deadline)
-                await self._turns.until_changed(files, deadline)
+                # A change of one that was given back goes past the journal, and itself waits for this
+                await self._turns.until_changed([file for file in files if file.exclusive], deadline)
                 if not any([_owed(file) or file.journaled for file in files]):  # another recall may have put it there
                     break
             for file in files:

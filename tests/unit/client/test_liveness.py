@@ -1,4 +1,5 @@
-"""Two mounts do everything to the same two files at once, while nobody is cut off: then nothing takes long.
+"""Two mounts do everything to the same two files at once, or to new ones while the other looks, and nobody is cut off:
+then nothing takes long.
 
 Whoever waits in a circle is let go by a deadline after half a minute, so no other test sees that. Mounts, leases and
 the service are the real ones, see ``test_leases``; the kernels take their time to forget, and write pages back then.
@@ -10,11 +11,9 @@ import os
 import random
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import Any
 
 import pytest
 import trio
-import trio.testing
 
 from fusefs.client.handles import Handle
 from fusefs.client.locking import END
@@ -24,6 +23,7 @@ from metadata.api import RENAME_EXCHANGE, RENAME_NOREPLACE
 from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 from tests.harness import LONG
+from tests.seeded import run_seeded
 
 from .test_leases import Truth
 
@@ -106,16 +106,40 @@ class Program:
         self.handles = [await self.volume.open(ino, os.O_RDWR) for ino in inos]
         self.appender = await self.volume.open(self.handles[1].ino, os.O_RDWR | os.O_APPEND)
         for _ in range(STEPS):
-            await trio.sleep(self.rng.expovariate(self.rng.choice((1.0, 30.0))))
-            begin = trio.current_time()
-            try:
-                await self.rng.choice(self.acts)(self.rng.choice(self.handles))
-            except FsError as error:
-                assert error.code in EXPECTED, error
-            assert trio.current_time() - begin < PATIENCE_S
+            await self.step()
+
+    async def step(self) -> None:
+        await trio.sleep(self.rng.expovariate(self.rng.choice((1.0, 30.0))))
+        await soon(self.rng.choice(self.acts)(self.rng.choice(self.handles)))
 
 
-async def play(seed: int, elections: bool) -> None:
+class Maker(Program):
+    """Makes a file, closes it, and goes on with it at once: its lease is just being given back then."""
+
+    async def step(self) -> None:
+        rng, volume, name = self.rng, self.volume, b"%d" % self.number
+        await soon(volume.readdir(volume.opendir(self.directory), 0))
+        await trio.sleep(rng.choice((0.0, 0.05, 0.5)))
+        await soon(volume.unlink(self.directory, name))
+        self.handles[0], _ = await volume.create(self.directory, name, 0o600, os.O_RDWR, 0, 0)
+        await volume.write(self.handles[0], 0, b"content")
+        await soon(volume.flush(self.handles[0], self.number))
+        for act in rng.choices(self.acts, k=2):
+            await trio.sleep(rng.choice((0.0, 0.001, 0.03)))
+            await soon(act(self.handles[0]))
+        await soon(volume.release(self.handles[0]))
+
+
+async def soon(call: Awaitable[object]) -> None:
+    begin = trio.current_time()
+    try:
+        await call
+    except FsError as error:
+        assert error.code in EXPECTED, error
+    assert trio.current_time() - begin < PATIENCE_S
+
+
+async def play(seed: int, kind: type[Program], elections: bool) -> None:
     rng = random.Random(seed)
     async with trio.open_nursery() as nursery:
         truth = Truth(rng, nursery, rng.choice((0.0, 0.02)))
@@ -139,12 +163,12 @@ async def play(seed: int, elections: bool) -> None:
             nursery.start_soon(elect)
         async with trio.open_nursery() as programs:
             for number in range(2 * TASKS):
-                program: Any = Program(rng, volumes[number % 2], directory, number + 1)
-                programs.start_soon(program.run, inos)
+                programs.start_soon(kind(rng, volumes[number % 2], directory, number + 1).run, inos)
         nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("elections", [False, True])
-def test_nobody_waits_in_a_circle(elections: bool) -> None:
-    for seed in range(500 if LONG else 8):
-        trio.run(play, seed, elections, clock=trio.testing.MockClock(autojump_threshold=0))
+@pytest.mark.parametrize("kind", [Program, Maker])
+def test_nobody_waits_in_a_circle(kind: type[Program], elections: bool) -> None:
+    for seed in range(500 if LONG else 8 if kind is Program else 3):
+        run_seeded(seed, play, seed, kind, elections)
