@@ -198,17 +198,12 @@ class Leasing:
         peer = self._peers.get(session)
         return peer is not None and self._notify(peer, message)
 
-    def grant(self, session: int, inos: Sequence[int], *, journal: bool = False) -> Grant:
-        """Lease inodes to a session that is answered now; in a ``journal`` it has changed them by itself."""
+    def grant(self, session: int, inos: Sequence[int]) -> Grant:
+        """Lease inodes to a session that is answered now: all of them, or none."""
         table, now_s = self.table, self._node.running_s
         if self._machine.session(session) is None:
             return NOTHING  # it has ended: no fence would ever take back what it got now
         if session not in self._peers or not table.grant(session, inos, now_s):
-            # It has shown its programs what it has made, and its kernel believes that: where it cannot have a lease on
-            # that, because another of these inodes is being recalled, nobody may see it change before it is recalled.
-            made = table.unleased(session, inos) if journal else ()
-            if made and table.grant(session, made, now_s):
-                self._send(*table.recall(session, made))
             return NOTHING
         locked = self._machine.locked(inos)
         if locked:
@@ -219,6 +214,17 @@ class Leasing:
         if surplus:
             self._send(*table.recall(session, surplus))
         return Grant(table.term, shared, locked)
+
+    def _grant_each(self, session: int, inos: Sequence[int]) -> Grant:
+        """The same for what a journal has changed, each by itself: its programs and its kernel believe what it has made,
+        so that needs a lease even while its directory is being recalled. What is not free it has had a lease on before,
+        which ends by a recall like any other; until then that counts as shared."""
+        free, now_s = self.table.free, self._node.running_s
+        if free(session, inos, now_s):
+            return self.grant(session, inos)
+        taken = {ino for ino in inos if not free(session, (ino,), now_s)}
+        grant = self.grant(session, [ino for ino in inos if ino not in taken])
+        return grant if grant.shared is None else grant._replace(shared=(*grant.shared, *taken))
 
     def submitted(
         self, request: api.Submit, results: tuple[api.Result, ...], touched: tuple[int, ...], *, late: bool
@@ -232,7 +238,8 @@ class Leasing:
                 results = api.Made(made.attr, made.existed), *results[1:]
         shown = {attr.ino: attr for result in results for attr in api.told(result) if attr.ino not in request.gives}
         outdated = late and not all(map(self._current, shown.values()))
-        grant = NOTHING if outdated else self.grant(session, list(shown), journal=request.journal)
+        lease = self._grant_each if request.journal else self.grant
+        grant = NOTHING if outdated else lease(session, list(shown))
         if request.journal:  # their leases stand: its kernel may still show what others have open, and change
             self.table.holdings.unused(session, api.gone(results))
         return api.SubmitReply(results, grant.term, touched, grant.shared, grant.locked)

@@ -57,14 +57,13 @@ class Sea(Troubled):
         self.sized: dict[int, set[int]] = {}  # and what sizes it has given files that way
         self.leasing.table._max = rng.choice((LEASES_PER_SESSION_MAX, LEASES_PER_SESSION_MAX, 10))
         self.leasing.table._contend_s = rng.choice((0.0, 0.05, 0.3))
-        grant = self.leasing.grant
+        grant = self.leasing._grant_each
 
-        def granted(session: int, inos: Collection[int], *, journal: bool = False) -> Any:
-            made = grant(session, tuple(inos), journal=journal)
-            self.counts["crossed"] += journal and not made.term and not self.leasing.table.in_grace
-            return made
+        def granted(session: int, inos: Collection[int]) -> Any:
+            self.counts["crossed"] += not self.leasing.table.free(session, tuple(inos), trio.current_time())
+            return grant(session, tuple(inos))
 
-        self.leasing.grant = granted  # type: ignore[assignment, method-assign]
+        self.leasing._grant_each = granted  # type: ignore[assignment, method-assign]
 
     def next_value(self) -> int:
         self.next += 1

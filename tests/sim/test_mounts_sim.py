@@ -16,6 +16,7 @@ from fusefs.client.recalls import Recalls
 from fusefs.client.session import Session
 from fusefs.client.writeback import WriteBack
 from metadata.leases import LeaseTable
+from metadata.server.leasing import Leasing
 from tests.harness import LONG, seed
 from tests.sim.checkers import Violation
 from tests.sim.mounts_kernel import Kernel
@@ -103,7 +104,7 @@ def without_a_cover(learn: Callable[..., bool]) -> Callable[..., bool]:
 
 
 WEAKENINGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
-    "recall what a journal has made": lambda patch: patch.setattr(LeaseTable, "unleased", lambda *_: ()),
+    "lease what a journal has made": lambda patch: patch.setattr(Leasing, "_grant_each", Leasing.grant),
     "bring before the acknowledgement": lambda patch: patch.setattr(Exclusive, "recalled", nothing),
     "forget before the acknowledgement": lambda patch: patch.setattr(Kernel, "forget", nothing),
     "recall before showing": lambda patch: patch.setattr(LeaseTable, "seize", lambda *_, **__: []),

@@ -123,7 +123,6 @@ def test_who_may_not_know_yet_what_he_changed_is_told_of_the_next_change(table: 
 
 def test_who_is_given_it_twice_has_it_once(table: LeaseTable) -> None:
     assert give(table, A) and give(table, A)
-    assert table.unleased(A, [INO, 8]) == table.unleased(B, [INO, 8]) == (8,)
     table.acknowledge(*table.recall(A, (INO,))[:2])
     assert not table.others_own(B)
 
@@ -314,32 +313,20 @@ def test_a_change_that_waited_for_longer_than_its_client_is_not_made() -> None:
     assert [error.code for error in failed] == [Code.TIMEOUT]
 
 
-def test_what_a_journal_has_made_is_recalled_where_it_cannot_be_leased() -> None:
-    """A has made 8 in 7, which is being recalled, and its kernel believes in 8: nobody may change that before."""
-    sent: list[api.Recall] = []
+def test_what_a_journal_has_made_is_leased_while_its_directory_is_recalled() -> None:
+    """A has made 8 in 7, and its kernel believes in 8: nobody may change that before A was asked."""
     node: Any = SimpleNamespace(core=SimpleNamespace(term=1), running_s=0.0, full=False)
     machine: Any = SimpleNamespace(sessions=list, session=lambda ident: ident, locked=lambda inos: ())
-
-    def notify(peer: bytes, message: Any) -> bool:
-        sent.append(message)
-        return True
-
-    leasing = Leasing(node, machine, notify)
+    leasing = Leasing(node, machine, lambda *_: True)
     leasing.begin()
     leasing._peers[A] = b"A"
     table = leasing.table
     assert leasing.grant(A, [7, 9]).shared == ()
-    _, first, _ = table.recall(A, (7,))
-    assert leasing.grant(A, [7, 8, 9]) == NOTHING and not sent, "what was not changed there is not believed"
-    assert leasing.grant(A, [7, 8, 9], journal=True) == NOTHING
-    (second,) = sent
-    assert (second.session, second.inos) == (A, (8,)), "of 9 it has a lease, which stands"
-    assert table.debts([8], B) == {(A, second.number)} and not table.debts([9], B)
-    table.acknowledge(A, first)
-    assert table.debts([7, 8], B) == {(A, second.number)}
-    table.acknowledge(A, second.number)
-    assert not table.debts([7, 8], B)
-    assert leasing.grant(A, [7, 8], journal=True).term
+    _, number, _ = table.recall(A, (7,))
+    assert leasing.grant(A, [7, 8, 9]) == NOTHING and not table.holds(A, 8), "what is only read need not be believed"
+    assert leasing._grant_each(A, [7, 8, 9]) == (1, (7,), ())
+    assert not table.holds(A, 7) and table.debts([7, 8, 9], B) == {(A, number)}
+    assert [inos for _, _, inos in table.seize([7, 8, 9], B, 0.0)] == [(8, 9)]
 
 
 def test_nobody_has_a_lease_where_several_change_names_in_turns(table: LeaseTable) -> None:
