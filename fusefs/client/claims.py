@@ -4,6 +4,9 @@ What several mounts have looked at none of them may change by itself: each chang
 the others to forget. Who removes a tree, changes all modes in it, links it or copies over it would pay that for each
 file. So the second file that is changed in a directory has the leases on those that follow it asked for, in one
 question that waits for no disk; in the next directory the first one does.
+
+Where others are at work on the same files they take them back at once, and both sides have lost a round for nothing. As
+read-ahead that thrashes, it is then left off in that directory, for longer each time.
 """
 
 from __future__ import annotations
@@ -17,12 +20,15 @@ from typing import Any, Optional
 
 import trio
 
+from fusefs.client.repeats import Repeats
 from fusefs.client.session import Session
 from metadata.api import GetAttr
 from node.wire.errors import FsError
 
 SOON_S = 1.0
 PAUSE_S_MIN, PAUSE_S_MAX = 0.125, 1.0  # after a denial; what others have only looked at is denied for a tenth
+IN_VAIN_S_MAX = 8.0  # of the pause in one directory
+USED = 8  # changes that a claim has to serve before it is taken back, or it was in vain
 WINDOW_MIN, WINDOW_MAX = 16, 256  # files that are asked for at once
 WATCHED_MAX = 256
 
@@ -34,6 +40,9 @@ class _Directory:
     at_s: float
     window: int = WINDOW_MIN
     until: bytes = b""  # up to this name they were asked for
+    entry: Optional[int] = None  # the newest of the journal then; until it is known whether that was of use
+    pause_s: float = 0.0
+    paused_s: float = -math.inf  # until when nothing is asked for here
 
 
 class Claims:
@@ -43,11 +52,13 @@ class Claims:
         self._session = session
         self._place = place
         self._directories: OrderedDict[int, _Directory] = OrderedDict()
+        self._repeats = Repeats()
         self._claimed_s = -math.inf  # when was asked last, and with success
         self._paused_s = -math.inf  # until when nothing is asked for, after a denial: others want the same
         self._pause_s = 0.0  # for how long that was
         self._claims = 0
         self._inodes = 0
+        self._in_vain = 0
 
     async def file(self, ino: int) -> bool:
         """As ``name``, for a file whose attributes are to be changed."""
@@ -76,13 +87,16 @@ class Claims:
         ino = record.names.get(name, 0)
         if not ino or not (self._shared(ino) or self._shared(parent)):
             return False
+        if self._repeats.meet(parent, name, trio.current_time()):
+            return False
         window = self._window(parent, name)
-        if not window:
+        directory = self._directories[parent]
+        if self._thrashes(directory, needed) or not window:
             return False
         names = record.ordered() if record.complete else [name]
         at = bisect_left(names, name)
         following = names[at : at + window]
-        self._directories[parent].until = following[-1]
+        directory.until, directory.entry = following[-1], journal.newest
         inos = [parent, *map(record.names.__getitem__, following)]
         return await self._claim([ino, *needed], list(filter(self._shared, inos)))
 
@@ -104,6 +118,18 @@ class Claims:
             return False
         self._claimed_s = trio.current_time()
         return True
+
+    def _thrashes(self, directory: _Directory, needed: tuple[int, ...]) -> bool:
+        """A name could not be changed here. Judge the last claim by that; return whether there is a pause."""
+        now_s, entry, directory.entry = trio.current_time(), directory.entry, None
+        if entry is not None:
+            if self._session.journal.newest < entry + USED and any(map(self._shared, needed)):
+                directory.pause_s = min(max(2 * directory.pause_s, PAUSE_S_MIN), IN_VAIN_S_MAX)
+                directory.paused_s = now_s + directory.pause_s
+                self._in_vain += 1
+            else:
+                directory.pause_s = 0.0
+        return now_s < directory.paused_s
 
     def _denied(self) -> None:
         """Pause; for longer each time, where that happens again and again."""
@@ -133,4 +159,4 @@ class Claims:
         return directory.window if (again or self._claimed_s > soon_s) and self._paused_s <= now_s else 0
 
     def statistics(self) -> dict[str, Any]:
-        return {"claims": self._claims, "inodes": self._inodes}
+        return {"claims": self._claims, "inodes": self._inodes, "in_vain": self._in_vain}

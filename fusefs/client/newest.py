@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TypeVar
 
+K = TypeVar("K")
 T = TypeVar("T")
 
 
-def keep_newest(known: OrderedDict[int, T], ino: int, value: T, most: int) -> None:
+def keep_newest(known: OrderedDict[K, T], key: K, value: T, most: int) -> None:
     """Remember this as the newest; beyond ``most`` the oldest goes."""
-    known[ino] = value
-    known.move_to_end(ino)
+    known[key] = value
+    known.move_to_end(key)
     if len(known) > most:
         known.popitem(last=False)

@@ -1,5 +1,6 @@
 """Directories in which one name after the other is looked up are read whole, once; large ones from there on, where the
-names are looked up in order.
+names are looked up in order. Who has only looked for names that are not there, as who adds files does, gets the names
+alone: attributes would have to be taken from whoever has made the other files.
 
 Where that is of use in directory after directory, as for who looks at a whole tree by names, the listing of a small one
 comes with the answer to the first question in it, or along with that of the one before it.
@@ -16,6 +17,7 @@ from typing import Any
 import trio
 
 from fusefs.client.coming import Coming
+from fusefs.client.repeats import Repeats
 from fusefs.client.session import Session
 from fusefs.client.trails import Trails
 from metadata.api import Attr, Entries, GetAttr, Lookup, Query, ReadDir
@@ -42,6 +44,7 @@ class _Watch:
     since_s: float = 0.0
     count: int = 0
     name: bytes = b""  # the last of them
+    found: bool = False  # one of them was there
     needed: int = MISSES
     pages: int = 1  # to read ahead next
     ahead: bytes = b""  # up to where was read ahead
@@ -58,6 +61,7 @@ class Prefetch:
         self._nursery = nursery
         self._coming = coming
         self._missed: OrderedDict[int, _Watch] = OrderedDict()  # by directory
+        self._repeats = Repeats()
         self._fetching: set[int] = set()
         self._fetched = 0
         self._whole: OrderedDict[int, None] = OrderedDict()  # directories that were read so lately
@@ -148,14 +152,14 @@ class Prefetch:
         self._missed[ino] = watch
         if len(self._missed) > WATCHED_MAX:
             self._missed.popitem(last=False)
-        if name == watch.name or leases.facts.shelved(ino):
-            return  # others change it, or the directory, all the time
         now_s = trio.current_time()
+        if self._repeats.meet(ino, name, now_s) or leases.facts.shelved(ino):
+            return  # others change it, or the directory, all the time
         watch.large = watch.large or self._large(ino)
         if now_s - watch.since_s > WITHIN_S or (watch.large and name <= watch.name):
             watch.since_s, watch.count = now_s, 0
         watch.count += 1
-        watch.name = name
+        watch.name, watch.found = name, watch.found or not absent
         if watch.count < watch.needed:
             return
         watch.count = 0
@@ -168,9 +172,9 @@ class Prefetch:
 
     async def _fetch(self, ino: int, watch: _Watch) -> None:
         try:
-            if await self._amend(ino, watch):
+            if watch.found and await self._amend(ino, watch):
                 return
-            _, end = await self._pages(ino, b"", PAGES_MAX)
+            _, end = await self._pages(ino, b"", PAGES_MAX, plus=watch.found)
             watch.large = not end
             kept = self._session.leases.names(ino, self._session.now_s()) is not None
             once = kept or watch.large or ino not in self._whole  # else it was read in vain again
@@ -200,17 +204,17 @@ class Prefetch:
             watch.pages = min(2 * watch.pages, AHEAD_PAGES_MAX) if used else 1
             watch.needed = MISSES if used else min(2 * watch.needed, MISSES_MAX)
         try:
-            watch.ahead, _ = await self._pages(ino, watch.name, watch.pages)
+            watch.ahead, _ = await self._pages(ino, watch.name, watch.pages, plus=watch.found)
             self._fetched += 1
         except FsError:
             pass
         finally:
             self._fetching.discard(ino)
 
-    async def _pages(self, ino: int, after: bytes, count: int) -> tuple[bytes, bool]:
-        """Read the names after one; return the last, and whether nothing follows."""
+    async def _pages(self, ino: int, after: bytes, count: int, *, plus: bool) -> tuple[bytes, bool]:
+        """Read the names after one, ``plus`` attributes; return the last, and whether nothing follows."""
         for _ in range(count):
-            page = await self._session.query(ReadDir(ino, after, READDIR_PAGE_MAX, True), Entries, teach=True)
+            page = await self._session.query(ReadDir(ino, after, READDIR_PAGE_MAX, plus), Entries, teach=True)
             after = page.entries[-1].name if page.entries else after
             if page.end or not page.entries:
                 return after, True
