@@ -28,8 +28,8 @@ reader is answered from the state after the acknowledgement, and a mutation is n
 (``pend``). An exclusive lease ends with its acknowledgement or with a fence in the log, never by time alone: whoever
 is silent until its leases have ended keeps them as long as nobody needs them, so a machine that slept loses nothing.
 An inode that two want to change is given to nobody exclusively for a while. And nobody has any lease on a directory in
-which several change names in turns (``contend``). Both is otherwise where their turns are long (``metadata.turns``),
-or are made so (``metadata.timeslices``).
+which several change names in turns (``contend``). Both is otherwise where their turns are long, or are made so
+(``metadata.sharing``).
 
 Leases are this leader's memory. One that begins does not know what its predecessors granted, so until every session
 has said that it holds nothing of theirs, or the longest of their leases has ended, it answers neither reads nor
@@ -45,10 +45,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 
-from metadata.cooling import Cooling
+from metadata.sharing.cooling import Cooling
 from metadata.holdings import Holdings
-from metadata.timeslices import TimeSlices
-from metadata.turns import Turns
+from metadata.sharing.timeslices import TimeSlices
+from metadata.sharing.turns import Turns
 
 SURPLUS_SHARE = 100  # of the leases that a session may hold, one in so many is recalled when they are too many
 

@@ -26,7 +26,7 @@ CONCERNED = re.compile(r"async|trio|yield|except|finally|nursery|cancel|scope", 
 PACKAGES = ("node", "storage", "metadata", "fusefs")
 LMDB = ("metadata/store/engine_lmdb.py", "storage/catalog.py", "node/host/lmdbrows.py")
 PURE = (
-    "node/wire/", "metadata/raft/", "metadata/state/",
+    "node/wire/", "metadata/raft/", "metadata/state/", "metadata/sharing/",
     "metadata/rows.py", "metadata/balance.py", "metadata/placement.py",
     "storage/table.py", "metadata/server/shares.py",
     "metadata/server/healing.py", "metadata/server/orders.py", "metadata/server/census.py",

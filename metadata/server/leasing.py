@@ -14,8 +14,8 @@ from typing import NamedTuple, Optional
 import trio
 
 from metadata import api
-from metadata.awaited import MOVED, Awaited
-from metadata.followed import Followed
+from metadata.sharing.awaited import MOVED, Awaited
+from metadata.sharing.followed import Followed
 from metadata.leases import LeaseTable
 from metadata.server.node import Node
 from metadata.state.machine import Machine, Outcome
@@ -216,9 +216,9 @@ class Leasing:
         return Grant(table.term, shared, locked)
 
     def _grant_each(self, session: int, inos: Sequence[int]) -> Grant:
-        """The same for what a journal has changed, each by itself: its programs and its kernel believe what it has made,
-        so that needs a lease even while its directory is being recalled. What is not free it has had a lease on before,
-        which ends by a recall like any other; until then that counts as shared."""
+        """The same for what a journal has changed, each by itself: programs and kernel believe what it has made, so
+        that needs a lease even while its directory is being recalled. On what is not free the session has had a lease
+        before, which ends by a recall like any other; until then that counts as shared."""
         free, now_s = self.table.free, self._node.running_s
         if free(session, inos, now_s):
             return self.grant(session, inos)

@@ -34,8 +34,8 @@ ATTEMPTS = 30  # to miss a rule, on a machine that is busy with other things
 
 # Where two mounts change a directory in turns, neither has leases that could be recalled, or one waits: not so here
 ALWAYS_LEASED = """
-import metadata.leases, metadata.timeslices
-metadata.timeslices.CHANGES = float("inf")
+import metadata.leases, metadata.sharing.timeslices
+metadata.sharing.timeslices.CHANGES = float("inf")
 metadata.leases.LeaseTable.__init__.__kwdefaults__["contend_s"] = 0.0
 """
 

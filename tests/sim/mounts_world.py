@@ -22,7 +22,7 @@ from unittest import mock
 import trio
 
 from metadata import api
-from metadata.awaited import IN_A_ROW
+from metadata.sharing.awaited import IN_A_ROW
 from metadata.state.machine import Outcome
 from node.wire.errors import Code, FsError
 from node.wire.limits import LEASES_PER_SESSION_MAX
@@ -280,5 +280,5 @@ def play(number: int, *, crowded: bool = False, unruly: bool = False) -> dict[st
     """Play one schedule; return how often things happened. Raises Violation. ``crowded``: three mounts work on the
     same two files. ``unruly``: leaders come and go all the time, while mounts are stopped and servers away; in every
     other such schedule all new names count as awaited."""
-    with mock.patch("metadata.awaited.IN_A_ROW", 0 if unruly and number % 2 else IN_A_ROW):
+    with mock.patch("metadata.sharing.awaited.IN_A_ROW", 0 if unruly and number % 2 else IN_A_ROW):
         return judged(number, _play, number, crowded, unruly)

@@ -81,7 +81,7 @@ class Troubled(Truth):
 def _time_sliced() -> Iterator[None]:
     """Slices begin at once, and suit the slow lines of a simulation."""
     eager = {"CHANGES": 1, "QUIET_S": 2.0, "SLICE_S": 0.1, "HANDOVER_S": 0.4, "PAUSE_S_MAX": 1.0}
-    with mock.patch.object(Truth, "TIME_SLICES", True), mock.patch.multiple("metadata.timeslices", **eager):
+    with mock.patch.object(Truth, "TIME_SLICES", True), mock.patch.multiple("metadata.sharing.timeslices", **eager):
         yield
 
 

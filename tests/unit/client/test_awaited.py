@@ -11,7 +11,7 @@ import pytest
 
 from fusefs.client.volume import Volume
 from metadata import api
-from metadata.awaited import IN_A_ROW, MOVED, PLACES_MAX, Awaited
+from metadata.sharing.awaited import IN_A_ROW, MOVED, PLACES_MAX, Awaited
 from node.wire.types import ROOT_INO
 
 from .test_again import Shown, missing

@@ -9,7 +9,7 @@ import trio
 
 from fusefs.client.facts import BUSY
 from fusefs.client.volume import Volume
-from metadata.cooling import Cooling
+from metadata.sharing.cooling import Cooling
 from node.wire.types import ROOT_INO
 
 from .test_again import missing

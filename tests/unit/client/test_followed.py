@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from fusefs.client.volume import Volume
-from metadata.followed import AT_ONCE_S, FEW, INODES_MAX, Followed
+from metadata.sharing.followed import AT_ONCE_S, FEW, INODES_MAX, Followed
 from metadata.leases import LeaseTable
 from node.wire.types import ROOT_INO
 

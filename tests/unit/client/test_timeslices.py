@@ -11,7 +11,7 @@ import trio
 
 from fusefs.client.volume import Volume
 from metadata import api
-from metadata.timeslices import (
+from metadata.sharing.timeslices import (
     CHANGERS_MAX, CHANGES, HANDOVER_S, INODES_MAX, PAUSE_S_MIN, QUIET_S, SLICE_S, UNUSED, TimeSlices,
 )
 from node.wire.types import ROOT_INO

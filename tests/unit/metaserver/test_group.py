@@ -14,7 +14,7 @@ from metadata.raft.core import Role
 from metadata.raft.messages import Kind, Message
 from metadata.server.peers import Wiped
 from metadata.store.replay import Damaged
-from metadata.timeslices import CHANGES
+from metadata.sharing.timeslices import CHANGES
 from node.wire.errors import Code, FsError
 from node.wire.limits import RAFT_ELECTION_TICKS, RAFT_TICK_S, UNAPPLIED_ENTRIES_MAX
 from tests.unit.metaserver.test_member import FaultyDisk
@@ -44,7 +44,7 @@ async def test_members_agree(tmp_path: Path) -> None:
 
 
 async def test_the_leader_has_time_slices_and_ends_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("metadata.timeslices.QUIET_S", 600.0)
+    monkeypatch.setattr("metadata.sharing.timeslices.QUIET_S", 600.0)
     async with world(tmp_path, 1) as made:
         sessions = [await Session.open(made) for _ in range(2)]
         for number in range(4 * CHANGES):  # each waits for the end of the other's, in the end

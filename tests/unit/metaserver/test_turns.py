@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from metadata import turns
 from metadata.leases import LeaseTable
-from metadata.turns import LONG, LONG_S
+from metadata.sharing import turns
+from metadata.sharing.turns import LONG, LONG_S
 
 A, B, C = 1, 2, 3
 INO = 7

@@ -1,0 +1,15 @@
+"""Who gets an inode that several sessions want, and when. All of it is pure and in the leader's memory.
+
+Nothing here can make a mount show anything old: that is for ``metadata.leases`` alone. These can only withhold a lease,
+make a shared one of what could have been exclusive, or let a request wait before anything is done about it.
+
+============== ====================================================== ==========================================
+module         what it notices                                        what follows
+============== ====================================================== ==========================================
+``cooling``    an inode was taken from its owner                      nobody owns it for a while
+``awaited``    others come at once for each new name in a directory   the next one is cool from the beginning
+``followed``   others look at once at each of an inode's rare changes it is cool after the next one
+``turns``      several change names in a directory; turns are long    nobody has a lease on it; each has it all
+``timeslices`` several change an inode as fast as they can            they wait for turns, and own it in these
+============== ====================================================== ==========================================
+"""
