@@ -45,8 +45,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 
-from metadata.sharing.cooling import Cooling
 from metadata.holdings import Holdings
+from metadata.sharing.cooling import Cooling
+from metadata.sharing.precedence import Precedence
 from metadata.sharing.timeslices import TimeSlices
 from metadata.sharing.turns import Turns
 
@@ -98,6 +99,7 @@ class LeaseTable:
         self.cooling = Cooling()
         self._turns = Turns()
         self.slices = TimeSlices()
+        self.precedence = Precedence()
         self._silent: set[int] = set()  # their time is over, their exclusive leases stand
         self._condemned: set[int] = set()  # a fence is on its way to them: whatever they are granted would end with it
         self._late = False  # grace is over, and not all have named the term
@@ -133,6 +135,7 @@ class LeaseTable:
         self.cooling.clear()
         self._turns.clear()
         self.slices.clear()
+        self.precedence.clear()
         self._silent.clear()
         self._condemned.clear()
         self._unsettled.clear()
@@ -205,6 +208,7 @@ class LeaseTable:
                 or (ino in self._pending and any(other != session for other in self._pending[ino]))
                 or self._unsettled.get(ino, (session, 0))[0] != session
                 or (self.cooling.bars(ino, session, now_s) and not self.slices.entitles(ino, session))
+                or (self.precedence and self.precedence.covers((ino,)))
             ):
                 shared.append(ino)
             else:
@@ -490,6 +494,7 @@ class LeaseTable:
     def lapse(self, now_s: float) -> list[int]:
         """Break the leases that have ended, and end grace when it is over. Returns the sessions that owed something."""
         self._turns.forget(now_s, self._contend_s)
+        self.precedence.lapse(now_s)
         if self._doubtful and now_s >= self._grace_s:
             self._late = True
             if not self._fencing:
@@ -555,6 +560,7 @@ class LeaseTable:
             "owed": len(self._recalls),
             "doubtful": len(self._doubtful),
             "time_slices": self.slices.count,
+            "precedences": self.precedence.count,
             **self.counts,
         }
 

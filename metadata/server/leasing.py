@@ -299,6 +299,9 @@ class Leasing:
         if table.in_grace:
             table.wait_grace(self._park(call, then))
             return True
+        if table.precedence and table.precedence.covers(concerned.inos):
+            table.precedence.wait(concerned.inos, self._park(call, then))
+            return True
         table.come(concerned.inos, session, self._node.running_s)
         table.contend(concerned.named, session, self._node.running_s)
         self._about_to_change(concerned.inos, heir=session)  # it may turn out to be the first of many
@@ -336,7 +339,7 @@ class Leasing:
         self, call: Call, inos: Sequence[int], session: int, then: Callable[[Call], None], *, again: bool = False
     ) -> bool:
         """Whether an answer about ``inos`` has to wait; then ``then(call)`` is called when it need not any more.
-        ``again``: it has waited before."""
+        ``again``: it is a question that has waited before; it goes first from now on, until its ``answer``."""
         table = self.table
         if not table.term:
             return False
@@ -347,11 +350,20 @@ class Leasing:
         self._recall_for(session, inos)
         debts = table.debts(inos, session)
         if debts:
-            if again:  # else each of several who are busy might have his back before the last one has answered
-                table.cooling.insist(inos)
+            if again:
+                table.precedence.give(call, inos, self._node.running_s)
             table.wait(debts, self._park(call, then))
             return True
         return False
+
+    def answer(self, call: Call, results: tuple[api.Result, ...], inos: Sequence[int]) -> None:
+        """Answer a Read that ``waits`` no longer, with leases where it can have them."""
+        request: api.Read = call.request
+        go_on = self.table.precedence.end(call) if self.table.precedence else None
+        leased = request.lease and leasable(request.queries)
+        call.reply(api.ReadReply(results, *(self.grant(request.session, inos) if leased else NOTHING)))
+        if go_on is not None:
+            go_on()
 
     def _recall_for(self, session: int, inos: Sequence[int]) -> None:
         """Recall what has to be before this session may see these; 0: anybody."""

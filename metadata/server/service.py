@@ -16,7 +16,7 @@ import msgspec
 from metadata import api
 from metadata.raft.core import Role
 from metadata.server.leader import Leader
-from metadata.server.leasing import NOTHING, Leasing, Then, concerned, leasable, spoken_of
+from metadata.server.leasing import Leasing, Then, concerned, spoken_of
 from metadata.server.node import Node
 from metadata.server.status import Reporter
 from metadata.state.command import CommandKind, encode_command
@@ -262,10 +262,8 @@ class Service:
             return
         if not again:  # once: who is faster than this one keeps what he gets
             self.leasing.asked(inos, request.session, own=request.own)
-        if self.leasing.waits(call, inos, request.session, self._read_again, again=again):
-            return
-        leased = request.lease and leasable(request.queries)
-        call.reply(api.ReadReply(results, *(self.leasing.grant(request.session, inos) if leased else NOTHING)))
+        if not self.leasing.waits(call, inos, request.session, self._read_again, again=again):
+            self.leasing.answer(call, results, inos)
 
     def _read_in_turn(self, call: Call) -> None:
         self._read(call, self._answer_read)

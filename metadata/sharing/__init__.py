@@ -11,5 +11,6 @@ module         what it notices                                        what follo
 ``followed``   others look at once at each of an inode's rare changes it is cool after the next one
 ``turns``      several change names in a directory; turns are long    nobody has a lease on it; each has it all
 ``timeslices`` several change an inode as fast as they can            they wait for turns, and own it in these
+``precedence`` changes have overtaken a question that waited          they wait until it is answered
 ============== ====================================================== ==========================================
 """

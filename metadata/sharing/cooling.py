@@ -4,7 +4,7 @@ To take an inode from its owner once is no quarrel yet: one mount has unpacked a
 was the first to do that lately may claim it, and has it then. When it is taken again it is nobody's.
 
 Nor is a look a quarrel with who is busy. If he had to go through the log for a while after each, one mount that polls
-would slow him down all the time. So he is spared, unless somebody has been kept waiting twice by that.
+would slow him down all the time. So he is spared.
 """
 
 from __future__ import annotations
@@ -62,13 +62,6 @@ class Cooling:
             cool = self._cool.get(ino)
             if cool is not None and cool.looked:
                 self._cool[ino] = cool._replace(spared=session)
-
-    def insist(self, inos: Iterable[int]) -> None:
-        """Somebody has to see these all at once: nobody is spared for having been busy."""
-        for ino in inos:
-            cool = self._cool.get(ino)
-            if cool is not None and cool.looked:
-                self._cool[ino] = _Cool(cool.until_s, heir=cool.heir)
 
     def lasts(self, ino: int, until_s: float) -> bool:
         """Whether an inode is cool for longer than that."""

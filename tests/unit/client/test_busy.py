@@ -60,11 +60,8 @@ def test_nobody_is_spared_who_was_asked_back_for_a_change() -> None:
     assert cooling.bars(INO, A, 0.5)
 
 
-def test_nor_where_a_look_has_had_to_wait_again() -> None:
+def test_who_was_asked_back_for_a_look_is_spared_and_nobody_else() -> None:
     cooling = Cooling()
     cooling.begin([INO], 1.0, 0.0, taker=B, looked=True)
     cooling.spare([INO], A)
     assert not cooling.bars(INO, A, 0.5) and cooling.bars(INO, B, 0.5)
-    cooling.insist([INO])
-    cooling.spare([INO], A)
-    assert cooling.bars(INO, A, 0.5)
