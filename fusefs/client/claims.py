@@ -97,7 +97,7 @@ class Claims:
         at = bisect_left(names, name)
         following = names[at : at + window]
         directory.until, directory.entry = following[-1], journal.newest
-        inos = [parent, *map(record.names.__getitem__, following)]
+        inos = [*needed, *map(record.names.__getitem__, following)]
         return await self._claim([ino, *needed], list(filter(self._shared, inos)))
 
     async def _claim(self, needed: list[int], inos: list[int]) -> bool:
