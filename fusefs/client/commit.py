@@ -7,7 +7,8 @@ the same commit, and groups are committed in file order, so that no reader sees 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Optional
 
@@ -232,9 +233,10 @@ class Committer:
 
     async def execute(self, file: File, ops: tuple[Op, ...], deadline: float) -> tuple[Result, ...]:
         """Execute ops on a file that has nothing to commit."""
-        results = await self._session.submit(
-            *ops, stop_on_error=True, incarnation=file.incarnation, deadline=deadline, journal=partial(in_journal, file)
-        )
+        with _submitting(file) as journal:
+            results = await self._session.submit(
+                *ops, stop_on_error=True, incarnation=file.incarnation, deadline=deadline, journal=journal
+            )
         if not file.journaled:
             self._unforetold(file)
         return results
@@ -327,18 +329,19 @@ class Committer:
     ) -> tuple[Result, ...]:
         if file.append_base is None:  # may be made again: it writes the same bytes to the same place
             return await self.execute(file, ops, deadline)
-        mutation = await self._session.begin(
-            *ops, stop_on_error=True, incarnation=file.incarnation, deadline=deadline, journal=partial(in_journal, file)
-        )
-        try:
-            return await self._session.finish(mutation, deadline)
-        except FsError as error:
-            if file.dirty and error.code in _UNDECIDED and mutation.doubtful:
-                self._doubtful[file] = mutation, groups
-            raise
-        finally:
-            if file not in self._doubtful:  # one that stays under way for ever would end up stopping the session
-                self._session.abandon(mutation)
+        with _submitting(file) as journal:
+            mutation = await self._session.begin(
+                *ops, stop_on_error=True, incarnation=file.incarnation, deadline=deadline, journal=journal
+            )
+            try:
+                return await self._session.finish(mutation, deadline)
+            except FsError as error:
+                if file.dirty and error.code in _UNDECIDED and mutation.doubtful:
+                    self._doubtful[file] = mutation, groups
+                raise
+            finally:
+                if file not in self._doubtful:  # one that stays under way for ever would end up stopping the session
+                    self._session.abandon(mutation)
 
     def landed(self, file: File, groups: Sequence[Group], committed: Committed) -> None:
         """Sync: the buffer forgets what is committed now."""
@@ -467,6 +470,16 @@ class Committer:
 def in_journal(file: File) -> bool:
     """Whether commits of a file belong to the journal: nobody else sees it before they have arrived."""
     return file.exclusive or file.journaled > 0
+
+
+@contextmanager
+def _submitting(file: File) -> Iterator[Callable[[], bool]]:
+    """The file's own task has the service execute something. Yields what tells whether that is part of the journal."""
+    file.submitting = True
+    try:
+        yield partial(in_journal, file)
+    finally:
+        file.submitting = False
 
 
 def _appended_by_others(file: File, before: Optional[Attr], now: Attr) -> None:

@@ -66,6 +66,7 @@ class File(Struct, eq=False):
     recalls: int = 0  # of that lease under way: new bytes wait until it has been given back
     through: int = 0  # writes that are being committed before they return: not seen before that
     paging: int = 0  # writes of mapped pages that are being committed, and have returned
+    submitting: bool = False  # its own task has decided whether that is part of the journal, and has no answer yet
     late_writes: int = 0  # those that are brought without waiting for others, who may still see what was before
     shown: int = 0  # up to which of these nobody does any more
     uncovered: bool = False  # dirty bytes were read that no recall will take from the kernel

@@ -179,8 +179,9 @@ class WriteBack:
 
     def stays(self, file: File, paged: bool = False) -> bool:
         """Whether bytes that are written to a file now may stay here until they are asked for. Not beside others that
-        are being committed before they return: until then nobody here is shown anything new."""
-        if file.exclusive or (not file.through and self._closing.owned(file)):
+        are being committed before they return: until then nobody here is shown anything new. Nor while anything of it
+        is submitted past the journal: that waits for the journal and for recalls, which would wait for these bytes."""
+        if file.exclusive or (not (file.through or file.submitting) and self._closing.owned(file)):
             return True
         file.late = paged and self._closing.late(file)
         return file.late

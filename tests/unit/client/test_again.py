@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from mmap import PAGESIZE
+from functools import partial
 from typing import Any
 
 import pytest
@@ -311,6 +312,31 @@ def test_a_recall_that_crosses_the_giving_back_leaves_later_bytes_to_their_write
             propose(*held[0])
         assert journal.newest == newest
         assert bytes(await second.read(await second.open(attr.ino, os.O_RDONLY), 0, 9)) == b"changed"
+
+    with_two_mounts(scene)
+
+
+def test_a_recall_that_crosses_the_giving_back_does_not_wait_for_a_truncation() -> None:
+    """That goes past the journal, and so waits for the recall."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 1000.0
+        handle, attr = await written_where_another_looks(first, second)
+        propose = truth.service._propose
+        held: list[Any] = []
+        truth.service._propose = lambda *args: held.append(args)  # type: ignore[method-assign]
+        await first.flush(handle)
+        await trio.sleep(0.1)
+        assert truth.leasing.table.counts["given"] == 1
+        with trio.fail_after(5.0):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(partial(first.setattr, attr.ino, size=3, handle=handle))
+                await trio.sleep(0.01)
+                first.pushed(1, api.Recall(first._session.id, 0, (attr.ino,)))
+                await trio.sleep(0.01)
+                truth.service._propose = propose  # type: ignore[method-assign]
+                propose(*held[0])
+        assert (await second.getattr(attr.ino)).size == 3
 
     with_two_mounts(scene)
 

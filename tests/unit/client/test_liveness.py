@@ -1,4 +1,4 @@
-"""Two mounts do everything to the same two files at once, or to new ones while the other looks, and nobody is cut off:
+"""Several mounts do everything to the same two files at once, or to new ones while others look, and nobody is cut off:
 then nothing takes long.
 
 Whoever waits in a circle is let go by a deadline after half a minute, so no other test sees that. Mounts, leases and
@@ -15,6 +15,7 @@ from functools import partial
 import pytest
 import trio
 
+from fusefs.client import codec
 from fusefs.client.handles import Handle
 from fusefs.client.locking import END
 from fusefs.client.options import ClientOptions
@@ -22,12 +23,13 @@ from fusefs.client.volume import Volume
 from metadata.api import RENAME_EXCHANGE, RENAME_NOREPLACE
 from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
-from tests.harness import LONG
-from tests.seeded import run_seeded
+from tests.harness import LONG, seed
+from tests.sim.troubles import judged
 
-from .test_leases import Truth
+from .test_leases import Link, Truth
 
-STEPS = 25
+SCHEDULES = 600 if LONG else 6
+STEPS = 12
 TASKS = 3  # of each mount
 PATIENCE_S = 8.0  # several elections may come one after the other
 NAMES = (b"f", b"g", b"h", b"i")
@@ -61,9 +63,9 @@ class Kernel:
 
 
 class Program:
-    """Does one thing after the other."""
+    """Does one thing after the other. Those of one ``habit`` do the same few, so that these meet often."""
 
-    def __init__(self, rng: random.Random, volume: Volume, directory: int, number: int) -> None:
+    def __init__(self, rng: random.Random, volume: Volume, directory: int, number: int, habit: int) -> None:
         self.rng, self.volume, self.directory, self.number = rng, volume, directory, number
         self.appender: Handle
         self.handles: list[Handle] = []
@@ -87,6 +89,8 @@ class Program:
             self.lock,
             self.reopen,
         ]
+        chosen = random.Random(habit)
+        self.acts = [chosen.choice(self.acts[:7]), *chosen.sample(self.acts, chosen.choice((3, 5, len(self.acts))))]
 
     @property
     def name(self) -> bytes:
@@ -124,9 +128,10 @@ class Maker(Program):
         self.handles[0], _ = await volume.create(self.directory, name, 0o600, os.O_RDWR, 0, 0)
         await volume.write(self.handles[0], 0, b"content")
         await soon(volume.flush(self.handles[0], self.number))
-        for act in rng.choices(self.acts, k=2):
-            await trio.sleep(rng.choice((0.0, 0.001, 0.03)))
-            await soon(act(self.handles[0]))
+        async with trio.open_nursery() as threads:
+            for act in rng.choices([act for act in self.acts if act != self.reopen], k=3):
+                await trio.sleep(rng.choice((0.0, 0.001, 0.03)))
+                threads.start_soon(soon, act(self.handles[0]))
         await soon(volume.release(self.handles[0]))
 
 
@@ -139,10 +144,11 @@ async def soon(call: Awaitable[object]) -> None:
     assert trio.current_time() - begin < PATIENCE_S
 
 
-async def play(seed: int, kind: type[Program], elections: bool) -> None:
-    rng = random.Random(seed)
+async def play(schedule: int, kind: type[Program], elections: bool) -> None:
+    rng = random.Random(schedule)
     async with trio.open_nursery() as nursery:
         truth = Truth(rng, nursery, rng.choice((0.0, 0.02)))
+        truth.links += [Link(truth, number) for number in range(2, rng.choice((2, 3, 4)))]
         volumes: list[Volume] = []
         for link in truth.links:
             volume = await link.mount(ClientOptions(flush_after_s=rng.choice((0.3, 5.0))))
@@ -162,13 +168,17 @@ async def play(seed: int, kind: type[Program], elections: bool) -> None:
         if elections:
             nursery.start_soon(elect)
         async with trio.open_nursery() as programs:
-            for number in range(2 * TASKS):
-                programs.start_soon(kind(rng, volumes[number % 2], directory, number + 1).run, inos)
+            for number, volume in enumerate(volumes * TASKS, 1):
+                programs.start_soon(kind(rng, volume, directory, number, schedule).run, inos)
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize("elections", [False, True])
 @pytest.mark.parametrize("kind", [Program, Maker])
-def test_nobody_waits_in_a_circle(kind: type[Program], elections: bool) -> None:
-    for seed in range(500 if LONG else 8 if kind is Program else 3):
-        run_seeded(seed, play, seed, kind, elections)
+def test_nobody_waits_in_a_circle(kind: type[Program], elections: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(codec, "THREAD_BYTES_MIN", 1 << 30)  # the clock would jump ahead of a thread
+    first = seed("liveness") if LONG or os.environ.get("SEED") else 0
+    for schedule in range(first, first + (SCHEDULES if kind is Program else SCHEDULES // 3)):
+        print(f"this schedule alone: SEED={schedule}")
+        judged(schedule, play, schedule, kind, elections)

@@ -135,6 +135,28 @@ class Slow(Kernel):
         self.at_work -= 1
 
 
+def test_nothing_stays_in_a_file_whose_commit_waits_for_a_recall() -> None:
+    """That commit goes past the journal, and so behind it; which would wait for the file's task."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, attr = await first.create(ROOT_INO, b"a", 0o644, os.O_RDWR, 0, 0)
+        await first.syncfs()
+        recalls = first._session.recalls
+        served = recalls._begin()
+        recalls._running[served].forgotten.set()
+        with first._session.journal.suspended():  # as while what is recalled is brought; then it is acknowledged
+            await first.write(handle, 0, b"one", paged=True)
+            await trio.sleep(1.0)
+        assert first.leased.alone(attr.ino) and handle.file.committing
+        await first.write(handle, 3, b"two", paged=True)
+        assert not handle.file.exclusive
+        recalls._end(served)
+        await first.fsync(handle)
+        assert bytes(await second.read(await second.open(attr.ino, os.O_RDONLY), 0, 9)) == b"onetwo"
+
+    with_two_mounts(scene)
+
+
 def test_who_writes_does_not_wait_for_a_recall_that_waits_for_his_page() -> None:
     """A write takes the capabilities of a program's file, and whether it has any only the service may know."""
 
