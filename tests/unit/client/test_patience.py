@@ -103,14 +103,20 @@ def test_a_new_leader_waits_for_it_too_and_for_nothing_else(elections: int, time
 
 
 def test_others_come_first_in_the_end() -> None:
+    """Bytes that they were shown the file without must not come later, over what they have written."""
+
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         await write_here(truth, first)
         begin = trio.current_time()
         assert await tries_on(truth, second) == b"", "the name did not wait for its data for ever"
         assert SURRENDER_S_MAX < trio.current_time() - begin < SURRENDER_S_MAX + 60.0
+        handle = await second.open((await second.lookup(ROOT_INO, b"f")).ino, os.O_WRONLY)
+        await second.write(handle, 0, b"in the log")
+        await second.fsync(handle)
         chunk_servers(truth, away=False)
         await trio.sleep(60.0)
-        assert await tries_on(truth, second) == DATA, "nothing is lost, nobody was fenced for it"
+        assert (await tries_on(truth, second))[:20] == b"in the log"
+        assert first.statistics()["write_back"]["lost_bytes"] == len(DATA)
 
     with_two_mounts(scene)
 
