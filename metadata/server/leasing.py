@@ -359,11 +359,11 @@ class Leasing:
     def answer(self, call: Call, results: tuple[api.Result, ...], inos: Sequence[int]) -> None:
         """Answer a Read that ``waits`` no longer, with leases where it can have them."""
         request: api.Read = call.request
-        go_on = self.table.precedence.end(call) if self.table.precedence else None
+        behind = self.table.precedence.end(call)
         leased = request.lease and leasable(request.queries)
         call.reply(api.ReadReply(results, *(self.grant(request.session, inos) if leased else NOTHING)))
-        if go_on is not None:
-            go_on()
+        for fire in behind:
+            fire()
 
     def _recall_for(self, session: int, inos: Sequence[int]) -> None:
         """Recall what has to be before this session may see these; 0: anybody."""

@@ -60,17 +60,13 @@ class Precedence:
         assert question is not None
         question.behind.append(fire)
 
-    def end(self, question: Hashable) -> Fire:
-        """A question is answered now. Return what to call after that, for those who have waited."""
+    def end(self, question: Hashable) -> list[Fire]:
+        """A question is answered now. Return those who have waited for it, to be called when it has its leases."""
         known = self._questions.pop(question, None)
-
-        def go_on() -> None:
-            for fire in known.behind if known else ():
-                fire()
-
-        return go_on
+        return [] if known is None else known.behind
 
     def lapse(self, now_s: float) -> None:
         """End those that wait for too long, or have failed."""
         for question in [question for question, known in self._questions.items() if now_s >= known.until_s]:
-            self.end(question)()
+            for fire in self.end(question):
+                fire()

@@ -68,10 +68,10 @@ def test_changes_of_its_inodes_wait_until_a_question_is_answered() -> None:
     precedence.give("listing", [3], 0.1)
     assert precedence.covers([1]) and precedence.covers([3, 4]) and not precedence.covers([4])
     precedence.wait([2], lambda: fired.append(1))
-    precedence.end("another")()
-    go_on = precedence.end("listing")
+    assert not precedence.end("another")
+    (fire,) = precedence.end("listing")
     assert not fired and not precedence, "it gets its leases first"
-    go_on()
+    fire()
     assert fired == [1]
 
 
