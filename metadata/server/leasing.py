@@ -14,10 +14,10 @@ from typing import NamedTuple, Optional
 import trio
 
 from metadata import api
-from metadata.sharing.awaited import MOVED, Awaited
-from metadata.sharing.followed import Followed
 from metadata.leases import LeaseTable
 from metadata.server.node import Node
+from metadata.sharing.awaited import MOVED, Awaited
+from metadata.sharing.followed import Followed
 from metadata.state.machine import Machine, Outcome
 from node.host.logging import get_logger
 from node.rpc.server import Call
@@ -219,10 +219,11 @@ class Leasing:
         """The same for what a journal has changed, each by itself: programs and kernel believe what it has made, so
         that needs a lease even while its directory is being recalled. On what is not free the session has had a lease
         before, which ends by a recall like any other; until then that counts as shared."""
-        free, now_s = self.table.free, self._node.running_s
-        if free(session, inos, now_s):
-            return self.grant(session, inos)
-        taken = {ino for ino in inos if not free(session, (ino,), now_s)}
+        grant = self.grant(session, inos)
+        if grant is not NOTHING:
+            return grant
+        now_s = self._node.running_s
+        taken = {ino for ino in inos if not self.table.free(session, (ino,), now_s)}
         grant = self.grant(session, [ino for ino in inos if ino not in taken])
         return grant if grant.shared is None else grant._replace(shared=(*grant.shared, *taken))
 
