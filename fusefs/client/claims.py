@@ -20,6 +20,7 @@ from typing import Any, Optional
 
 import trio
 
+from fusefs.client.newest import keep_newest
 from fusefs.client.repeats import Repeats
 from fusefs.client.session import Session
 from metadata.api import GetAttr
@@ -146,16 +147,14 @@ class Claims:
         """How many to ask for; 0: it is the first one for a while, and may be the only one."""
         now_s = trio.current_time()
         soon_s = now_s - SOON_S
-        directory = self._directories.pop(parent, None)
+        directory = self._directories.get(parent)
         again = directory is not None and directory.at_s > soon_s
         if directory is None or not again:
             directory = _Directory(now_s)
         elif directory.until:
             directory.window = min(2 * directory.window, WINDOW_MAX) if name > directory.until else WINDOW_MIN
         directory.at_s = now_s
-        self._directories[parent] = directory
-        if len(self._directories) > WATCHED_MAX:
-            self._directories.popitem(last=False)
+        keep_newest(self._directories, parent, directory, WATCHED_MAX)
         return directory.window if (again or self._claimed_s > soon_s) and self._paused_s <= now_s else 0
 
     def statistics(self) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from typing import Any
 import trio
 
 from fusefs.client.coming import Coming
+from fusefs.client.newest import keep_newest
 from fusefs.client.repeats import Repeats
 from fusefs.client.session import Session
 from fusefs.client.trails import Trails
@@ -148,10 +149,8 @@ class Prefetch:
         leases = self._session.leases
         if absent and (self._large(ino) or leases.names(ino, self._session.now_s()) is not None):
             return  # what is around it is not looked up next
-        watch = self._missed.pop(ino, None) or _Watch()
-        self._missed[ino] = watch
-        if len(self._missed) > WATCHED_MAX:
-            self._missed.popitem(last=False)
+        watch = self._missed.get(ino) or _Watch()
+        keep_newest(self._missed, ino, watch, WATCHED_MAX)
         now_s = trio.current_time()
         if self._repeats.meet(ino, name, now_s) or leases.facts.shelved(ino):
             return  # others change it, or the directory, all the time
