@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from mmap import PAGESIZE
+from collections.abc import Callable
 from functools import partial
+from mmap import PAGESIZE
 from typing import Any
 
 import pytest
@@ -239,6 +240,22 @@ async def written_where_another_looks(first: Volume, second: Volume) -> tuple[Ha
     return handle, attr
 
 
+async def given_back_and_held(truth: Truth, volume: Volume, handle: Handle) -> Callable[[], None]:
+    """Close such a file; the batch that gives it back is not proposed before the result is called."""
+    propose = truth.service._propose
+    held: list[Any] = []
+    truth.service._propose = lambda *args: held.append(args)  # type: ignore[method-assign]
+    await volume.flush(handle)
+    await trio.sleep(0.1)
+    assert len(held) == 1 and truth.leasing.table.counts["given"] == 1
+
+    def go_on() -> None:
+        truth.service._propose = propose  # type: ignore[method-assign]
+        propose(*held[0])
+
+    return go_on
+
+
 @pytest.mark.parametrize("shown", [False, True])
 def test_who_closes_a_file_that_others_will_look_at_gives_it_back(shown: bool) -> None:
     """With what it brings, where its kernel shows nothing of it; so it is not asked back. It may have it again."""
@@ -268,12 +285,8 @@ def test_what_is_given_back_is_not_shown_before_it_was_brought() -> None:
         table = truth.leasing.table
         table._cool_s = 1000.0
         handle, attr = await written_where_another_looks(first, second)
-        recalls, propose = table.counts["recalls"], truth.service._propose
-        held: list[Any] = []
-        truth.service._propose = lambda *args: held.append(args)  # type: ignore[method-assign]
-        await first.flush(handle)
-        await trio.sleep(0.1)
-        assert len(held) == 1 and table.counts["given"] == 1
+        recalls = table.counts["recalls"]
+        go_on = await given_back_and_held(truth, first, handle)
         sizes: list[int] = []
 
         async def look() -> None:
@@ -283,8 +296,7 @@ def test_what_is_given_back_is_not_shown_before_it_was_brought() -> None:
             nursery.start_soon(look)
             await trio.sleep(0.1)
             assert not sizes, "it was shown what is not there yet"
-            truth.service._propose = propose  # type: ignore[method-assign]
-            propose(*held[0])
+            go_on()
         assert sizes == [7] and table.counts["recalls"] == recalls + 1, "what was given counts as recalled, and no more"
 
     with_two_mounts(scene)
@@ -296,20 +308,15 @@ def test_a_recall_that_crosses_the_giving_back_leaves_later_bytes_to_their_write
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         truth.leasing.table._cool_s = 1000.0
         handle, attr = await written_where_another_looks(first, second)
-        propose, journal = truth.service._propose, first._session.journal
-        held: list[Any] = []
-        truth.service._propose = lambda *args: held.append(args)  # type: ignore[method-assign]
-        await first.flush(handle)
-        await trio.sleep(0.1)
-        assert truth.leasing.table.counts["given"] == 1
+        go_on = await given_back_and_held(truth, first, handle)
+        journal = first._session.journal
         newest = journal.newest
         async with trio.open_nursery() as nursery:
             nursery.start_soon(first.write, handle, 0, b"changed")
             await trio.sleep(0.01)
             nursery.start_soon(first._session.exclusive.recalled, (attr.ino,))
             await trio.sleep(0.01)
-            truth.service._propose = propose  # type: ignore[method-assign]
-            propose(*held[0])
+            go_on()
         assert journal.newest == newest
         assert bytes(await second.read(await second.open(attr.ino, os.O_RDONLY), 0, 9)) == b"changed"
 
@@ -322,20 +329,14 @@ def test_a_recall_that_crosses_the_giving_back_does_not_wait_for_a_truncation() 
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         truth.leasing.table._cool_s = 1000.0
         handle, attr = await written_where_another_looks(first, second)
-        propose = truth.service._propose
-        held: list[Any] = []
-        truth.service._propose = lambda *args: held.append(args)  # type: ignore[method-assign]
-        await first.flush(handle)
-        await trio.sleep(0.1)
-        assert truth.leasing.table.counts["given"] == 1
+        go_on = await given_back_and_held(truth, first, handle)
         with trio.fail_after(5.0):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(partial(first.setattr, attr.ino, size=3, handle=handle))
                 await trio.sleep(0.01)
                 first.pushed(1, api.Recall(first._session.id, 0, (attr.ino,)))
                 await trio.sleep(0.01)
-                truth.service._propose = propose  # type: ignore[method-assign]
-                propose(*held[0])
+                go_on()
         assert (await second.getattr(attr.ino)).size == 3
 
     with_two_mounts(scene)

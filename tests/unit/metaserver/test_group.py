@@ -13,8 +13,8 @@ from metadata import api
 from metadata.raft.core import Role
 from metadata.raft.messages import Kind, Message
 from metadata.server.peers import Wiped
-from metadata.store.replay import Damaged
 from metadata.sharing.timeslices import CHANGES
+from metadata.store.replay import Damaged
 from node.wire.errors import Code, FsError
 from node.wire.limits import RAFT_ELECTION_TICKS, RAFT_TICK_S, UNAPPLIED_ENTRIES_MAX
 from tests.unit.metaserver.test_member import FaultyDisk
