@@ -29,7 +29,9 @@ point.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+
+from tests.noticing import leaves
 
 
 def violated(scene: Callable[[], object]) -> bool:
@@ -40,15 +42,7 @@ def violated(scene: Callable[[], object]) -> bool:
     except Exception as error:
         if isinstance(error, OSError) and isinstance(error.__context__, AssertionError):
             return True
-        if not all(isinstance(leaf, AssertionError) for leaf in _leaves(error)):
+        if not all(isinstance(leaf, AssertionError) for leaf in leaves(error)):
             raise
         return True
     return False
-
-
-def _leaves(error: BaseException) -> Iterator[BaseException]:
-    if isinstance(error, BaseExceptionGroup):
-        for inner in error.exceptions:
-            yield from _leaves(inner)
-    else:
-        yield error

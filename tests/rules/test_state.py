@@ -17,6 +17,7 @@ from storage.catalog import MemoryCatalog, State
 from storage.journal import Journal
 from storage.recover import transition
 from storage.records import Kind, Record
+from tests.noticing import search
 from tests.rules import violated
 from tests.sim.test_gc_sim import simulate, weakened
 from tests.unit.state.support import ROOT, World, block, extent
@@ -128,11 +129,10 @@ def test_rule_16_a_commit_of_before_a_change_of_its_group_is_refused(monkeypatch
 @pytest.mark.timeout(600)
 def test_rule_17_a_block_that_nobody_will_ever_reference_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Writers die between put and commit: in the end nothing is stored that nothing references."""
-    seeds = range(30)
-    for number in seeds[:2]:
+    for number in range(2):
         simulate(number)
     with weakened("no sweep", monkeypatch):
-        assert any(violated(lambda number=number: simulate(number)) for number in seeds)  # type: ignore[misc]
+        search(simulate, 30)
 
 
 def test_rule_20_a_reference_is_copied_only_where_it_lives(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,6 +22,7 @@ from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 from storage.store import EPOCH_MAX
 from tests.harness import LONG, seed
+from tests.noticing import search
 from tests.seeded import run_seeded
 from tests.sim.gc_world import GcWorld, RealStore
 
@@ -219,14 +220,6 @@ def simulate(number: int, *, log_data: bool | None = None) -> None:
     run_seeded(number, Schedule(number, number % 2 == 1 if log_data is None else log_data).run)
 
 
-def leaves(error: BaseException) -> Iterator[BaseException]:
-    if isinstance(error, BaseExceptionGroup):
-        for inner in error.exceptions:
-            yield from leaves(inner)
-    else:
-        yield error
-
-
 @pytest.mark.timeout(7200)
 def test_nothing_referenced_is_lost_and_nothing_else_stays() -> None:
     first = seed("gc")
@@ -280,12 +273,4 @@ async def _nothing_put(self: Any, record: Any, request: Any, frames: Any) -> lis
 @pytest.mark.parametrize("what", ["no distance", "unconditional", "no sweep", "forgets early", "moves nothing"])
 def test_each_ingredient_is_needed(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with weakened(what, monkeypatch):
-        for number in range(30):
-            try:
-                simulate(number, log_data=True if what == "moves nothing" else None)
-            except (AssertionError, ExceptionGroup) as error:
-                found = list(leaves(error))
-                assert all(isinstance(leaf, AssertionError) for leaf in found), found
-                print(f"{what}: schedule {number}: {found[0]}")
-                return
-    raise AssertionError(f"nobody noticed: {what}")
+        search(lambda number: simulate(number, log_data=True if what == "moves nothing" else None), 30)

@@ -24,9 +24,10 @@ from metadata.state.command import CommandKind, SetServerState
 from node.wire.errors import FsError
 from storage.records import Kind
 from tests.harness import LONG, seed
+from tests.noticing import search
 from tests.seeded import run_seeded
 from tests.sim.healing_world import FULL, LATE_S, NOOUT_S, SILENT_S, Chunk, HealingWorld
-from tests.sim.test_gc_sim import EXPECTED, Lost, Schedule, any_epoch, leaves
+from tests.sim.test_gc_sim import EXPECTED, Lost, Schedule, any_epoch
 
 SCHEDULES = 40 if LONG else 1
 HOURS = 3 if LONG else 2
@@ -300,12 +301,4 @@ def _no_drops(healing: Any, plan: Any, args: Any) -> None:
 )  # fmt: skip
 def test_each_ingredient_is_needed(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with weakened(what, monkeypatch):
-        for number in range(30):
-            try:
-                simulate(number, 0.5)
-            except (AssertionError, ExceptionGroup) as error:
-                found = list(leaves(error))
-                assert all(isinstance(leaf, AssertionError) for leaf in found), found
-                print(f"{what}: schedule {number}: {str(found[0])[:200]}")
-                return
-    raise AssertionError(f"nobody noticed: {what}")
+        search(lambda number: simulate(number, 0.5), 30)

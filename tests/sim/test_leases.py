@@ -19,6 +19,7 @@ import pytest
 
 from metadata.leases import LeaseTable, Recall
 from tests.harness import LONG, seed
+from tests.noticing import search
 
 LEASE_S = 10.0
 MARGIN_S = 0.5
@@ -250,10 +251,4 @@ def test_nothing_stale_is_ever_read() -> None:
 
 @pytest.mark.parametrize("without", WEAKENINGS)
 def test_each_rule_is_needed(without: str) -> None:
-    for number in range(200):
-        try:
-            play(number, without)
-        except AssertionError as error:
-            print(f"seed {number}: {error}")
-            return
-    raise AssertionError(f"nothing was noticed without: {without}")
+    search(lambda number: play(number, without), 200)

@@ -18,6 +18,7 @@ from fusefs.client.writeback import WriteBack
 from metadata.leases import LeaseTable
 from metadata.server.leasing import Leasing
 from tests.harness import LONG, seed
+from tests.noticing import search
 from tests.sim.checkers import Violation
 from tests.sim.mounts_kernel import Kernel
 from tests.sim.mounts_world import play
@@ -139,13 +140,6 @@ AIMED = {
 def test_each_rule_is_needed(without: str, monkeypatch: pytest.MonkeyPatch) -> None:
     (WEAKENINGS | RARE)[without](monkeypatch)
     how = AIMED.get(without, {})
-    for number in range(SEEDS):
-        try:
-            play(number, **how)
-        except Violation as violation:
-            print(f"seed {number}: {violation}")
-            break
-    else:
-        pytest.fail(f"nothing was noticed in {SEEDS} schedules without: {without}")
+    number, _ = search(lambda number: play(number, **how), SEEDS, Violation)
     monkeypatch.undo()
     play(number, **how)

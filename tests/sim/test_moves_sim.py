@@ -20,6 +20,7 @@ from metadata import api
 from node.wire.errors import Code, FsError
 from node.wire.limits import LOG_DATA_COMMIT_BYTES
 from tests.harness import LONG
+from tests.noticing import search
 from tests.sim.checkers import Violation, require
 from tests.sim.crowds import Leader, play, play_many
 from tests.unit.client.test_neighbours import list_all
@@ -108,10 +109,9 @@ def test_a_move_is_refused_where_it_makes_a_cycle_and_nowhere_else() -> None:
     play_many("moves", scene)
 
 
-def search() -> None:
-    with pytest.raises(Violation, match="cycle|below itself"):
-        for number in range(200):
-            play(number, scene)
+def find_a_cycle() -> None:
+    _, violation = search(lambda number: play(number, scene), 200, Violation)
+    assert "cycle" in str(violation) or "below itself" in str(violation)
 
 
 def test_it_is_noticed_where_others_have_leases_below_what_is_moved(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,11 +123,11 @@ def test_it_is_noticed_where_others_have_leases_below_what_is_moved(monkeypatch:
             return real(self, top)
 
     monkeypatch.setattr(Local, "_tree", known)
-    search()
+    find_a_cycle()
 
 
 @pytest.mark.skipif(not LONG, reason="runs with LONG=1")
 def test_it_is_noticed_where_a_new_leader_is_not_told_of_what_is_below(monkeypatch: pytest.MonkeyPatch) -> None:
     add = Journal.add
     monkeypatch.setattr(Journal, "add", lambda self, op, at_ns, inos, growth: add(self, op, at_ns, inos[:3], growth))
-    search()
+    find_a_cycle()

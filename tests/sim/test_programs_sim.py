@@ -15,6 +15,7 @@ from fusefs.client.exclusive import Exclusive
 from fusefs.client.journal import Journal
 from fusefs.client.locking import Locking
 from tests.harness import LONG, seed
+from tests.noticing import search
 from tests.sim.checkers import Violation
 from tests.sim.programs.contents import LockedShelf, Shelf
 from tests.sim.programs.site import Site, play
@@ -61,14 +62,11 @@ WEAKENINGS: dict[str, tuple[type[Site], Callable[[pytest.MonkeyPatch], None]]] =
 def test_each_rule_is_needed(without: str, monkeypatch: pytest.MonkeyPatch) -> None:
     kind, weaken = WEAKENINGS[without]
     weaken(monkeypatch)
-    for number in range(SEEDS):
+
+    def judge(number: int) -> None:
         try:
             play(kind, number)
-        except Violation as violation:
-            print(f"seed {number}: {violation}")
-            return
-        except ExceptionGroup as errors:
-            if errors.split(trio.TooSlowError)[1] is not None:
-                raise
+        except* trio.TooSlowError:
             print(f"seed {number}: a program waits for ever, which is no word of the checkers")
-    pytest.fail(f"nothing was noticed in {SEEDS} schedules without: {without}")
+
+    search(judge, SEEDS, Violation)

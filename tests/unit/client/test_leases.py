@@ -41,6 +41,7 @@ from node.wire.errors import Code, FsError
 from node.wire.limits import LEASES_PER_SESSION_MAX, RECLAIM_AFTER_S, SESSION_LEASE_S
 from node.wire.types import ROOT_INO
 from tests.harness import LONG
+from tests.noticing import search
 from tests.seeded import run_seeded
 
 from .world import Reply, World, _reply_of, _roomy, _roundtrip
@@ -465,16 +466,7 @@ def run(seed: int, **options: Any) -> dict[str, int]:
     return run_seeded(seed, lambda: play(seed, **options))
 
 
-def fails(seed: int, **options: Any) -> bool:
-    """Whether somebody sees what was before."""
-    seen = False
-    try:
-        run(seed, **options)
-    except* (AssertionError, KeyError):  # a name that should be there is missing
-        seen = True
-    return seen
-
-
+STALE = AssertionError, KeyError  # somebody sees what was before, or misses a name that should be there
 SETTINGS = settings(max_examples=100 if LONG else 15, deadline=None, suppress_health_check=list(HealthCheck))
 
 
@@ -516,12 +508,12 @@ WEAKENINGS = {
 @pytest.mark.parametrize("without", WEAKENINGS)
 def test_each_rule_is_needed(without: str, monkeypatch: pytest.MonkeyPatch) -> None:
     WEAKENINGS[without](monkeypatch)
-    assert any(fails(seed) for seed in range(300))
+    search(run, 300, STALE)
 
 
 def test_a_new_leader_has_to_hear_what_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LeaseTable, "reclaim", lambda *_: True)
-    assert any(fails(seed, elections=10) for seed in range(340, 1340)), "one in a hundred sees it"
+    search(lambda seed: run(seed, elections=10), 1500, STALE)  # one in a hundred sees it
 
 
 # --- mounts that are cut off ----------------------------------------------------------------------------------------

@@ -34,6 +34,7 @@ from metadata.state.machine import Machine, Outcome
 from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 from tests.harness import LONG
+from tests.noticing import search
 from tests.seeded import run_seeded
 
 from .test_leases import Truth
@@ -348,16 +349,6 @@ def run(seed: int, **options: Any) -> Counter[str]:
     return run_seeded(seed, lambda: play(seed, **options))
 
 
-def fails(seed: int, **options: Any) -> bool:
-    """Whether something goes wrong."""
-    wrong = False
-    try:
-        run(seed, **options)
-    except* (AssertionError, FsError):
-        wrong = True
-    return wrong
-
-
 SETTINGS = settings(max_examples=200 if LONG else 10, deadline=None, suppress_health_check=list(HealthCheck))
 
 
@@ -415,15 +406,11 @@ def _owner_unnoted(self: Locking, ino: int, key: tuple[bool, int]) -> Any:
     return known
 
 
-FIRST = {"take no older word": 179, "locks end with a fence": 862}  # where it does not take long; one run of 200 does
-
-
 @pytest.mark.parametrize("without", WEAKENINGS)
 def test_each_ingredient_is_needed(without: str, monkeypatch: pytest.MonkeyPatch) -> None:
     weaken, options = WEAKENINGS[without]
     weaken(monkeypatch)
-    first = FIRST.get(without, 0)
-    assert any(fails(seed, **options) for seed in range(first, first + 1000))
+    search(lambda seed: run(seed, **options), 2000, (AssertionError, FsError))  # the rarest is one in hundreds
 
 
 # --- scenes ---------------------------------------------------------------------------------------------------------

@@ -34,6 +34,7 @@ from node.wire.limits import LOG_DATA_COMMIT_BYTES
 from node.wire.types import ROOT_INO
 from storage.api import Get, Put
 from tests.harness import LONG
+from tests.noticing import search
 from tests.seeded import run_seeded
 
 from .test_leases import Truth, with_two_mounts
@@ -140,16 +141,6 @@ def run(seed: int, *, elections: int = 0, loss: float = 0.0, local: bool = True)
     return run_seeded(seed, play, seed, elections, loss, local)
 
 
-def fails(seed: int) -> bool:
-    """Whether somebody misses what had returned."""
-    missed = False
-    try:
-        run(seed)
-    except* AssertionError:
-        missed = True
-    return missed
-
-
 SETTINGS = settings(max_examples=200 if LONG else 15, deadline=None, suppress_health_check=list(HealthCheck))
 
 
@@ -215,7 +206,7 @@ def test_a_write_that_stays_here_is_seen(monkeypatch: pytest.MonkeyPatch) -> Non
         await trio.lowlevel.checkpoint()
 
     monkeypatch.setattr(WriteBack, "_through", buffered)
-    assert any(fails(seed) for seed in range(50))
+    search(run, 50)
 
 
 def test_who_writes_on_and_on_gives_the_file_back() -> None:
