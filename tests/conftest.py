@@ -9,9 +9,13 @@ import signal
 
 import pytest
 
+from node.host.memory import keep_freed_buffers
+from node.wire.limits import BUFFER_BYTES_MAX, BUFFERS_KEPT_BYTES
+
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts what runs in the background
     signal.signal(signal.SIGINT, signal.default_int_handler)  # else the commands under test would ignore it too
 os.environ.pop("PYTHONUNBUFFERED", None)  # the commands buffer their output as they do for users
+keep_freed_buffers(buffer_bytes_max=BUFFER_BYTES_MAX, kept_bytes_max=BUFFERS_KEPT_BYTES)  # as servers do, and as fast
 
 
 def pytest_collection_finish() -> None:
