@@ -7,13 +7,15 @@ import time
 
 import click
 
-from fusefs.cli.layout import Layout, layout_of
+from fusefs.cli.layout import Layout, can_do_without, layout_of, names_of
 from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Ending
 from fusefs.cli.unmounting import LocalMount, MountedElsewhere, detach, mounts_here, unmount
 from fusefs.mount import table
-from node.host.exitcodes import Exit
+from node.host.cluster import load_cluster
+from node.host.exitcodes import ConfigError, Exit
+from node.wire.errors import FsError
 from node.wire.limits import STOP_FLUSH_S
 
 WAIT_S = STOP_FLUSH_S + 15.0  # a server gives up by itself before
@@ -35,18 +37,38 @@ def down(context: click.Context, directory: str) -> None:
 def bring_down(layout: Layout, output: Output) -> dict[str, list[str]]:
     """Stop everything; return what was stopped. What fails is reported after all else has been stopped. Idempotent."""
     failures: list[str] = []
-    # Before the mounts, which need them to flush: a server that was suspended goes on now.
-    servers = {name: Ending(functools.partial(layout.holder, name)) for name in layout.living()}
+    _servers(layout)  # the mounts need them to flush: one that was suspended goes on now
     mounts = mounts_here(layout.config_path)
+    if any(mount.state is not None and mount.state.holder() is not None for mount in mounts):
+        _warn_of_dead_servers(layout, output)
     for mount in mounts:
         try:
             _end_mount(mount, output)
         except (Failure, OSError) as error:
             failures.append(error.message if isinstance(error, Failure) else f"{mount.path}: {error.strerror}")
-    stopped = _stop_servers(layout, servers, failures)
+    stopped = _stop_servers(layout, failures)
     if failures:
         raise Failure("; ".join(failures))
     return {"unmounted": [mount.path for mount in mounts], "stopped": stopped}
+
+
+def _servers(layout: Layout) -> dict[str, Ending]:
+    """Those that run here now, by name."""
+    return {name: Ending(functools.partial(layout.holder, name)) for name in layout.living()}
+
+
+def _warn_of_dead_servers(layout: Layout, output: Output) -> None:
+    """Say what has to be started, while there is time for it, where mounts cannot flush without."""
+    try:
+        config = load_cluster(layout.config_path)
+    except (FsError, ConfigError, OSError):
+        return  # stopping needs none
+    living = layout.living()
+    dead = [name for name in names_of(config) if name not in living and layout.pid(name).exists()]
+    if not can_do_without(config, dead):
+        for name in dead:
+            output.warning(f"{name} has ended: what mounts have not stored yet is lost, unless it is started within "
+                           f"{STOP_FLUSH_S:g}s: fusefs up {layout.directory} --only {name} --detach")
 
 
 def _end_mount(mount: LocalMount, output: Output) -> None:
@@ -72,8 +94,9 @@ def _end_mount(mount: LocalMount, output: Output) -> None:
     output.line(f"unmounted {mount.path}")
 
 
-def _stop_servers(layout: Layout, servers: dict[str, Ending], failures: list[str]) -> list[str]:
+def _stop_servers(layout: Layout, failures: list[str]) -> list[str]:
     """Ask all servers to stop, wait for each, remove their pid files; return their names."""
+    servers = _servers(layout)
     for server in servers.values():
         server.terminate()
     deadline = time.monotonic() + WAIT_S

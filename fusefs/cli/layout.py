@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -92,3 +92,12 @@ def _absolute(path: str | os.PathLike[str]) -> Path:
 def names_of(config: ClusterConfig) -> list[str]:
     """Return the names of all server processes, in the order in which they are started."""
     return [member.name for member in config.members] + [server.name for server in config.servers]
+
+
+def can_do_without(config: ClusterConfig, names: Collection[str]) -> bool:
+    """Whether the other servers of a cluster still elect a leader, have every block and take new ones."""
+    members = [member for member in config.members if member.name not in names]
+    servers = [server for server in config.servers if server.name not in names]
+    durable = config.replicas // 2 + 1  # copies that a block has at least
+    lost = len(config.servers) - len(servers)
+    return 2 * len(members) > len(config.members) and (not lost or lost < durable <= len(servers))

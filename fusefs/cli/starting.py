@@ -8,12 +8,12 @@ import shutil
 import signal
 import socket
 import time
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import trio
 
-from fusefs.cli.layout import Layout
+from fusefs.cli.layout import Layout, can_do_without
 from fusefs.cli.notifications import Notifications
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Child, start
@@ -209,15 +209,6 @@ def _how_ended(code: int) -> str:
 async def _wait_ended(child: Child) -> int:
     await trio.lowlevel.wait_readable(child.pidfd)
     return child.process.wait()
-
-
-def can_do_without(config: ClusterConfig, names: Collection[str]) -> bool:
-    """Whether the other servers of a cluster still elect a leader, have every block and take new ones."""
-    members = [member for member in config.members if member.name not in names]
-    servers = [server for server in config.servers if server.name not in names]
-    durable = config.replicas // 2 + 1  # copies that a block has at least
-    lost = len(config.servers) - len(servers)
-    return 2 * len(members) > len(config.members) and (not lost or lost < durable <= len(servers))
 
 
 def _with_status(child: Child) -> str:

@@ -254,6 +254,26 @@ def test_a_server_that_dies_is_reported_and_can_be_started_again(cluster: Cluste
     assert cluster.pids() == [], "what was started again is stopped too"
 
 
+def test_down_says_which_server_a_mount_needs_and_stops_that_too(cluster: Cluster, tmp_path: Path) -> None:
+    need_fuse()
+    mount = tmp_path / "mnt"
+    cluster.up()
+    cluster.mount(mount)
+    with open(mount / "photograph", "wb", buffering=0) as file:
+        os.fsync(file.fileno())
+        cluster.kill(cluster.server_pids()["metadata-1"])
+        file.write(b"the only copy")
+    with subprocess.Popen([FUSEFS, "down", cluster.directory], stderr=subprocess.PIPE, text=True) as down:
+        assert down.stderr is not None
+        said, _, command = down.stderr.readline().rpartition(": fusefs ")
+        assert said.startswith("metadata-1 has ended")
+        cluster.command(*command.split())  # which may see it stopped again
+        assert down.wait(60) == 0
+    assert cluster.pids() == []
+    cluster.up("--mount", str(mount))
+    assert (mount / "photograph").read_bytes() == b"the only copy"
+
+
 def test_down_clears_what_kill_9_left(cluster: Cluster, tmp_path: Path) -> None:
     need_fuse()
     mount = tmp_path / "mnt"

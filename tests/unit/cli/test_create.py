@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 from fusefs.cli.create import Flags, check_flags, check_same, create_cluster, peer_of
-from fusefs.cli.layout import config_path_of, layout_of, names_of
-from fusefs.cli.starting import can_do_without
+from fusefs.cli.layout import can_do_without, config_path_of, layout_of, names_of
 from node.host.cluster import load_cluster, machine_of, split_address
 from node.host.exitcodes import Exit, UsageError, exit_code
 from node.host.keys import load_keys
