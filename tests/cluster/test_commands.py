@@ -259,19 +259,18 @@ def test_down_says_which_server_a_mount_needs_and_stops_that_too(cluster: Cluste
     mount = tmp_path / "mnt"
     cluster.up()
     cluster.mount(mount)
-    with open(mount / "photograph", "wb", buffering=0) as file:
-        os.fsync(file.fileno())
-        cluster.kill(cluster.server_pids()["metadata-1"])
-        file.write(b"the only copy")
+    write_synced(mount / "photograph", "")
+    cluster.kill(cluster.server_pids()["storage-1"])
+    (mount / "photograph").write_bytes(only_copy := os.urandom(1 << 20))
     with subprocess.Popen([FUSEFS, "down", cluster.directory], stderr=subprocess.PIPE, text=True) as down:
         assert down.stderr is not None
         said, _, command = down.stderr.readline().rpartition(": fusefs ")
-        assert said.startswith("metadata-1 has ended")
+        assert said.startswith("storage-1 has ended")
         cluster.command(*command.split())  # which may see it stopped again
         assert down.wait(60) == 0
     assert cluster.pids() == []
     cluster.up("--mount", str(mount))
-    assert (mount / "photograph").read_bytes() == b"the only copy"
+    assert (mount / "photograph").read_bytes() == only_copy
 
 
 def test_down_clears_what_kill_9_left(cluster: Cluster, tmp_path: Path) -> None:
