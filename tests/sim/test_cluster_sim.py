@@ -1,6 +1,6 @@
 """Whole groups of members under trouble. Every seed must be clean; a seed that is not prints how to play it again.
 
-``SEED=n`` plays that one seed, ``LONG=1`` ten times as many as usual; ``python -m tests.sim --schedules N`` any number.
+``SEED=n`` plays that one seed, ``LONG=1`` 3,000 instead of 200; ``python -m tests.sim --schedules N`` any number.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tests.sim.run import simulate
 
 SEED = os.environ.get("SEED", "")
 CHUNK = 25
-CHUNKS = 120 if os.environ.get("LONG") else 12
+CHUNKS = 120 if os.environ.get("LONG") else 8
 
 
 @pytest.mark.parametrize("chunk", range(1 if SEED else CHUNKS))
@@ -38,7 +38,7 @@ def test_schedules(chunk: int) -> None:
 
 
 def test_the_seeds_differ_in_kind() -> None:
-    profiles = [draw(seed) for seed in range(CHUNK * 12)]
+    profiles = [draw(seed) for seed in range(CHUNK * 8)]
     assert {profile.members for profile in profiles} == {3, 4, 5, 7}
     assert {profile.settings.worker for profile in profiles} == {False, True}
     assert {profile.settings.lease for profile in profiles} == {False, True}

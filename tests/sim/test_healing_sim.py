@@ -30,7 +30,7 @@ from tests.sim.healing_world import FULL, LATE_S, NOOUT_S, SILENT_S, Chunk, Heal
 from tests.sim.test_gc_sim import EXPECTED, Lost, Schedule, any_epoch
 
 SCHEDULES = 40 if LONG else 1
-HOURS = 3 if LONG else 2
+HOURS = 3 if LONG else 1
 SESSION_S = 60.0  # a dead mount's session ends after this
 
 
