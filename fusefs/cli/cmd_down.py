@@ -11,7 +11,7 @@ from fusefs.cli.layout import Layout, can_do_without, layout_of, names_of
 from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Ending
-from fusefs.cli.unmounting import LocalMount, MountedElsewhere, detach, mounts_here, unmount
+from fusefs.cli.unmounting import LocalMount, MountedElsewhere, detach, mounts_here, synced_if_untraced, unmount
 from fusefs.mount import table
 from node.host.cluster import load_cluster
 from node.host.exitcodes import ConfigError, Exit
@@ -80,6 +80,12 @@ def _end_mount(mount: LocalMount, output: Output) -> None:
         detach(mount)
         output.line(f"cleared the dead mount {mount.path}")
         return
+    with synced_if_untraced(mount):
+        _end_living(mount, output)
+    output.line(f"unmounted {mount.path}")
+
+
+def _end_living(mount: LocalMount, output: Output) -> None:
     try:
         unmount(mount)
     except MountedElsewhere as error:
@@ -91,7 +97,6 @@ def _end_mount(mount: LocalMount, output: Output) -> None:
         users = ", ".join(table.users_of(mount.path)) or "unknown"
         output.warning(f"{mount.path} is busy ({users}): flushing, then detaching it from them")
         detach(mount)
-    output.line(f"unmounted {mount.path}")
 
 
 def _stop_servers(layout: Layout, failures: list[str]) -> list[str]:

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import errno
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from fusefs.cli.output import Failure, Progress
 from fusefs.cli.processes import Ending
-from fusefs.mount import table, utab
+from fusefs.mount import syncing, table, utab
 from fusefs.mount.plan import STOP_S
 from fusefs.mount.state import MountState, find_state, states_of
+from node.host.exitcodes import describe
+from node.wire.errors import FsError
 
 WAIT_S = STOP_S + 10.0  # the process gives up by itself before
 KEPT_S = 1.0  # a mount namespace that has the mount for longer is taken for one that stays
@@ -51,7 +55,30 @@ def end(path: str) -> None:
     if table.is_dead(path):
         detach(mount)
         raise Failure(f"{path} was dead: its process had ended; it is cleared away, what was not synced is lost")
-    unmount(mount)
+    with synced_if_untraced(mount):
+        unmount(mount)
+
+
+@contextmanager
+def synced_if_untraced(mount: LocalMount) -> Iterator[None]:
+    """Around the end of a living mount. A process whose state is not found can neither be waited for nor tell how it
+    ended: it is another user's, or a runtime directory was cleared. So it is asked to sync before, while it can be;
+    Failure afterwards where that has not succeeded."""
+    doubt = ""
+    if mount.state is None:
+        try:
+            with Progress(f"syncing {mount.path}"):
+                syncing.sync(mount.path)
+        except (FsError, OSError) as error:
+            doubt = f"it cannot be said that everything was flushed: {describe(error)}"
+    try:
+        yield
+    except Failure as failure:
+        if not doubt:
+            raise
+        raise Failure(f"{failure.message}; {doubt}") from None
+    if doubt:
+        raise Failure(f"{mount.path} is unmounted, but {doubt}")
 
 
 def unmount(mount: LocalMount) -> None:

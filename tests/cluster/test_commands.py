@@ -537,6 +537,26 @@ def test_a_busy_mount_is_not_unmounted_and_down_detaches_it(cluster: Cluster, tm
     assert (mount / "file").read_text() == "written before", "flushed before it was detached"
 
 
+def test_a_mount_whose_state_is_gone_is_synced_before_it_ends(cluster: Cluster, tmp_path: Path) -> None:
+    """As when a user's runtime directory was cleared at his logout. Its process cannot be waited for then."""
+    need_fuse()
+    cluster.up()
+    mount = cluster.mount(tmp_path / "mnt")
+    write_synced(mount / "photograph", "")
+    for path in (cluster.directory / "run").glob("mount-*"):
+        path.unlink()
+    os.kill(server := cluster.server_pids()["storage-1"], signal.SIGSTOP)
+    (mount / "photograph").write_bytes(only_copy := os.urandom(1 << 20))
+    with subprocess.Popen([FUSEFS, "umount", mount]) as unmounting:
+        with pytest.raises(subprocess.TimeoutExpired):
+            unmounting.wait(2)
+        os.kill(server, signal.SIGCONT)
+        assert unmounting.wait(60) == 0
+    cluster.kill_all()
+    cluster.up("--mount", str(mount))
+    assert (mount / "photograph").read_bytes() == only_copy
+
+
 def test_plain_umount_flushes_too(running: Cluster, tmp_path: Path) -> None:
     need_fuse()
     mount = running.mount(tmp_path / "mnt")
