@@ -68,7 +68,7 @@ def _warn_of_dead_servers(layout: Layout, output: Output) -> None:
     if not can_do_without(config, dead):
         for name in dead:
             output.warning(f"{name} has ended: what mounts have not stored yet is lost, unless it is started within "
-                           f"{STOP_FLUSH_S:g}s: fusefs up {layout.directory} --only {name} --detach")
+                           f"{STOP_FLUSH_S:g}s: {layout.start_command(name)}")
 
 
 def _end_mount(mount: LocalMount, output: Output) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -58,8 +59,9 @@ def add(
         entry = msgspec.structs.replace(wanted, id=number)
         save_cluster(path, _relative(layout, config, (*config.members, entry)))
     output.line(f"{name} is member {number}, a learner")
-    output.line(f"start it, on its host: fusefs up {layout.directory} --only {name} --detach")
-    output.line(f"once `fusefs member list {cluster}` shows no lag: fusefs member promote {cluster} {name}")
+    output.line(f"start it, on its host: {layout.start_command(name)}")
+    word = shlex.quote(cluster)
+    output.line(f"once `fusefs member list {word}` shows no lag: fusefs member promote {word} {name}")
     output.document({"name": name, "id": number, "role": "learner", "address": wanted.address})
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -81,8 +82,8 @@ def add(
     running = name in layout.living()
     output.line(f"{name} is {'back' if running else 'configured'}, {format_size(known[0].capacity_bytes)}")
     if not running:
-        output.line(f"start it, on its host: fusefs up {layout.directory} --only {name} --detach")
-    output.line(f"then watch its share come: fusefs rebalance {cluster}")
+        output.line(f"start it, on its host: {layout.start_command(name)}")
+    output.line(f"then watch its share come: fusefs rebalance {shlex.quote(cluster)}")
     output.document({"name": name, "address": known[0].address, "capacity_bytes": known[0].capacity_bytes,
                      "introduced": introduced})
 

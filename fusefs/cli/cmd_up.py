@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import sys
 from collections.abc import Mapping
@@ -149,7 +150,7 @@ async def _run(layout: Layout, config: ClusterConfig, names: list[str], wish: Wi
                 else:
                     cluster.stop_started()
             except KeyboardInterrupt:
-                output.warning(f"interrupted: what still runs is stopped by: fusefs down {layout.directory}")
+                output.warning(f"interrupted: what still runs is stopped by: {layout.down_command}")
                 raise
     if started and not wish.detach and not asked.is_set() and cluster.failed:
         raise Failure("no server is left running")
@@ -245,13 +246,14 @@ def _own_command() -> str:
 
 def _welcome(layout: Layout, wish: Wish, output: Output) -> None:
     """One screen: what runs, what to type next."""
+    there = shlex.quote(str(wish.mount))
     output.line()
     output.line(f"A filesystem of your own is mounted on {wish.mount}; its data lie in {layout.directory}.")
     output.line("In another terminal, for instance:")
     output.line()
-    output.line(f"    cp -r /usr/share/common-licenses {wish.mount}/")
-    output.line(f"    ls -l {wish.mount}/common-licenses")
-    output.line(f"    df -h {wish.mount}")
-    output.line(f"    {_own_command()} status {layout.config_path}")
+    output.line(f"    cp -r /usr/share/common-licenses {there}/")
+    output.line(f"    ls -l {there}/common-licenses")
+    output.line(f"    df -h {there}")
+    output.line(f"    {shlex.join([_own_command(), 'status', str(layout.config_path)])}")
     output.line()
     output.line("Ctrl-C unmounts and stops it; the data stay, and the same command brings them back.")

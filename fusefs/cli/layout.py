@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -46,6 +47,14 @@ class Layout:
 
     def pid(self, name: str) -> Path:
         return self.run / f"{name}.pid"
+
+    def start_command(self, name: str) -> str:
+        """What a person types to start this server."""
+        return shlex.join(["fusefs", "up", str(self.directory), "--only", name, "--detach"])
+
+    @property
+    def down_command(self) -> str:
+        return shlex.join(["fusefs", "down", str(self.directory)])
 
     def holder(self, name: str) -> int | None:
         """Return the pid of the living process of this name (0: alive, pid unknown), None when there is none."""

@@ -36,7 +36,7 @@ def check_not_running(layout: Layout, names: list[str]) -> None:
     if living:
         who = ", ".join(f"{name} is process {pid}" for name, pid in living.items())
         dead = [name for name in names if name not in living]
-        hint = f"start the rest with --only {dead[0]}" if dead else f"stop it with: fusefs down {layout.directory}"
+        hint = f"start the rest with --only {dead[0]}" if dead else f"stop it with: {layout.down_command}"
         raise Failure(f"{layout.directory} is up already ({who}); {hint}")
 
 
@@ -197,7 +197,7 @@ class Cluster:
         code = await _wait_ended(child)
         if code:
             output.warning(f"{child.name} {_how_ended(code)}; see {child.log}; start it again: "
-                           f"fusefs up {self._layout.directory} --only {child.name}")
+                           f"{self._layout.start_command(child.name)}")
 
 
 def _how_ended(code: int) -> str:

@@ -6,6 +6,7 @@ import json
 import os
 import pty
 import re
+import shlex
 import signal
 import socket
 import stat
@@ -266,7 +267,7 @@ def test_down_says_which_server_a_mount_needs_and_stops_that_too(cluster: Cluste
         assert down.stderr is not None
         said, _, command = down.stderr.readline().rpartition(": fusefs ")
         assert said.startswith("storage-1 has ended")
-        cluster.command(*command.split())  # which may see it stopped again
+        cluster.command(*shlex.split(command))  # which may see it stopped again
         assert down.wait(60) == 0
     assert cluster.pids() == []
     cluster.up("--mount", str(mount))
