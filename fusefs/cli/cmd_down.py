@@ -11,7 +11,7 @@ from fusefs.cli.layout import Layout, can_do_without, layout_of, names_of
 from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Ending
-from fusefs.cli.unmounting import LocalMount, MountedElsewhere, detach, mounts_here, synced_if_untraced, unmount
+from fusefs.cli.unmounting import LocalMount, MountedElsewhere, detach, mounts_here, synced, unmount, users
 from fusefs.mount import table
 from node.host.cluster import load_cluster
 from node.host.exitcodes import ConfigError, Exit
@@ -39,7 +39,7 @@ def bring_down(layout: Layout, output: Output) -> dict[str, list[str]]:
     failures: list[str] = []
     _servers(layout)  # the mounts need them to flush: one that was suspended goes on now
     mounts = mounts_here(layout.config_path)
-    if any(mount.state is not None and mount.state.holder() is not None for mount in mounts):
+    if any(mount.traced for mount in mounts):
         _warn_of_dead_servers(layout, output)
     for mount in mounts:
         try:
@@ -73,29 +73,29 @@ def _warn_of_dead_servers(layout: Layout, output: Output) -> None:
 
 def _end_mount(mount: LocalMount, output: Output) -> None:
     """Unmount; one that is in use is flushed and then taken away from its users."""
-    if table.mounted_at(mount.path) is None:
-        detach(mount)  # unmounted already, its process is still flushing
-        return
-    if table.is_dead(mount.path):
+    if not mount.on_top:
+        detach(mount)  # mostly it is unmounted already, and its process is still flushing
+        if mount.path in mount.places:
+            raise Failure(f"{mount.path} has ended, but stays below another filesystem that is mounted there")
+    elif table.is_dead(mount.path):
         detach(mount)
         output.line(f"cleared the dead mount {mount.path}")
-        return
-    with synced_if_untraced(mount):
-        _end_living(mount, output)
-    output.line(f"unmounted {mount.path}")
+    else:
+        with synced(mount):
+            _end_living(mount, output)
+        output.line(f"unmounted {mount.path}")
 
 
 def _end_living(mount: LocalMount, output: Output) -> None:
     try:
-        unmount(mount)
+        unmount(mount, insist=True)
     except MountedElsewhere as error:
         output.warning(f"{error.message}, or now")
         detach(mount)
     except Failure:
-        if table.mounted_at(mount.path) is None:
+        if not mount.on_top:
             raise
-        users = ", ".join(table.users_of(mount.path)) or "unknown"
-        output.warning(f"{mount.path} is busy ({users}): flushing, then detaching it from them")
+        output.warning(f"{mount.path} is busy ({users(mount)}): flushing, then detaching it from them")
         detach(mount)
 
 

@@ -23,14 +23,32 @@ KEPT_S = 1.0  # a mount namespace that has the mount for longer is taken for one
 
 @dataclass(frozen=True, slots=True)
 class LocalMount:
-    """One mount of a cluster on this host. ``state`` is None where its process left none that we may read."""
+    """One place of this host where a cluster is mounted, or was by a process that still lives; then it has no
+    ``device``. ``state`` is None where no process has left any of this place that we may read."""
 
     path: str
+    device: str
     state: MountState | None
 
     def process(self) -> Ending:
         """Return the process that serves it; taken before it is told to end."""
         return Ending(self.state.holder if self.state else lambda: None)
+
+    @property
+    def traced(self) -> bool:
+        """Whether a process is known to serve it."""
+        return self.state is not None and self.state.holder() is not None
+
+    @property
+    def on_top(self) -> bool:
+        """Whether its path leads to it. Else unmounting that would take another filesystem away."""
+        top = table.mounted_at(self.path)
+        return top is not None and top.device == self.device
+
+    @property
+    def places(self) -> list[str]:
+        """Where its filesystem is mounted now: bind mounts show it at several."""
+        return [mount.path for mount in table.read_table() if mount.device == self.device]
 
 
 class MountedElsewhere(Failure):
@@ -38,12 +56,17 @@ class MountedElsewhere(Failure):
 
 
 def mounts_here(cluster_path: Path) -> list[LocalMount]:
-    """Return this host's mounts of a cluster.toml: those in the mount table and those whose process still lives."""
-    found = {mount.path: find_state(cluster_path, mount.path) for mount in table.mounts_of(cluster_path)}
+    """Return this host's mounts of a cluster.toml: those in the mount table, the newest first, as they can be taken
+    away; then those that are not, and whose process still lives."""
+    found = [_local(mount) for mount in reversed(table.mounts_of(cluster_path))]
     for state, info in states_of(cluster_path):
-        if info.mount not in found and state.holder() is not None:
-            found[info.mount] = state
-    return [LocalMount(path, state) for path, state in found.items()]
+        if all(mount.state != state for mount in found) and state.holder() is not None:
+            found.append(LocalMount(info.mount, "", state))
+    return found
+
+
+def _local(mount: table.Mount) -> LocalMount:
+    return LocalMount(mount.path, mount.device, find_state(table.cluster_of(mount.source), mount.path))
 
 
 def end(path: str) -> None:
@@ -51,21 +74,21 @@ def end(path: str) -> None:
     entry = table.mounted_at(path)
     if entry is None or entry.type != table.FUSE_TYPE:
         raise Failure(f"{path} is not a fusefs mount")
-    mount = LocalMount(path, find_state(table.cluster_of(entry.source), path))
+    mount = _local(entry)
     if table.is_dead(path):
         detach(mount)
         raise Failure(f"{path} was dead: its process had ended; it is cleared away, what was not synced is lost")
-    with synced_if_untraced(mount):
+    with synced(mount):
         unmount(mount)
 
 
 @contextmanager
-def synced_if_untraced(mount: LocalMount) -> Iterator[None]:
-    """Around the end of a living mount. A process whose state is not found can neither be waited for nor tell how it
-    ended: it is another user's, or a runtime directory was cleared. So it is asked to sync before, while it can be;
-    Failure afterwards where that has not succeeded."""
+def synced(mount: LocalMount) -> Iterator[None]:
+    """Around the end of a living mount. Mostly its process tells that everything is durable, by how it ends. Not one
+    that serves on at another place, or is not found: it is another user's, or a runtime directory was cleared. Such a
+    one is asked to sync before, while it can be; Failure afterwards where that has not succeeded."""
     doubt = ""
-    if mount.state is None:
+    if not mount.traced or len(mount.places) > 1:
         try:
             with Progress(f"syncing {mount.path}"):
                 syncing.sync(mount.path)
@@ -81,23 +104,35 @@ def synced_if_untraced(mount: LocalMount) -> Iterator[None]:
         raise Failure(f"{mount.path} is unmounted, but {doubt}")
 
 
-def unmount(mount: LocalMount) -> None:
-    """Unmount as umount(8) does and wait for the process. While somebody uses the mount: Failure, nothing changed.
-    MountedElsewhere where a container keeps it."""
-    process, entry = mount.process(), table.mounted_at(mount.path)
+def unmount(mount: LocalMount, *, insist: bool = False) -> None:
+    """Unmount as umount(8) does, and wait for the process unless that serves on at another place. While somebody uses
+    the mount: Failure, nothing changed. MountedElsewhere where a container keeps it. ``insist``: the process is to end
+    even where it is still used, through a place that was unmounted lazily."""
+    process, last = mount.process(), len(mount.places) == 1
     try:
         with Progress(f"unmounting {mount.path}"):
             table.unmount(mount.path)
     except OSError as error:
-        if error.errno != errno.EBUSY:
+        if error.errno == errno.EBUSY:
+            busy = f"{mount.path} is busy: {users(mount)} uses it; end that or leave it, then try again"
+            raise Failure(busy) from None
+        if mount.on_top:  # else somebody has been faster
             raise
-        users = ", ".join(table.users_of(mount.path)) or "a process that cannot be seen from here"
-        raise Failure(f"{mount.path} is busy: {users} uses it; end that or leave it, then try again") from None
-    keeper = _keeper(entry.device) if entry is not None else ""
-    if keeper:
+    if not last:
+        utab.forget(mount.path)
+    elif keeper := _keeper(mount.device):
         raise MountedElsewhere(f"{mount.path} is unmounted here, but {keeper} has it still, in a container or another "
                                "mount namespace: it is served, and flushed, until that ends")
-    _wait_flushed(mount, process)
+    else:
+        if insist:
+            process.terminate()
+        _wait_flushed(mount, process)
+
+
+def users(mount: LocalMount) -> str:
+    """Who keeps it busy, for a person."""
+    inside = [f"the {one.type} on {one.path}" for one in table.read_table() if one.path.startswith(f"{mount.path}/")]
+    return ", ".join([*table.users_of(mount.path), *inside[:1]]) or "a process that cannot be seen from here"
 
 
 def _keeper(device: str) -> str:
@@ -113,7 +148,7 @@ def detach(mount: LocalMount) -> None:
     process = mount.process()
     process.terminate()
     _wait_flushed(mount, process)
-    if any(entry.path == mount.path for entry in table.read_table() if entry.type == table.FUSE_TYPE):
+    if mount.on_top:
         table.unmount(mount.path, lazy=True)
         utab.forget(mount.path)
 

@@ -1,9 +1,9 @@
 """The life of a mount process: open the volume, mount, serve, and leave nothing behind that was promised.
 
 How it ends: umount(8) ends the kernel's connection and with it the serving loop; SIGTERM unmounts first, lazily when
-somebody still uses the mount. Either way all that was written is flushed before the session is closed and the
-process ends; where that fails, the last word lies beside the lock and the exit code is not 0. SIGUSR1 has it log
-what it is doing.
+somebody still uses the mount, and does not wait for other places where it is mounted. Either way all that was written
+is flushed before the session is closed and the process ends; where that fails, the last word lies beside the lock and
+the exit code is not 0. SIGUSR1 has it log what it is doing.
 """
 
 from __future__ import annotations
@@ -67,6 +67,7 @@ WORKERS_MIN, WORKERS_MAX = 8, 32  # each holds a buffer of 1 MiB
 READ_AHEAD_KIB = 1024  # of the kernel: reads then come in requests of 1 MiB
 FLUSH_PAUSE_S = 1.0
 CLAIM_PAUSE_S = 0.05
+LET_GO_S = 1.0  # after an unmount, for namespaces that have it for a moment, as that of ip(8)
 WATCH_INSIDE_S = 0.5
 LOOK_INSIDE_S = 10.0
 CLOSE_S = 5.0  # what closing the volume may take after everything was flushed, or after that was given up
@@ -438,14 +439,15 @@ class _Kernel:
 
     async def _unmount_on_stop(self) -> None:
         await self._life.wait_stop()
-        if await trio.to_thread.run_sync(self._leave, abandon_on_cancel=True):
-            # Taken out of the tree but still in use, so the kernel does not end the loop: we do.
-            try:
-                with trio.fail_after(STOP_FLUSH_S / 2):  # they may store on and on, and the rest needs time too
-                    await self._operations.bring_all()
-            except (FsError, trio.TooSlowError):
-                self.lost = "mapped pages of programs that still used it could not be written back"
-            pyfuse3.terminate()
+        if not await trio.to_thread.run_sync(self._leave, abandon_on_cancel=True):
+            await trio.sleep(LET_GO_S)  # the kernel ends the loop, and so this; unless a container or a bind has it too
+        # Taken out of the tree but still in use, so the kernel does not end the loop: we do.
+        try:
+            with trio.fail_after(STOP_FLUSH_S / 2):  # they may store on and on, and the rest needs time too
+                await self._operations.bring_all()
+        except (FsError, trio.TooSlowError):
+            self.lost = "mapped pages of programs that still used it could not be written back"
+        pyfuse3.terminate()
 
     def _leave(self) -> bool:
         """Unmount, in a thread while the loop serves. True when users remain that will get errors."""

@@ -141,11 +141,15 @@ def find_state(cluster_path: Path, mount: str) -> MountState | None:
 
 
 def states_of(cluster_path: Path) -> Iterator[tuple[MountState, MountInfo]]:
-    """Yield the state of this host's mounts of one cluster.toml, living or not."""
+    """Yield the state of this host's mounts of one cluster.toml, living or not; also where its directory has been
+    renamed since they began."""
     real = os.path.realpath(cluster_path)
     for directory in state_directories(cluster_path):
         for path in sorted(directory.glob("mount-*.json")):
             state = MountState(directory, path.stem)
             info = state.info()
-            if info is not None and os.path.realpath(info.cluster) == real:
+            if info is None:
+                continue
+            moved = directory.parent == cluster_path.parent and not os.path.exists(os.path.dirname(info.cluster))
+            if moved or os.path.realpath(info.cluster) == real:
                 yield state, info

@@ -6,7 +6,6 @@ import json
 import os
 import pty
 import re
-import shlex
 import signal
 import socket
 import stat
@@ -253,25 +252,6 @@ def test_a_server_that_dies_is_reported_and_can_be_started_again(cluster: Cluste
         process.send_signal(signal.SIGTERM)
         assert process.wait(60) == 0
     assert cluster.pids() == [], "what was started again is stopped too"
-
-
-def test_down_says_which_server_a_mount_needs_and_stops_that_too(cluster: Cluster, tmp_path: Path) -> None:
-    need_fuse()
-    mount = tmp_path / "mnt"
-    cluster.up()
-    cluster.mount(mount)
-    write_synced(mount / "photograph", "")
-    cluster.kill(cluster.server_pids()["storage-1"])
-    (mount / "photograph").write_bytes(only_copy := os.urandom(1 << 20))
-    with subprocess.Popen([FUSEFS, "down", cluster.directory], stderr=subprocess.PIPE, text=True) as down:
-        assert down.stderr is not None
-        said, _, command = down.stderr.readline().rpartition(": fusefs ")
-        assert said.startswith("storage-1 has ended")
-        cluster.command(*shlex.split(command))  # which may see it stopped again
-        assert down.wait(60) == 0
-    assert cluster.pids() == []
-    cluster.up("--mount", str(mount))
-    assert (mount / "photograph").read_bytes() == only_copy
 
 
 def test_down_clears_what_kill_9_left(cluster: Cluster, tmp_path: Path) -> None:
@@ -536,26 +516,6 @@ def test_a_busy_mount_is_not_unmounted_and_down_detaches_it(cluster: Cluster, tm
         os.dup2(os.open(os.devnull, os.O_WRONLY), file.fileno())  # so that its close has nothing to say
     cluster.up("--mount", str(mount))
     assert (mount / "file").read_text() == "written before", "flushed before it was detached"
-
-
-def test_a_mount_whose_state_is_gone_is_synced_before_it_ends(cluster: Cluster, tmp_path: Path) -> None:
-    """As when a user's runtime directory was cleared at his logout. Its process cannot be waited for then."""
-    need_fuse()
-    cluster.up()
-    mount = cluster.mount(tmp_path / "mnt")
-    write_synced(mount / "photograph", "")
-    for path in (cluster.directory / "run").glob("mount-*"):
-        path.unlink()
-    os.kill(server := cluster.server_pids()["storage-1"], signal.SIGSTOP)
-    (mount / "photograph").write_bytes(only_copy := os.urandom(1 << 20))
-    with subprocess.Popen([FUSEFS, "umount", mount]) as unmounting:
-        with pytest.raises(subprocess.TimeoutExpired):
-            unmounting.wait(2)
-        os.kill(server, signal.SIGCONT)
-        assert unmounting.wait(60) == 0
-    cluster.kill_all()
-    cluster.up("--mount", str(mount))
-    assert (mount / "photograph").read_bytes() == only_copy
 
 
 def test_plain_umount_flushes_too(running: Cluster, tmp_path: Path) -> None:

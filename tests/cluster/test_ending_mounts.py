@@ -1,0 +1,123 @@
+"""How mounts end where it is not plain: a server is dead, the process is not found, it is mounted at several places,
+or below something else. Nobody is told that all is durable before it is, nor waits for what does not come."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from fusefs.mount import table
+from tests.harness import FUSEFS, Cluster, alive, need_fuse, run, wait_for, write_synced
+
+SOON_S = 40  # who waits in vain gives up after a minute
+
+
+@pytest.fixture
+def mount(cluster: Cluster, tmp_path: Path) -> Path:
+    """Of a cluster of its own, with an empty photograph that is this mount's to write without asking."""
+    need_fuse()
+    cluster.up()
+    write_synced(cluster.mount(tmp_path / "mnt") / "photograph", "")
+    return cluster.mounts[0]
+
+
+def take_photograph(mount: Path) -> bytes:
+    """Too large for the log: it is not durable without a chunk server."""
+    (mount / "photograph").write_bytes(only_copy := os.urandom(1 << 20))
+    return only_copy
+
+
+def found_again(cluster: Cluster, mount: Path) -> bytes:
+    cluster.up("--mount", str(mount))
+    return (mount / "photograph").read_bytes()
+
+
+@contextmanager
+def mounting(place: Path, *what: str | Path) -> Iterator[Path]:
+    if table.mounted_at(str(place)) is None:
+        place.mkdir()
+    run("mount", *what, place)
+    try:
+        yield place
+    finally:
+        while table.mounted_at(str(place)) is not None:
+            table.unmount(str(place), lazy=True)
+
+
+def unmount_beside_a_stopped_server(cluster: Cluster, mount: Path) -> bytes:
+    """The command must wait for that, and then succeed."""
+    os.kill(server := cluster.server_pids()["storage-1"], signal.SIGSTOP)
+    only_copy = take_photograph(mount)
+    with subprocess.Popen([FUSEFS, "umount", mount]) as unmounting:
+        try:
+            with pytest.raises(subprocess.TimeoutExpired):
+                unmounting.wait(2)
+        finally:
+            os.kill(server, signal.SIGCONT)
+        assert unmounting.wait(SOON_S) == 0
+    return only_copy
+
+
+def test_down_says_which_server_a_mount_needs_and_stops_that_too(cluster: Cluster, mount: Path) -> None:
+    cluster.kill(cluster.server_pids()["storage-1"])
+    only_copy = take_photograph(mount)
+    with subprocess.Popen([FUSEFS, "down", cluster.directory], stderr=subprocess.PIPE, text=True) as down:
+        assert down.stderr is not None
+        said, _, command = down.stderr.readline().rpartition(": fusefs ")
+        assert said.startswith("storage-1 has ended")
+        cluster.command(*shlex.split(command))  # which may see it stopped again
+        assert down.wait(SOON_S) == 0
+    assert cluster.pids() == []
+    assert found_again(cluster, mount) == only_copy
+
+
+def test_a_mount_whose_state_is_gone_is_synced_before_it_ends(cluster: Cluster, mount: Path) -> None:
+    """As when a user's runtime directory was cleared at his logout. Its process cannot be waited for then."""
+    for path in (cluster.directory / "run").glob("mount-*"):
+        path.unlink()
+    only_copy = unmount_beside_a_stopped_server(cluster, mount)
+    cluster.kill_all()
+    assert found_again(cluster, mount) == only_copy
+
+
+def test_a_mount_that_is_bound_elsewhere_serves_on_there(cluster: Cluster, mount: Path, tmp_path: Path) -> None:
+    with mounting(tmp_path / "bound", "--bind", mount) as bound:
+        only_copy = unmount_beside_a_stopped_server(cluster, mount)
+        assert table.mounted_at(str(mount)) is None and (bound / "photograph").read_bytes() == only_copy
+        cluster.down()
+        assert table.mounted_at(str(bound)) is None and cluster.pids() == []
+
+
+def test_down_takes_a_bind_mount_from_who_uses_it(cluster: Cluster, mount: Path, tmp_path: Path) -> None:
+    with mounting(tmp_path / "bound", "--bind", mount) as bound:
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE, cwd=bound) as user:
+            only_copy = take_photograph(bound)
+            assert f"({user.pid})" in run(FUSEFS, "down", cluster.directory, timeout_s=SOON_S).stderr
+            assert table.mounts_of(cluster.config) == [] and cluster.pids() == []
+    assert found_again(cluster, mount) == only_copy
+
+
+def test_down_unmounts_nothing_else(cluster: Cluster, mount: Path) -> None:
+    with mounting(mount, "-t", "tmpfs", "above"):
+        (mount / "theirs").write_text("nowhere else")
+        done = run(FUSEFS, "down", cluster.directory, check=False, timeout_s=SOON_S)
+        assert done.returncode == 1 and "stays below another filesystem" in done.stderr
+        assert (mount / "theirs").read_text() == "nowhere else" and cluster.pids() == []
+
+
+def test_a_mount_that_is_told_to_stop_does_not_wait_for_a_container(running: Cluster, mounted: Path) -> None:
+    """As by systemd, at a shutdown."""
+    process = running.mount_pid(mounted)
+    words = ["unshare", "--mount", "--propagation", "private", "sh", "-c", 'echo x > "$0/new"; echo; cat', mounted]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as container:
+        assert container.stdout is not None and container.stdout.readline() == "\n"
+        os.kill(process, signal.SIGTERM)
+        wait_for(lambda: not alive(process), SOON_S, "the mount to end")
+    assert (running.mount(mounted) / "new").read_text() == "x\n"
