@@ -15,6 +15,7 @@ from typing import Optional
 
 import trio
 
+from fusefs.client.askers import killable
 from fusefs.client.commit import Committer
 from fusefs.client.files import File, Files, Flush
 from fusefs.client.groups import Group, one_group, sparing_groups_of
@@ -69,7 +70,7 @@ class Flushing:
             until = max(request.deadline, file.moving_until, self._committer.patient_until) + GRACE_S
             if trio.current_time() >= until:
                 return
-            with trio.move_on_at(until):
+            with killable(), trio.move_on_at(until):
                 await request.done.wait()
 
     def request(

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any, Optional, Protocol
 import trio
 
 from fusefs.client import purges
+from fusefs.client.askers import killable, see_through
 from fusefs.client.batching import BATCH_OPS, SAME, Data, Entry, Growth, Unit, gather
 from fusefs.client.ledger import PASSING
 from metadata import api
@@ -150,6 +151,7 @@ class Journal:
 
     def add(self, op: api.Op, time_ns: int, inos: tuple[int, ...], growth: Growth = SAME) -> None:
         """An operation was executed on the facts."""
+        see_through()
         self._append(Entry(op, time_ns, inos, growth))
 
     def moved(self) -> None:
@@ -264,7 +266,7 @@ class Journal:
                 if self._full and not patient:
                     raise FsError(Code.NO_SPACE, "the metadata service has no room for changes made here")
                 self._hurry.set()
-                with trio.move_on_at(deadline) as scope:
+                with killable(), trio.move_on_at(deadline) as scope:
                     await self._answered.park()
                 if scope.cancelled_caught:
                     if not (while_moving and self.moves()):

@@ -7,6 +7,7 @@ from typing import Optional, TypeVar
 
 import trio
 
+from fusefs.client.askers import killable
 from fusefs.client.learning import heard, named, resolved, subjects
 from fusefs.client.leases import Ticket
 from fusefs.client.merging import merging, older
@@ -38,12 +39,13 @@ class Questions(Registration):
             answer = await self._leader.call(api.Read(self.id, queries, journal=True), deadline)
             return self._whole(answer.body, queries)
         along = () if teach else self.leases.along(queries, self.now_s(), own=own)
-        if along:
-            with trio.move_on_after(ALONG_S):
-                results = await self._read(queries + along, deadline, held, own)
-                self.on_again(results[len(queries) :])
-                return results[: len(queries)]
-        return await self._read(queries, deadline, held, own, teach)
+        with killable():
+            if along:
+                with trio.move_on_after(ALONG_S):
+                    results = await self._read(queries + along, deadline, held, own)
+                    self.on_again(results[len(queries) :])
+                    return results[: len(queries)]
+            return await self._read(queries, deadline, held, own, teach)
 
     async def query(self, query: api.Query, kind: type[R], deadline: Optional[float] = None, **how: bool) -> R:
         """Answer one query; raises what it failed with."""

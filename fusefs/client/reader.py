@@ -16,6 +16,7 @@ from typing import Any, Optional
 import trio
 from msgspec.structs import replace
 
+from fusefs.client.askers import killable
 from fusefs.client.blocks import SMALL_BLOCK_BYTES, Blocks
 from fusefs.client.chunking import chunk_of
 from fusefs.client.codec import join
@@ -161,7 +162,8 @@ class Reader:
             self._blocks.ahead([(extent.block, extent.block_length) for extent in later])
         file.fetching += 1
         try:
-            return join(await self._gather(segments, whole, deadline))
+            with killable():
+                return join(await self._gather(segments, whole, deadline))
         except FsError as error:
             if error.code is not Code.IO:
                 raise

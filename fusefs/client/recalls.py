@@ -20,6 +20,7 @@ from typing import Any, Optional, Protocol
 
 import trio
 
+from fusefs.client.askers import killable
 from fusefs.client.caller import Caller
 from fusefs.client.leases import Leases, Name
 from metadata import api
@@ -67,7 +68,7 @@ class _Task:
 
 
 async def _happens(event: trio.Event, deadline: float) -> None:
-    with trio.move_on_at(deadline):
+    with killable(), trio.move_on_at(deadline):
         await event.wait()
     if not event.is_set():
         raise FsError(Code.TIMEOUT, "a recall could not be acknowledged in time")

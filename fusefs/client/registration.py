@@ -14,6 +14,7 @@ from typing import Any, Optional
 import msgspec
 import trio
 
+from fusefs.client.askers import killable
 from fusefs.client.brought import Brought
 from fusefs.client.caller import Answer, Caller
 from fusefs.client.dead import end_dead_sessions
@@ -279,7 +280,7 @@ class Registration(ABC):
     async def ready(self, deadline: float, *, changing: bool = False) -> None:
         """Wait for a session, and to change something also for room in its window of results."""
         while not self._opened.is_set() or (changing and self._window.full):
-            with trio.move_on_at(deadline) as scope:
+            with killable(), trio.move_on_at(deadline) as scope:
                 if not self._opened.is_set():
                     await self._opened.wait()
                 else:

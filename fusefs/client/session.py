@@ -12,6 +12,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Optional, TypeVar, cast
 
+from fusefs.client.askers import see_through
 from fusefs.client.channel import SessionChannel
 from fusefs.client.journal import Channel
 from fusefs.client.learning import Lesson, locking, only_names_and_attributes, touched
@@ -176,6 +177,7 @@ class Session(Questions):
         self._window.leave(mutation.sequence)
 
     def _submission(self, mutation: Mutation, lowest: int) -> api.Submit:
+        see_through()  # it is sent now
         return api.Submit(
             mutation.session,
             mutation.sequence,
@@ -196,6 +198,7 @@ class Session(Questions):
             mutation.sent = self._brought.sending(mutation.ops, foretold=bool(mutation.times_ns))
         term = self.leases.term if self.exclusive.term == self.leases.term else 0
         misses: list[FsError] = []
+        see_through()
         while True:
             self._check_session(mutation)
             ticket = self.leases.ask(self.now_s())

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import trio
 
+from fusefs.client.askers import killable
 from fusefs.client.files import File
 from node.wire.errors import Code, FsError
 
@@ -73,7 +74,7 @@ class Turns:
         await self._until(lambda: not file.through, "what is being written could not be committed")
 
     async def _until(self, over: Callable[[], bool], story: str) -> None:
-        with trio.move_on_after(self._wait_max_s):
+        with killable(), trio.move_on_after(self._wait_max_s):
             while not over():
                 await self._moved.park()
         if not over():

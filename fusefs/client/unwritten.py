@@ -9,6 +9,7 @@ from typing import Optional
 
 import trio
 
+from fusefs.client.askers import killable
 from fusefs.client.commit import Committer
 from fusefs.client.files import File
 from fusefs.client.losses import Losses
@@ -66,7 +67,7 @@ class Unwritten:
 
     async def wait(self, deadline: float) -> bool:
         """Wait until there may be room, or a reason why there will be none; False at the deadline."""
-        with trio.move_on_at(deadline) as scope:
+        with killable(), trio.move_on_at(deadline) as scope:
             await self._room.park()
         return not scope.cancelled_caught
 

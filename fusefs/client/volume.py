@@ -1,8 +1,8 @@
 """The filesystem without FUSE: every operation that a mount offers, as methods of one object.
 
 Names, paths and symlink targets are bytes; times are nanoseconds; sizes and offsets are bytes. Every method that
-waits raises ``FsError`` and nothing else (besides ``trio.Cancelled``), at the latest ``options.request_timeout_s``
-after it was called. Cancelling a caller never loses dirty data: write-back runs in tasks of the volume's own.
+waits raises ``FsError`` and nothing else (besides ``trio.Cancelled``, and ``Killed`` of ``askers``), at the latest
+``options.request_timeout_s`` after it was called. Neither loses dirty data: write-back runs in tasks of its own.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any, Optional
 
 import trio
 
+from fusefs.client.askers import Killed, see_through
 from fusefs.client.blocks import Blocks
 from fusefs.client.caller import Caller
 from fusefs.client.capacity import volume_stat
@@ -432,11 +433,11 @@ class Volume:
         """close(2) of a descriptor: all data written here before is visible everywhere from now on. It is durable too,
         unless the file is leased exclusively: then it will be soon, and nobody else sees the file before.
         ``owner``: who closes, as the kernel calls it in locks; its fcntl locks of the file end."""
-        failed: Optional[FsError] = None
+        failed: Optional[Exception] = None
         deadline = self._session.deadline()
         try:
             await self._fileio.close(handle)
-        except FsError as error:
+        except (FsError, Killed) as error:
             failed = error
         await self.locking.closed(handle, owner, deadline, flushed=failed is None)
         if failed is not None:
@@ -451,6 +452,7 @@ class Volume:
 
     async def release(self, handle: Handle) -> None:
         """The last descriptor of this handle is closed. Never fails for what flush has reported already."""
+        see_through()
         try:
             await self.locking.released(handle)
         except FsError as error:

@@ -16,6 +16,7 @@ from typing import Any, Optional
 import trio
 
 from fusefs.client import chunking
+from fusefs.client.askers import see_through
 from fusefs.client.closing import Closing
 from fusefs.client.commit import Committer
 from fusefs.client.files import File, Files
@@ -83,6 +84,7 @@ class WriteBack:
             offset = file.dirty.end or file.append_base
         if offset + len(data) > FILE_BYTES_MAX:
             raise FsError(Code.FILE_TOO_BIG, f"a write up to byte {offset + len(data)}")
+        see_through()
         self._buffer(file, ((offset, data),), paged is not False)
         if not file.exclusive and self._options.write_through:
             written = file.dirty.seal()  # a generation of its own
@@ -306,6 +308,8 @@ class WriteBack:
         those of a write that returns with this error (``written``, its generation).
         When cancelled or timed out the commit goes on, and ops may or may not be executed.
         """
+        if ops:
+            see_through()  # or the file's task would execute them long after the kernel was told of an error
         file.wishes += 1  # or the file might be forgotten when the journal is done with it, and begin anew beside this
         self._closing.complete(file)
         own = all(isinstance(op, OWN_OPS) for op in ops)

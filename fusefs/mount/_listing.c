@@ -12,6 +12,7 @@
 
 #define PY_SSIZE_T_CLEAN
 #include "_listing.h"
+#include "_origin.h"
 
 static enum { NOT, ANEW, ON } next; /* how the next directory is opened */
 
@@ -61,6 +62,7 @@ static size_t room_bytes; /* of the reply that is begun now */
 static void op_readdirplus(fuse_req_t req, fuse_ino_t ino, size_t size, off_t offset, struct fuse_file_info *fi)
 {
     room_bytes = size;
+    origin_thread(req);
     if (offset & ENDS) {
         ended++;
         fuse_reply_buf(req, NULL, 0);

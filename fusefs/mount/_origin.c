@@ -11,7 +11,7 @@
 static bool paged;      /* a read or write is of pages in the kernel */
 static bool by_handle;  /* a question for attributes names an open file */
 static uid_t writer;    /* whose a write is */
-static pid_t thread;    /* and which thread's, or whose a read, flush or fsync is */
+static pid_t thread;    /* and which thread's, or whose a read, listing, flush or fsync is */
 static int write_flags; /* and by which flags of open(2) it goes */
 static int only;        /* XATTR_CREATE or XATTR_REPLACE of an attribute that is set, or 0 */
 static struct fuse_lowlevel_ops behind;
@@ -43,6 +43,12 @@ static void op_fsync(fuse_req_t req, fuse_ino_t ino, int datasync, struct fuse_f
 {
     origin_thread(req);
     behind.fsync(req, ino, datasync, fi);
+}
+
+static void op_fsyncdir(fuse_req_t req, fuse_ino_t ino, int datasync, struct fuse_file_info *fi)
+{
+    origin_thread(req);
+    behind.fsyncdir(req, ino, datasync, fi);
 }
 
 /* Who reads has the size asked for through the open file; stat and fstat do not name it. */
@@ -86,6 +92,8 @@ void origin_before(struct fuse_lowlevel_ops *ops)
         ops->write_buf = op_write_buf;
     if (behind.fsync)
         ops->fsync = op_fsync;
+    if (behind.fsyncdir)
+        ops->fsyncdir = op_fsyncdir;
     if (behind.getattr)
         ops->getattr = op_getattr;
     if (behind.setattr)

@@ -29,7 +29,7 @@ __attribute__((visibility("hidden"))) PyObject *take_only(PyObject *module, PyOb
      "Whether the question for attributes that begins now is a reader's; then False."}, \
     {"take_writer", take_writer, METH_NOARGS, \
      "Whose the write is that begins now, and by which flags of open(2) it goes."}, \
-    {"take_thread", take_thread, METH_NOARGS, "The thread whose read, flush or fsync begins now."}, \
+    {"take_thread", take_thread, METH_NOARGS, "The thread whose read, listing, flush or fsync begins now."}, \
     {"take_only", take_only, METH_NOARGS, \
      "XATTR_CREATE or XATTR_REPLACE, where the attribute that is set now must be new or there; else 0."},
 

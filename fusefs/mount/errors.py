@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import functools
+import inspect
 import time
 from collections.abc import Callable, Coroutine
 from time import perf_counter_ns
@@ -11,6 +12,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 import pyfuse3
 
+from fusefs.client.askers import Askers, Killed
 from fusefs.mount.endured import Endured, Queues
 from fusefs.mount.gaps import Gaps
 from fusefs.mount.names import Busy
@@ -52,6 +54,7 @@ class Complaints:
 
 
 class HasComplaints(Protocol):
+    askers: Askers
     complaints: Complaints
     profile: Profile
 
@@ -74,10 +77,12 @@ def handler(
     """
     name = function.__name__
     sign = {"getxattr": 1, "setattr": 1, "read": -1}.get(name)  # of the first argument, as a subject of ``Endured``
+    has_context = "ctx" in inspect.signature(function).parameters  # the others say themselves whom they serve
 
     @functools.wraps(function)
     async def wrapped(self: S, /, *args: P.args, **kwargs: P.kwargs) -> R:
         row, began_ns = self.profile.operations[name], perf_counter_ns()
+        self.askers.serves(args[-1].pid if has_context else 0)  # type: ignore[attr-defined]
         try:
             if sign:
                 self.complaints.endured.again(sign * cast(int, args[0]))
@@ -107,6 +112,7 @@ def locked(
         row, began_ns = self.profile.operations[name], perf_counter_ns()
         queues, thread = self.complaints.queues, args[-1].pid  # type: ignore[attr-defined]
         came_s = queues.now_s()
+        self.askers.serves(thread)
         self.busy.enter(parent)
         try:
             queues.turn(parent, thread, came_s)
@@ -130,6 +136,8 @@ def _answer(complaints: Complaints, operation: str, error: Exception) -> pyfuse3
         return pyfuse3.FUSEError(error.errno)
     if isinstance(error, pyfuse3.FUSEError):
         return error
+    if isinstance(error, Killed):
+        return pyfuse3.FUSEError(errno.EINTR)
     if isinstance(error, MemoryError):
         log.exception("out of memory", operation=operation)
         return pyfuse3.FUSEError(errno.ENOMEM)

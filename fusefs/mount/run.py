@@ -235,6 +235,7 @@ class _Kernel:
             async with trio.open_nursery() as nursery:
                 self._take_requests(nursery)
                 nursery.start_soon(self._dropper.run)
+                nursery.start_soon(self._operations.askers.run)
                 nursery.start_soon(self._operations.reopening.run)
                 nursery.start_soon(self._report_when_asked)
                 nursery.start_soon(self._loop, nursery.cancel_scope)

@@ -14,7 +14,8 @@ from functools import cache
 from pathlib import Path
 
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
-STATE, THREADS, STARTED, PENDING = 0, 17, 19, 28  # of ``stat_fields``
+STATE, FLAGS, THREADS, STARTED, PENDING, EXIT_CODE = 0, 6, 17, 19, 28, 49  # of ``stat_fields``
+_PF_EXITING = 4
 
 
 def own_identity() -> str:
@@ -62,9 +63,13 @@ def is_ending(pid: int) -> bool:
 
 def is_killed(thread: int) -> bool:
     """Whether a thread ends as soon as its call returns: Linux marks it with SIGKILL also for a first signal that
-    ends it without a core. False also where that cannot be seen."""
+    ends it without a core. Or a signal has ended it, and its files are being closed. False also where that cannot be
+    seen."""
     try:
-        return bool(_view()) and bool(int(stat_fields(thread)[PENDING]) >> (signal.SIGKILL - 1) & 1)
+        fields = stat_fields(thread)
+        marked = int(fields[PENDING]) >> (signal.SIGKILL - 1) & 1
+        ended = int(fields[FLAGS]) & _PF_EXITING and os.WIFSIGNALED(int(fields[EXIT_CODE]))
+        return bool(_view() and (marked or ended))
     except (OSError, ValueError, IndexError):
         return False
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import pyfuse3
 import trio
 
+from fusefs.client.askers import Askers
 from fusefs.mount.arrival import LOOK_S, LOOKS_MAX
 from fusefs.mount.attributes import entry_of
 from fusefs.mount.clearing import Clearings
@@ -30,6 +31,7 @@ from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
 from fusefs.mount.whereabouts import Whereabouts
 from metadata.api import Attr, Settled
+from node.host.identity import is_killed
 from node.wire.limits import READDIR_PAGE_MAX, REQUEST_TIMEOUT_S
 from node.wire.types import Buffer
 
@@ -52,6 +54,7 @@ class Handlers(pyfuse3.Operations):
         """Until ``cache`` is set the kernel is allowed to believe nothing."""
         super().__init__()
         self.volume = volume
+        self.askers = Askers(is_killed)
         self.complaints = Complaints()
         self._crossings = crossings or Crossings()
         self.kernel = KernelView(self._crossings)
@@ -69,7 +72,7 @@ class Handlers(pyfuse3.Operations):
         self.statahead: Statahead | None = None
         self.flusher: Callable[[], int] = int  # says, when a flush begins, whose locks end
         self.paged: Callable[[], bool] | None = None  # says, when a read or write begins, whether it is of pages
-        self.thread: Callable[[], int] = int  # of a read, flush or fsync that begins; 0: not known
+        self.thread: Callable[[], int] = int  # of a read, listing, flush or fsync that begins; 0: not known
         self.writer: Callable[[], tuple[int, int, int]] | None = None  # of a write that begins: user, thread, flags
         self.follow: Callable[[int, int, int], None] | None = None  # has writes that follow one gathered, for ``take``
         self.only: Callable[[], int] = int  # when an attribute is set, XATTR_CREATE or _REPLACE where it is asked for

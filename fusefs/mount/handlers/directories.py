@@ -63,6 +63,7 @@ class DirectoryHandlers(Handlers):
 
     @handler
     async def readdir(self, fh: int, start_id: int, token: pyfuse3.ReaddirToken) -> None:
+        self.askers.serves(self.thread())
         directory = self._directories[fh]
         if start_id & END:
             return
@@ -148,6 +149,7 @@ class DirectoryHandlers(Handlers):
 
     @handler
     async def fsyncdir(self, fh: int, datasync: bool) -> None:
+        self.askers.serves(self.thread())
         handle = self._directories[fh]
         try:
             await self.volume.fsyncdir(handle)

@@ -161,6 +161,7 @@ class FileHandlers(Handlers):
             if len(data) < size and self.kernel.refuses(handle.ino, off, off + size, len(data), came_s, thread):
                 raise FsError(Code.INTERRUPTED, "the file was made shorter meanwhile")
         else:
+            self.askers.serves(thread)  # who waits for pages can be killed as it is, and others may wait for the same
             if self._passes_stores(handle):
                 await self.bring(handle.ino)
             data = await self.volume.read(handle, off, size)
@@ -231,6 +232,8 @@ class FileHandlers(Handlers):
         written, mapped = 0, paged or self.paged is None
         if mapped:
             self._handover.comes()
+        else:
+            self.askers.serves(thread)
         try:
             strips = not paged and (handle.direct or self.paged is not None)  # else it may hold up a recall
             if strips:
@@ -330,7 +333,8 @@ class FileHandlers(Handlers):
     @handler
     async def flush(self, fh: int) -> None:
         owner = self.flusher()  # before anything is awaited
-        self._has_written(self.thread())
+        self._has_written(thread := self.thread())
+        self.askers.serves(thread)
         handle = self.files[fh]
         try:
             await self.volume.flush(handle, owner)
@@ -340,7 +344,8 @@ class FileHandlers(Handlers):
 
     @handler
     async def fsync(self, fh: int, datasync: bool) -> None:
-        self._has_written(self.thread())  # before anything is awaited
+        self._has_written(thread := self.thread())  # before anything is awaited
+        self.askers.serves(thread)
         handle = self.files[fh]
         try:
             await self.volume.fsync(handle, datasync)

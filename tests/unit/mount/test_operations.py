@@ -551,7 +551,7 @@ async def test_unknown_attributes_are_refused_rather_than_ignored() -> None:
     operations, volume = mounted(getxattr=b"v", listxattr=[b"trusted.a", b"user.a"])
     assert await operations.getxattr(5, b"user.a", CTX) == b"v"
     assert await operations.listxattr(5, CTX) == [b"user.a"], "the others are root's"
-    assert b"trusted.a" in await operations.listxattr(5, SimpleNamespace(uid=0))
+    assert b"trusted.a" in await operations.listxattr(5, SimpleNamespace(uid=0, pid=1))
     for call in (
         operations.getxattr(5, b"system.nfs4_acl", CTX),
         operations.setxattr(5, b"system.nfs4_acl", b"", CTX),
