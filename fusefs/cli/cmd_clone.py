@@ -54,7 +54,7 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
         "source": source, "target": target, "files": done.files, "directories": done.directories, "bytes": done.bytes,
         "seconds": round(time.monotonic() - begun, 3),
     })
-    directories = f" in {done.directories} directories" if done.directories else ""
+    directories = f" in {count(done.directories, 'directory', 'directories')}" if done.directories else ""
     output.line(f"{target}: {count(done.files, 'file')}{directories}, {format_size(done.bytes)} shared")
 
 

@@ -119,9 +119,9 @@ class Progress:
                 self._shown.stop()
 
 
-def count(number: int, noun: str) -> str:
+def count(number: int, noun: str, plural: str = "") -> str:
     """Return ``1 member`` or ``3 members``."""
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+    return f"{number} {noun if number == 1 else plural or noun + 's'}"
 
 
 def missing_copies(number: int) -> str:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from fusefs.mount import table
-from tests.harness import FUSEFS, Cluster, alive, need_fuse, run, wait_for, write_synced
+from tests.harness import FUSEFS, Cluster, alive, need_fuse, profile, run, wait_for, write_synced
 
 SOON_S = 40  # who waits in vain gives up after a minute
 
@@ -89,6 +89,7 @@ def test_a_mount_whose_state_is_gone_is_synced_before_it_ends(cluster: Cluster, 
 
 def test_a_mount_that_is_bound_elsewhere_serves_on_there(cluster: Cluster, mount: Path, tmp_path: Path) -> None:
     with mounting(tmp_path / "bound", "--bind", mount) as bound:
+        assert profile(bound)["mount"] == str(mount)
         only_copy = unmount_beside_a_stopped_server(cluster, mount)
         assert table.mounted_at(str(mount)) is None and (bound / "photograph").read_bytes() == only_copy
         cluster.down()
