@@ -108,7 +108,7 @@ def unmount(mount: LocalMount, *, insist: bool = False) -> None:
     """Unmount as umount(8) does, and wait for the process unless that serves on at another place. While somebody uses
     the mount: Failure, nothing changed. MountedElsewhere where a container keeps it. ``insist``: the process is to end
     even where it is still used, through a place that was unmounted lazily."""
-    process, last = mount.process(), len(mount.places) == 1
+    process, several = mount.process(), len(mount.places) > 1
     try:
         with Progress(f"unmounting {mount.path}"):
             table.unmount(mount.path)
@@ -118,7 +118,7 @@ def unmount(mount: LocalMount, *, insist: bool = False) -> None:
             raise Failure(busy) from None
         if mount.on_top:  # else somebody has been faster
             raise
-    if not last:
+    if several and mount.places:  # they may have gone with this one, by propagation
         utab.forget(mount.path)
     elif keeper := _keeper(mount.device):
         raise MountedElsewhere(f"{mount.path} is unmounted here, but {keeper} has it still, in a container or another "
