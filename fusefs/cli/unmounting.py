@@ -18,7 +18,6 @@ from node.host.exitcodes import describe
 from node.wire.errors import FsError
 
 WAIT_S = STOP_S + 10.0  # the process gives up by itself before
-KEPT_S = 1.0  # a mount namespace that has the mount for longer is taken for one that stays
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,8 +46,8 @@ class LocalMount:
 
     @property
     def places(self) -> list[str]:
-        """Where its filesystem is mounted now: bind mounts show it at several."""
-        return [mount.path for mount in table.read_table() if mount.device == self.device]
+        """Where its filesystem is mounted now."""
+        return table.places_of(self.device)
 
 
 class MountedElsewhere(Failure):
@@ -137,9 +136,9 @@ def users(mount: LocalMount) -> str:
 
 def _keeper(device: str) -> str:
     """Who has a mount in another namespace, and not just for a moment, as ip(8) has of all while it runs."""
-    end_s = time.monotonic() + KEPT_S
+    end_s = time.monotonic() + table.KEPT_S
     while (keeper := table.keeper_of(device)) and time.monotonic() < end_s:
-        time.sleep(KEPT_S / 20)
+        time.sleep(table.KEPT_S / 20)
     return keeper
 
 

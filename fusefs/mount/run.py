@@ -67,7 +67,6 @@ WORKERS_MIN, WORKERS_MAX = 8, 32  # each holds a buffer of 1 MiB
 READ_AHEAD_KIB = 1024  # of the kernel: reads then come in requests of 1 MiB
 FLUSH_PAUSE_S = 1.0
 CLAIM_PAUSE_S = 0.05
-LET_GO_S = 1.0  # after an unmount, for namespaces that have it for a moment, as that of ip(8)
 WATCH_INSIDE_S = 0.5
 LOOK_INSIDE_S = 10.0
 CLOSE_S = 5.0  # what closing the volume may take after everything was flushed, or after that was given up
@@ -441,7 +440,7 @@ class _Kernel:
     async def _unmount_on_stop(self) -> None:
         await self._life.wait_stop()
         if not await trio.to_thread.run_sync(self._leave, abandon_on_cancel=True):
-            await trio.sleep(LET_GO_S)  # the kernel ends the loop, and so this; unless a container or a bind has it too
+            await trio.sleep(table.KEPT_S)  # the kernel ends the loop, and so this; unless it is mounted elsewhere too
         # Taken out of the tree but still in use, so the kernel does not end the loop: we do.
         try:
             with trio.fail_after(STOP_FLUSH_S / 2):  # they may store on and on, and the rest needs time too

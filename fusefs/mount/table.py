@@ -24,6 +24,7 @@ log = logging.getLogger(__name__)  # commands come here too: they set up no log,
 
 FUSE_TYPE = "fuse.fusefs"
 LINKS_MAX = 40  # as the kernel follows
+KEPT_S = 1.0  # a mount namespace that has a mount for longer after its unmount is taken for one that stays
 
 _MNT_DETACH = 2
 _CONNECTIONS = "/sys/fs/fuse/connections"
@@ -101,6 +102,11 @@ def mounts_of(cluster_path: Path) -> list[Mount]:
     real = os.path.realpath(cluster_path)
     mounts = [mount for mount in read_table() if mount.type == FUSE_TYPE]
     return [mount for mount in mounts if os.path.realpath(cluster_of(mount.source)) == real]
+
+
+def places_of(device: str) -> list[str]:
+    """Return where a filesystem is mounted, in order: bind mounts show it at several places."""
+    return [mount.path for mount in read_table() if mount.device == device]
 
 
 def keeper_of(device: str) -> str:
