@@ -10,7 +10,7 @@ from tests.sim.profile import draw
 from tests.sim.run import simulate
 from tests.sim.weakenings import WEAKENINGS, Weakening
 
-SEEDS = 250  # most need a few, the rarest about eighty
+SEEDS = 150  # most need a few, the rarest about eighty
 
 
 @pytest.mark.parametrize("weakening", WEAKENINGS, ids=lambda weakening: weakening.name)

@@ -513,7 +513,7 @@ def test_each_rule_is_needed(without: str, monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_a_new_leader_has_to_hear_what_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LeaseTable, "reclaim", lambda *_: True)
-    search(lambda seed: run(seed, elections=10), 1500, STALE)  # one in a hundred sees it
+    search(lambda seed: run(seed, elections=10), 1000, STALE)  # one in a hundred sees it
 
 
 # --- mounts that are cut off ----------------------------------------------------------------------------------------

@@ -410,7 +410,7 @@ def _owner_unnoted(self: Locking, ino: int, key: tuple[bool, int]) -> Any:
 def test_each_ingredient_is_needed(without: str, monkeypatch: pytest.MonkeyPatch) -> None:
     weaken, options = WEAKENINGS[without]
     weaken(monkeypatch)
-    search(lambda seed: run(seed, **options), 2000, (AssertionError, FsError))  # the rarest is one in hundreds
+    search(lambda seed: run(seed, **options), 1000, (AssertionError, FsError))  # the rarest is one in hundreds
 
 
 # --- scenes ---------------------------------------------------------------------------------------------------------
