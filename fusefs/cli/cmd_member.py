@@ -16,10 +16,11 @@ from fusefs.cli.layout import MEMBER_PREFIX, Layout, config_path_of, layout_of
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Output
 from fusefs.cli.query import Answers, ask_all, change_members
-from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, relative, stop
+from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, stop
 from fusefs.cli.rows import member_rows
 from metadata.api import ChangeMembers
-from node.host.cluster import ClusterConfig, Member, load_cluster, save_cluster
+from node.host.cluster import ClusterConfig, Member, load_cluster
+from node.host.editing import add_process, remove_process
 from node.host.exitcodes import Exit, UsageError
 from node.host.keys import create_keys, key_path, load_keys
 from node.host.paths import ipc_address
@@ -54,11 +55,10 @@ def add(
     wanted = _place(layout, config, name, address, peer_address)
     request = ChangeMembers("add", name, *_absolute(layout, wanted), wanted.public_key)
     number = _ask(config, path, key, request)
-    config = load_cluster(path)  # it may have changed while the group decided
-    if all(known.name != name for known in config.members):
-        entry = msgspec.structs.replace(wanted, id=number)
-        save_cluster(path, _relative(layout, config, (*config.members, entry)))
+    add_process(path, msgspec.structs.replace(wanted, id=number))
     output.line(f"{name} is member {number}, a learner")
+    if all(known.name != name for known in config.members) and (layout.data(name) / "IDENTITY").exists():
+        output.line(f"remove {layout.data(name)} first: that is of a former member")
     output.line(f"start it, on its host: {layout.start_command(name)}")
     word = shlex.quote(cluster)
     output.line(f"once `fusefs member list {word}` shows no lag: fusefs member promote {word} {name}")
@@ -87,10 +87,8 @@ def remove(context: click.Context, cluster: str, name: str, key: Path | None) ->
     except FsError as error:
         if error.code is not Code.NOT_FOUND or not known:
             raise
-    config = load_cluster(path)
-    left = tuple(entry for entry in config.members if entry.name != name)
-    if left != config.members and left:
-        save_cluster(path, _relative(layout, config, left))
+    if known:
+        remove_process(path, config.member(name))
     stopped = stop(layout, name)
     output.line(f"{name} is no member any more" + (", and stopped" if stopped else ""))
     output.line(f"its data in {layout.data(name)} are of no use to anybody")
@@ -194,8 +192,3 @@ def _absolute(layout: Layout, entry: Member) -> tuple[str, str]:
         return f"ipc://{base / given.removeprefix('ipc://')}" if given.startswith("ipc://") else given
 
     return absolute(entry.address), absolute(entry.peer_address)
-
-
-def _relative(layout: Layout, config: ClusterConfig, members: tuple[Member, ...]) -> ClusterConfig:
-    """The configuration to write, with these members."""
-    return relative(layout, msgspec.structs.replace(config, members=members))

@@ -15,10 +15,11 @@ from fusefs.cli.layout import SERVER_PREFIX, Layout, config_path_of, layout_of
 from fusefs.cli.leading import asking_leader
 from fusefs.cli.options import as_size, client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Failure, Output, missing_copies
-from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, relative, stop
+from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, stop
 from fusefs.cli.watching import CALL_TIMEOUT_S, Step, stuck_text, watch
 from metadata.api import ChangeServer, GetHealing, HealingReply, ServerHealing
-from node.host.cluster import ChunkServer, ClusterConfig, load_cluster, save_cluster
+from node.host.cluster import ChunkServer, ClusterConfig, load_cluster
+from node.host.editing import add_process, remove_process
 from node.host.exitcodes import UsageError
 from node.host.keys import create_keys, key_path, load_keys
 from node.host.paths import ipc_address
@@ -76,7 +77,7 @@ def add(
     if known[0] not in config.servers and introduced and (config.transport == "tcp" or layout.living()):
         _again(config, path, key, name, new=True)  # it may have been drained and removed, and have its directory still
     if known[0] not in config.servers:
-        save_cluster(path, relative(layout, msgspec.structs.replace(config, servers=(*config.servers, *known))))
+        add_process(path, known[0])
     if not introduced:
         output.line("the metadata service does not answer: what runs does not know the key yet; give the command again")
     running = name in layout.living()
@@ -128,9 +129,8 @@ def remove(context: click.Context, cluster: str, name: str, key: Path | None, lo
     except FsError as error:
         if error.code is not Code.NOT_FOUND or not configured:
             raise
-    left = tuple(entry for entry in config.servers if entry.name != name)
-    if left != config.servers:
-        save_cluster(path, relative(layout, msgspec.structs.replace(config, servers=left)))
+    if configured:
+        remove_process(path, config.server(name))
     stopped = stop(layout, name)
     output.line(f"{name} is removed" + (", and stopped" if stopped else ""))
     if lost:

@@ -1,17 +1,14 @@
-"""cluster.toml as it is written: ipc paths inside its directory relative to it, so that the directory can be moved; and
-what commands that change it do to processes."""
+"""What the commands share that add and remove processes: names, addresses, and stopping one."""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Iterable, Mapping
 
-import msgspec
-
 from fusefs.cli.layout import Layout
 from fusefs.cli.output import Failure
 from fusefs.cli.processes import Ending
-from node.host.cluster import ChunkServer, ClusterConfig, Member, split_address
+from node.host.cluster import ChunkServer, Member, split_address
 from node.host.exitcodes import UsageError
 from node.wire.errors import Code, FsError
 from node.wire.limits import STOP_FLUSH_S
@@ -37,24 +34,6 @@ def check_address(flag: str, address: str, taken: Mapping[str, str]) -> None:
         raise UsageError(f"{flag}: {error}") from None
     if address in taken:
         raise FsError(Code.EXISTS, f"{flag} {address}: {taken[address]} listens there")
-
-
-def relative(layout: Layout, config: ClusterConfig) -> ClusterConfig:
-    """The configuration to write."""
-    prefix = f"ipc://{layout.config_path.resolve().parent}/"
-    replace = msgspec.structs.replace
-
-    def short(given: str) -> str:
-        return f"ipc://{given.removeprefix(prefix)}" if given.startswith(prefix) else given
-
-    return replace(
-        config,
-        members=tuple(
-            replace(entry, address=short(entry.address), peer_address=short(entry.peer_address))
-            for entry in config.members
-        ),
-        servers=tuple(replace(server, address=short(server.address)) for server in config.servers),
-    )
 
 
 def stop(layout: Layout, name: str) -> bool:

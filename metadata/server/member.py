@@ -276,7 +276,7 @@ class MetadataMember:
                 raise FsError(
                     Code.FOREIGN_CLUSTER,
                     f"{self._data} is the data of member {directory.identity.member}, not of {self.place.own.name} "
-                    f"(member {self.place.own.id}): give each member its own --data",
+                    f"(member {self.place.own.id}): give each member its own --data, and a new one an empty one",
                 )
             stable, self.backups = Recovery(self._disk, directory, config).open(self._trailing)
             receiver = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import stat
@@ -21,15 +22,20 @@ def fsync_directory(path: Path) -> None:
         os.close(descriptor)
 
 
-def replace_file(path: Path, data: bytes, mode: int = 0o644, *, anew: bool = False) -> None:
+def replace_file(
+    path: Path, data: bytes, mode: int = 0o644, *, anew: bool = False, owner: tuple[int, int] | None = None
+) -> None:
     """Write a file so that after a crash either the old or the new one is there; durable on return.
 
-    ``anew``: FileExistsError where there is an old one.
+    ``anew``: FileExistsError where there is an old one. ``owner``: user and group, where the caller may give them.
     """
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
+            if owner is not None:
+                with contextlib.suppress(PermissionError):
+                    os.fchown(descriptor, *owner)
             os.fchmod(descriptor, mode)
             file.flush()
             os.fsync(descriptor)

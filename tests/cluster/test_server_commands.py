@@ -10,8 +10,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from fusefs.cli.layout import layout_of
-from fusefs.cli.rewriting import relative
 from node.host.cluster import load_cluster, save_cluster
 from tests.harness import FUSEFS, Cluster, run, wait_for
 
@@ -66,7 +64,7 @@ def test_weight_and_domains_that_are_changed_count_when_the_server_starts_again(
     cluster.up()
     config = load_cluster(cluster.config)
     changed = replace(config, servers=(replace(config.servers[0], weight=2.5, host="h", rack="r"),))
-    save_cluster(cluster.config, relative(layout_of(cluster.directory), changed))
+    save_cluster(cluster.config, changed)
     cluster.kill(cluster.server_pids()["storage-1"])
     cluster.start("storage-1")
 

@@ -16,8 +16,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from fusefs.cli.layout import layout_of
-from fusefs.cli.rewriting import relative
 from node.host.cluster import ClusterConfig, load_cluster, save_cluster
 from node.wire.limits import BLOCK_BYTES_MAX
 from tests.fault.test_healing import FAST, PATIENCE_S, Load, servers
@@ -117,7 +115,7 @@ class Operator:
         self.configure(self.kill([name]), config)
 
     def configure(self, name: str, config: ClusterConfig) -> None:
-        save_cluster(self.cluster.config, relative(layout_of(self.cluster.directory), config))
+        save_cluster(self.cluster.config, config)
         self.cluster.start(name)
 
     def damage(self, harm: Callable[[Path], object]) -> None:

@@ -1,0 +1,76 @@
+"""Members and chunk servers come and go in a cluster.toml that people edit too: all else stays as it was written."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import re
+import stat
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from node.host.cluster import ChunkServer, Member
+from node.host.paths import replace_file
+from node.host.tomlwriter import dumps
+
+Entries = list[dict[str, Any]]
+
+
+def add_process(path: Path, entry: Member | ChunkServer) -> None:
+    """Put an entry behind the others of its kind, unless one has its name. Durable on return."""
+    kind, new = "members" if isinstance(entry, Member) else "servers", msgspec.to_builtins(entry)
+
+    def in_text(text: str) -> str:
+        end = max([table.end() for table in _tables(text, kind)], default=len(text))
+        return f"{text[:end]}\n{dumps({kind: [new]})}{text[end:]}"
+
+    _edit(path, kind, lambda old: old if any(one["name"] == entry.name for one in old) else [*old, new], in_text)
+
+
+def remove_process(path: Path, entry: Member | ChunkServer) -> None:
+    """Take the entry of this name out, unless it is the last member. Durable on return."""
+    kind = "members" if isinstance(entry, Member) else "servers"
+
+    def in_tree(old: Entries) -> Entries:
+        left = [one for one in old if one["name"] != entry.name]
+        return left if left or kind == "servers" else old
+
+    def in_text(text: str) -> str:
+        for table in _tables(text, kind):
+            if tomllib.loads(table[0])[kind][0].get("name") == entry.name:
+                return text[: table.start()] + text[table.end() :].removeprefix("\n")
+        return text
+
+    _edit(path, kind, in_tree, in_text)
+
+
+def _tables(text: str, kind: str) -> list[re.Match[str]]:
+    """Each from its header to its last key: comments behind that are about what follows."""
+    return list(re.finditer(rf"(?m)^[ \t]*\[\[{kind}\]\].*\n(?:(?:[ \t]*(?:#.*)?\n)*[ \t]*[^\s#\[].*\n)*", text))
+
+
+def _edit(path: Path, kind: str, in_tree: Callable[[Entries], Entries], in_text: Callable[[str], str]) -> None:
+    """One at a time, through a symlink, keeping mode and owner. Where the entries are written in a way that ``in_text``
+    does not understand, the file is written anew."""
+    path = path.resolve()
+    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(directory, fcntl.LOCK_EX)
+        text, status = path.read_text(encoding="utf-8").removesuffix("\n") + "\n", path.stat()
+        tree = {kind: [], **tomllib.loads(text)}
+        wanted = tree | {kind: in_tree(tree[kind])}
+        if wanted == tree:
+            return
+        written = dumps(wanted)
+        with contextlib.suppress(tomllib.TOMLDecodeError):
+            edited = in_text(text)
+            if {kind: [], **tomllib.loads(edited)} == wanted:
+                written = edited
+        replace_file(path, written.encode(), stat.S_IMODE(status.st_mode), owner=(status.st_uid, status.st_gid))
+    finally:
+        os.close(directory)
