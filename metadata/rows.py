@@ -40,7 +40,8 @@ DRAINING = "draining"
 @dataclass(frozen=True)
 class View:
     """The servers as the leader knows them now. ``silent``: not heard for a while. ``full``: without room.
-    ``cramped``: these, and who has little. ``spare_bytes``: how much more each may be given to fill."""
+    ``cramped``: these, and who has little. ``spare_bytes``: how much more each may be given to fill.
+    ``pg_epoch``: of the latest table that any of them has known."""
 
     replicas: int
     servers: Mapping[int, ServerRecord]
@@ -48,6 +49,7 @@ class View:
     full: Collection[int] = ()
     cramped: Collection[int] = ()
     spare_bytes: Mapping[int, int] = field(default_factory=dict)
+    pg_epoch: int = 0
 
     @property
     def write_quorum(self) -> int:

@@ -29,7 +29,7 @@ __all__ = [
     "ListBlocksReply", "ListGroup", "ListUnconfirmed", "Locate", "LocateReply", "Located", "METADATA_FOR_SERVERS",
     "MemberAddress", "Order", "Place", "PlacementTable", "Put", "PutReply", "Report", "Scrub", "ScrubReport",
     "SegmentReader", "ServerAddress", "ServerStatus", "StoredBlock", "Suspect", "SuspectReply", "SyncGroup",
-    "TableDifference", "Touch", "TouchReply", "Unconfirmed", "ListDamaged",
+    "TableDifference", "Touch", "TouchReply", "Unconfirmed", "ListDamaged", "LIVE", "QUARANTINED",
 ]
 
 FORMAT_VERSION = 1
@@ -163,10 +163,13 @@ class ListDamaged(msgspec.Struct, frozen=True, array_like=True):
     limit: int
 
 
+LIVE, QUARANTINED = 1, 2  # as in ``storage.entry``
+
+
 class StoredBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):
     block: bytes
     epoch: int  # of the last touch
-    state: int  # 1 live, 2 in quarantine, 3 damaged
+    state: int  # LIVE, QUARANTINED, or 3: damaged
 
 
 class ListBlocksReply(msgspec.Struct, frozen=True, array_like=True):
@@ -307,6 +310,7 @@ class ServerStatus(msgspec.Struct, frozen=True, array_like=True):
     weight: float = 1.0
     quarantined_bytes: int = 0  # deleted blocks that could still be brought back; not in used_bytes
     unconfirmed_bytes: int = 0  # as Unconfirmed.left_bytes
+    pg_epoch: int = 0  # the highest that any leader has told it of; it takes no orders from one with a lower
 
 
 # -- orders to a chunk server, in replies to its heartbeats, and its reports, in heartbeats
@@ -405,6 +409,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True):
     reports: tuple[Report, ...] = ()  # what changed since the last acknowledged heartbeat, at most REPORTS_MAX
     reached: Place = (0, 0)  # of the placement table (storage.table)
     lists: int = 0  # HeartbeatReply.lists of those that this server has taken
+    founded_ns: int = 0  # HeartbeatReply.founded_ns of the volume whose blocks it has; 0: not known
 
 
 class ServerAddress(msgspec.Struct, frozen=True, array_like=True):
@@ -437,6 +442,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True):
     orders: tuple[Order, ...] = ()  # at most ORDERS_MAX; the others come with later replies
     table: Optional[TableDifference] = None  # what lies behind Heartbeat.reached, at most TABLE_ROWS_MAX rows of it
     lists: int = 0  # a number for what ``servers`` and ``members`` say, or would say; any other answer has another
+    founded_ns: int = 0  # tells this volume from others of the same cluster
 
 
 CATALOGUE = Catalogue(

@@ -74,6 +74,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     purged: tuple[int, int] = (0, 0)  # deletions before it are out of quarantine
     scrub: ScrubState = ScrubState()
     pg_epoch: int = 0  # the highest of the placement table that a leader told of
+    founded_ns: int = 0  # of the volume whose leader has answered last
     removing: tuple[int, ...] = ()  # segments that no entry needs: about to be removed, or gone already
     unread: tuple[tuple[int, int, int], ...] = ()  # segment, offset, length: records that a start could not read
     salts: dict[int, int] = {}  # by segment, for when the sector with its header goes bad

@@ -43,6 +43,7 @@ class Position:
     purged: Place = (0, 0)  # deletions before it are out of quarantine
     scrub: ScrubState = ScrubState()
     pg_epoch: int = 0  # the highest of the placement table that a leader told of
+    founded_ns: int = 0  # of the volume whose leader has answered last
     removing: frozenset[int] = frozenset()  # segments that no entry needs any more
     unread: frozenset[Stretch] = frozenset()  # by a start, and since (``salvage``)
 
@@ -56,7 +57,7 @@ class Position:
             sequence=self.sequence, epoch_max=self.epoch_max, epoch_floor=self.epoch_floor,
             usage=self.usage.snapshot(), confirmed=self.confirmed, purged=self.purged,
             scrub=self.scrub, pg_epoch=self.pg_epoch, removing=tuple(sorted(self.removing)),
-            unread=tuple(sorted(self.unread)),
+            unread=tuple(sorted(self.unread)), founded_ns=self.founded_ns,
             salts={number: salt for number in lengths if (salt := segments.salts.get(number)) is not None},
         )
 
@@ -131,6 +132,7 @@ def recover(segments: Segments, catalog: Catalog, *, commit_entries: int) -> tup
         segments.active, SEGMENT_HEADER_BYTES, summary.blocks, summary.sequence, summary.epoch_max,
         summary.epoch_floor, Usage(summary.usage), catalog.tally(), summary.confirmed, summary.purged,
         summary.scrub, summary.pg_epoch, unread=frozenset(summary.unread),
+        founded_ns=summary.founded_ns if summary.blocks else 0,  # an empty store may have joined another volume since
     )
 
     def take(steps: Iterator[None]) -> None:

@@ -373,6 +373,21 @@ class BlockStore:
             self._at.pg_epoch = max(self._at.pg_epoch, pg_epoch)
             return self._at.pg_epoch == pg_epoch
 
+    @property
+    def pg_epoch(self) -> int:
+        """The highest that ``current`` was told of."""
+        return self._at.pg_epoch
+
+    @property
+    def founded_ns(self) -> int:
+        """Which volume the blocks are of; 0 where that is not known."""
+        return self._at.founded_ns
+
+    def joined(self, founded_ns: int) -> None:
+        """A leader of this volume has taken the store. Remembered with the next blocks."""
+        with self.journal.index:
+            self._at.founded_ns = founded_ns
+
     # -- what the volume does not know of
 
     @property

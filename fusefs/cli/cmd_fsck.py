@@ -27,12 +27,11 @@ from node.rpc.client import Connection
 from node.rpc.context import Transport
 from node.rpc.security import CurveKeys
 from node.wire.errors import FsError
-from storage.api import CATALOGUE, FindBlocks, FindBlocksReply, ListBlocks, ListBlocksReply, StoredBlock, group_of
+from storage.api import CATALOGUE, LIVE, FindBlocks, FindBlocksReply, ListBlocks, ListBlocksReply, StoredBlock, group_of
 
 PAGE_BLOCKS = 4096
 CALL_TIMEOUT_S = 30.0
 WINDOW_EPOCHS = 3  # a block that nobody references is a candidate, or young, for so long
-LIVE = 1
 SHOWN_MAX = 20
 
 AskServer = Callable[[msgspec.Struct], Awaitable[Any]]

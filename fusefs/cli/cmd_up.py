@@ -16,7 +16,7 @@ import trio
 from fusefs.cli.cmd_down import bring_down
 from fusefs.cli.cmd_mount import start as start_mount
 from fusefs.cli.create import Flags, check_flags, check_same, create_cluster
-from fusefs.cli.layout import Layout, layout_of, names_of
+from fusefs.cli.layout import Layout, can_do_without, layout_of, names_of
 from fusefs.cli.options import as_addresses, as_size, client_keys, output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress, count
 from fusefs.cli.starting import Cluster, asked_to_stop, check_not_running, check_ports
@@ -218,6 +218,9 @@ def _announce(
                        f"{cluster.replicas}, and keeps that")
     for why in cluster.refused.values():
         output.warning(f"{why}; the cluster goes on without it")
+    if cluster.wiped and not can_do_without(config, cluster.wiped):
+        output.warning(f"{', '.join(cluster.wiped)} came back empty, so files may have lost data: `fusefs fsck` names "
+                       "them. If a disk is only not mounted, stop the cluster before anything is written")
     if wish.mount:
         output.line(f"mounted on {wish.mount}")
     if wish.welcome:

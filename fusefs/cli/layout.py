@@ -42,6 +42,10 @@ class Layout:
         """Held by the process of this name for as long as it lives."""
         return self.data(name) / "lock"
 
+    def segments(self, name: str) -> Iterator[Path]:
+        """The files in which a chunk server has its blocks."""
+        return self.data(name).glob("segments/*.seg")
+
     def log(self, name: str) -> Path:
         return self.directory / "log" / f"{name}.log"
 

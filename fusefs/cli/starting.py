@@ -8,6 +8,7 @@ import shutil
 import signal
 import socket
 import time
+from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from fusefs.cli.notifications import Notifications
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Child, start
 from fusefs.cli.query import Answers, ask_all
+from metadata.api import StatusReply
 from node.host.cluster import ClusterConfig, split_address
 from node.host.daemon import stop_signals
 from node.host.exitcodes import Exit
@@ -81,6 +83,8 @@ class Cluster:
         self.children: dict[int, Child] = {}
         self.replicas = config.replicas  # as the volume has it, once a leader has said so
         self.refused: dict[str, str] = {}  # servers whose data are not fit to be served, and why; the others go on
+        self._empty = {entry.name for entry in config.servers if not any(layout.segments(entry.name))}
+        self.wiped: list[str] = []  # chunk servers that were started empty, and that the leader has known with a store
 
     async def start(self, names: list[str]) -> None:
         """Start these servers and return when each has said that it serves, or is one of ``refused``. On failure all of
@@ -159,6 +163,7 @@ class Cluster:
     def _joined(self, name: str, answers: Answers) -> bool:
         if answers.leader is None or all(name != server.name for server in self._config.servers):
             return True
+        self._note_wiped(answers.leader)
         return any(record.alive and record.name == name for record in answers.leader.servers)
 
     def _missing(self, answers: Answers, whole: bool) -> str:
@@ -169,9 +174,15 @@ class Cluster:
         if leader is None:
             return "a leader"
         self.replicas = leader.replicas or self.replicas
+        self._note_wiped(leader)
         registered = {record.name for record in leader.servers if record.alive} | self.refused.keys()
         wanted = [server.name for server in self._config.servers if server.name not in registered]
         return ", ".join(wanted) if whole else ""
+
+    def _note_wiped(self, leader: StatusReply) -> None:
+        stores = Counter([record.name for record in leader.servers if record.note != "drained"])
+        started = [child.name for child in self.children.values()]
+        self.wiped = [name for name in started if name in self._empty and stores[name] > 1]
 
     def stop_started(self) -> None:
         """End what was started here, waiting for each: the start has failed."""

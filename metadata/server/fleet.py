@@ -158,6 +158,10 @@ class Fleet:
             return _spread(largest, self.replicas)
         return largest[quorum - 1] if len(rooms) >= quorum else sum(rooms)  # everybody has a copy of everything
 
+    def pg_epoch(self) -> int:
+        """The latest placement table that a chunk server has known."""
+        return max([beat.status.pg_epoch for beat in self.beats.values()], default=0)
+
     def stored_bytes(self) -> int:
         return sum(beat.status.used_bytes for beat in self.beats.values())
 

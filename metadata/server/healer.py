@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from metadata.api import ChangeServer, HealingReply, ServerRecord, SetStrategy, StartScrub
 from metadata.placement import STRATEGIES, WEIGHTED, group_of
@@ -19,6 +20,7 @@ from metadata.server.collector import CallServer, Group
 from metadata.server.duty import repeat
 from metadata.server.fleet import Fleet
 from metadata.server.healing import Healing, Volume
+from metadata.server.losses import Losses
 from metadata.state.command import CommandKind, IntroduceServer, SetServerState, SetTable
 from metadata.state.machine import Machine
 from node.host.logging import get_logger
@@ -61,10 +63,12 @@ class Healer:
         self._reports = 0
         self._tasks = Tasks()
         self.healing = Healing(0, 0.0, noout_s=noout_s)
+        self.losses = Losses(group, machine, fleet, call, now_s)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Look after things until cancelled."""
         async with self._tasks.hosting():
+            self._tasks.start_soon(repeat, "looking for lost blocks", HEAL_DUTY_S, self._due, self.losses.turn)
             task_status.started()
             await repeat("healing", HEAL_DUTY_S, self._due, self.turn)
 
@@ -158,6 +162,8 @@ class Healer:
         self.healing.plan_orders(volume, view)
 
     async def _propose(self, change: SetTable) -> None:
+        if change.beyond:
+            log.warning("chunk servers have known a later placement table: the state is of a backup", was=change.beyond)
         log.info("rows change", groups=len(change.items), epoch=change.base_epoch + 1)
         await self._group.propose(CommandKind.SET_TABLE, change)
 
@@ -247,17 +253,22 @@ class Healer:
         volume, fleet, now_s = self.volume, self._fleet(), self._now_s()
         view = self.healing.view(volume, fleet, now_s)
         records = fleet.records(volume.servers)
-        return self.healing.progress(volume, view, self.healing.candidates(volume, fleet), records)
+        reply = self.healing.progress(volume, view, self.healing.candidates(volume, fleet), records)
+        return replace(reply, under_replicated_blocks=self._with_losses(reply.under_replicated_blocks))
 
     # --- for people ------------------------------------------------------------------------------------------
 
     def under_replicated(self) -> int:
         """Copies of blocks that are missing, as far as is known."""
         volume = self.volume
-        return self.healing.under_replicated(volume, self.healing.view(volume, self._fleet(), self._now_s()))
+        view = self.healing.view(volume, self._fleet(), self._now_s())
+        return self._with_losses(self.healing.under_replicated(volume, view))
+
+    def _with_losses(self, missing: int) -> int:
+        return missing + self.losses.count * self._machine.replicas
 
     def statistics(self) -> dict[str, float]:
         """Totals of this leadership."""
-        book = self.healing.orders
+        book, lost = self.healing.orders, self.losses.count
         counts: dict[str, float] = {f"heal_{name}": value for name, value in self.healing.counts.items()}
-        return {**counts, "heal_under_way": book.under_way(), "heal_pulled": book.pulled}
+        return {**counts, "heal_under_way": book.under_way(), "heal_pulled": book.pulled, "lost_blocks": lost}

@@ -7,7 +7,7 @@ remembered begins with a leadership and ends with it; whatever must not be forgo
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -94,7 +94,8 @@ class Healing:
         silent = {server for server in servers if fleet.silent_s(server, now_s) > fleet.silent_after_s}
         full = {server for server in servers if fleet.alive(server) and not fleet.takes(server)}
         spare_bytes = {server: fleet.spare_bytes(server) for server in servers}
-        return View(volume.replicas, servers, silent, full, set(filter(fleet.cramped, servers)), spare_bytes)
+        cramped = set(filter(fleet.cramped, servers))
+        return View(volume.replicas, servers, silent, full, cramped, spare_bytes, fleet.pg_epoch())
 
     @staticmethod
     def candidates(volume: Volume, fleet: Fleet) -> list[Candidate]:
@@ -109,6 +110,8 @@ class Healing:
 
     def table_change(self, volume: Volume, view: View, candidates: Sequence[Candidate]) -> SetTable | None:
         """The next change of rows that is due: what reports allow, substitutes, relief and moves for balance."""
+        if view.pg_epoch > volume.pg_epoch:
+            return self._overtake(volume, view)
         shares = self._shares(volume, view, candidates)
         changed: dict[int, Group] = {}
         for number, group in enumerate(volume.groups):
@@ -116,27 +119,34 @@ class Healing:
             after = settled(group, view, read, shares.preference(number), volume.pg_epoch + 1)
             if after is not None:
                 changed[number] = after
-        self._welcome(volume, view, changed)
+        self._welcome(volume, view, changed, {server for server, known in view.servers.items() if known.note == "lost"})
         held_up = self._held_up(volume, view)
         moves = HEAL_MOVES_MAX - sum(g.changing for n, g in enumerate(volume.groups) if n not in held_up)
         self._substitute(volume, view, shares, changed, moves)
         relief = Relief(volume.groups, view, shares, self.census, volume.pg_epoch + 1, moves)
         changed |= relief.rows(but=changed, held_up=held_up)
         self._balance(volume, view, shares, changed)
-        items = tuple([TableItem(n, g.servers, g.filling, g.leaving) for n, g in sorted(changed.items())])
-        return SetTable(volume.pg_epoch, items[:TABLE_ITEMS_MAX], keep=True) if items else None
+        return _change(volume, changed) if changed else None
+
+    def _overtake(self, volume: Volume, view: View) -> SetTable | None:
+        """The state is of a backup, and groups have moved since. Everybody joins the rows of what he has, and then the
+        table gets an epoch by which all take orders again."""
+        if not all(self.census.current(server) for server in view.servers if not view.out(server)):
+            return None
+        changed: dict[int, Group] = {}
+        self._welcome(volume, view, changed, view.servers)
+        return replace(_change(volume, changed), beyond=view.pg_epoch if len(changed) <= TABLE_ITEMS_MAX else 0)
 
     def _shares(self, volume: Volume, view: View, candidates: Sequence[Candidate]) -> Shares:
         sizes, room = self.census.sizes(volume.groups), Room(volume.groups, view, self.census, self.orders)
         return Shares(volume.groups, volume.servers, volume.strategy, view, candidates, sizes, self._draws, room)
 
-    def _welcome(self, volume: Volume, view: View, changed: dict[int, Group]) -> None:
-        """Let a store that was not lost after all join the rows of all that it holds: it may have the only copies, and
-        leaves again, as others do, when somebody has read them."""
+    def _welcome(self, volume: Volume, view: View, changed: dict[int, Group], servers: Collection[int]) -> None:
+        """Let these stores, such as were not lost after all, join the rows of all that they hold: each may have the
+        only copies, and leaves again, as others do, when somebody has read them."""
         for server, number in self.census.strangers(volume.groups):
-            known = view.servers.get(server)
             group = changed.get(number, volume.groups[number])
-            if known is not None and known.note == "lost" and view.living(server) and server not in group.servers:
+            if server in servers and view.living(server) and server not in group.servers:
                 if len(group.servers) < ROW_SERVERS_MAX:
                     changed[number] = joined(group, server, volume.pg_epoch + 1)
 
@@ -226,7 +236,7 @@ class Healing:
         for server, number in self.census.strangers(volume.groups):
             group = volume.groups[number]
             known = view.servers.get(server)
-            if not group.changing and known is not None and known.note != "lost":
+            if not group.changing and known is not None and known.note != "lost" and view.pg_epoch <= volume.pg_epoch:
                 drops[server, number] = volume.pg_epoch
         self.orders.drop(drops, len(volume.groups))
 
@@ -316,6 +326,12 @@ def _returned(record: ServerRecord, volume: Volume, fleet: Fleet) -> bool:
         return False
     others = {other.server for other in volume.servers if other.address == record.address} - {record.server}
     return all(fleet.heard_before(other, record.server) for other in others)
+
+
+def _change(volume: Volume, changed: Mapping[int, Group]) -> SetTable:
+    """The entry for these rows, or for the first of them."""
+    items = [TableItem(n, g.servers, g.filling, g.leaving) for n, g in sorted(changed.items())]
+    return SetTable(volume.pg_epoch, tuple(items[:TABLE_ITEMS_MAX]), keep=True)
 
 
 def _whole(group: Group, view: View) -> bool:

@@ -130,7 +130,7 @@ class Leader:
         if "format" not in self._pending:
             uid, gid = self._owner
             log.info("formatting the volume", replicas=self._config.replicas, uid=uid, gid=gid)
-            body = Format(self._config.cluster_id_bytes, self._config.replicas, uid, gid)
+            body = Format(self._config.cluster_id_bytes, self._config.replicas, uid, gid, founded_ns=self._wall_ns())
             self._propose("format", CommandKind.FORMAT, body)
 
     def _propose(
@@ -205,12 +205,12 @@ class Leader:
         request: Heartbeat = call.request
         status = request.status
         record = self._machine.server_of(status.uuid)
-        if record is None and status.blocks and not self._machine.table:
-            # Nothing references them, so they would be collected. It is so where the disk of a member is not mounted.
+        ours = request.founded_ns == self._machine.founded_ns if request.founded_ns else record is not None
+        if status.blocks and not ours:  # they would be dropped, or collected
             raise FsError(
                 Code.STATE_DIFFERS,
-                f"{status.name or status.address} holds {status.blocks} blocks, and the metadata service has a new, "
-                "empty volume: is the data directory of a member missing?",
+                f"{status.name or status.address} holds {status.blocks} blocks of another volume than the metadata "
+                "service has: is the disk of a member not mounted, or was it not when these were written?",
             )
         if record is not None and record.address != status.address:
             self._check_alone(status, record)
@@ -262,7 +262,9 @@ class Leader:
         name, public_key = status.name or status.address, ""
         if configured:
             name, public_key = configured[0].name, configured[0].public_key
-        state = "joining" if self._machine.table else "serving"  # of a new one
+        state, note = "joining" if self._machine.table else "serving", ""  # of a new one
+        if status.blocks:  # the state is of a backup from before it came: it returns, and brings what it has
+            state, note = "out", "lost"
         if not public_key:
             wanted = name, status.address
             public_key = next((k.public_key for k in self._machine.introduced if (k.name, k.address) == wanted), "")
@@ -271,7 +273,7 @@ class Leader:
         host = status.host or machine_of(status.address)
         return RegisterServer(
             status.uuid, name, status.address, host, status.rack, status.weight, status.capacity_bytes, state,
-            public_key,
+            public_key, note,
         )
 
     def _registered(self, call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
@@ -332,6 +334,7 @@ class Leader:
                 orders=self.orders_for(server),
                 table=self._tables.behind(request.reached),
                 lists=lists,
+                founded_ns=machine.founded_ns,
             )
         )
 

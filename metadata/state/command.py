@@ -60,6 +60,7 @@ class Format(msgspec.Struct, frozen=True, array_like=True):
     uid: int = 0  # of the root directory
     gid: int = 0
     mode: int = 0o755
+    founded_ns: int = 0  # tells it from another volume of the same cluster, as a member makes one whose disk is missing
 
 
 class ExpireSession(msgspec.Struct, frozen=True, array_like=True):
@@ -78,7 +79,7 @@ class FenceSession(msgspec.Struct, frozen=True, array_like=True):
 
 class RegisterServer(msgspec.Struct, frozen=True, array_like=True):
     """Bring a chunk server into the cluster map, or change what it says of itself; the store's ``uuid`` is its
-    identity, so a wiped one gets a new id. ``state`` counts for a new server only. Reply: ServerRecord."""
+    identity, so a wiped one gets a new id. ``state`` and ``note`` count for a new one only. Reply: ServerRecord."""
 
     uuid: bytes
     name: str
@@ -89,6 +90,7 @@ class RegisterServer(msgspec.Struct, frozen=True, array_like=True):
     capacity_bytes: int
     state: str = "serving"
     public_key: str = ""  # empty: as introduced, or none
+    note: str = ""
 
 
 class IntroduceServer(msgspec.Struct, frozen=True, array_like=True):
@@ -125,13 +127,15 @@ class SetTable(msgspec.Struct, frozen=True, array_like=True):
 
     With ``keep`` a row changes only in ways that lose no data: a member goes only where it was leaving, and who
     joins, or was leaving and is to stay, is filling first; else INVALID. ``strategy`` not empty: how tables are planned
-    from now on."""
+    from now on. ``beyond`` not 0: somebody has known another table of that epoch, so the new one is higher, and every
+    row counts as changed."""
 
     base_epoch: int
     items: tuple[TableItem, ...]
     groups: int = 0
     keep: bool = False
     strategy: str = ""
+    beyond: int = 0
 
 
 class AdvanceEpoch(msgspec.Struct, frozen=True, array_like=True):

@@ -32,6 +32,7 @@ The root's rows::
     P pg                  placement group    records.Group: its ordered servers, the epoch that last changed it
     Z slot                slot table         group (8 bytes) of this slot and those above, up to the next row
     Mr                    root record        records.RootRecord: identity, epochs, counters
+    Mf                    founding           Format.founded_ns (8 bytes); missing where that was 0
     Mk                    introductions      records.Introduced, a tuple of them; missing until there was one
 
 The machine's rows::
@@ -79,6 +80,7 @@ TRASH = b"T"
 APPLIED_KEY = b"Ma"
 AUDITED_KEY = b"Md"
 ROOT_KEY = b"Mr"
+FOUNDED_KEY = b"Mf"
 INTRODUCED_KEY = b"Mk"
 SHARD_KEY = b"Mv"
 LOGGED_KEY = b"Mb"

@@ -202,6 +202,11 @@ class Machine:
         return self._root.record.cluster
 
     @property
+    def founded_ns(self) -> int:
+        """When the volume was formatted, by that leader's wall clock; 0 where an earlier release did it."""
+        return self._root.founded_ns
+
+    @property
     def replicas(self) -> int:
         """How many copies of a block there shall be."""
         return self._root.record.replicas

@@ -63,6 +63,7 @@ class Root:
         self._tables = tables
         self._sessions = sessions
         self.record = RootRecord()
+        self.founded_ns = 0
         self.servers: dict[int, Server] = {}
         self.groups: list[Group] = []
         self.introduced: tuple[Introduced, ...] = ()  # replaced, never changed, when one comes or goes
@@ -84,6 +85,8 @@ class Root:
         """Read the root's state from the tables."""
         value = self._tables.get(keys.ROOT_KEY)
         self.record = RootRecord() if value is None else decode_root(value)
+        value = self._tables.get(keys.FOUNDED_KEY)
+        self.founded_ns = 0 if value is None else keys.NUMBER.unpack(value)[0]
         rows = self._tables.range(keys.SERVER, keys.prefix_end(keys.SERVER))
         self.servers = {keys.first(key): decode_server(value) for key, value in rows}
         rows = self._tables.range(keys.GROUP, keys.prefix_end(keys.GROUP))
@@ -114,6 +117,9 @@ class Root:
         """Give the volume its identity; every slot belongs to group 0."""
         self._save(format=FORMAT, cluster=body.cluster, replicas=body.replicas)
         self._tables.put(keys.slot(0), keys.NUMBER.pack(0))
+        if body.founded_ns > 0:
+            self.founded_ns = body.founded_ns
+            self._tables.put(keys.FOUNDED_KEY, keys.NUMBER.pack(body.founded_ns))
         return FormatReply(body.cluster, body.replicas)
 
     def group_of_slot(self, slot: int) -> int:
@@ -154,7 +160,7 @@ class Root:
     def register_server(self, body: RegisterServer, turn: Turn) -> ServerRecord:
         if len(body.uuid) != UUID_BYTES:
             raise FsError(Code.INVALID, f"a store identity of {len(body.uuid)} bytes")
-        _check_server(body.state, body.weight)
+        _check_server(body.state, body.note, body.weight)
         texts = (body.name, body.address, body.host, body.rack)
         if max(map(len, texts)) > SESSION_TEXT_BYTES_MAX or body.capacity_bytes < 0:
             raise FsError(Code.INVALID, "name, address, host or rack is too long, or capacity negative")
@@ -162,7 +168,7 @@ class Root:
         known = None if value is None else self.servers[keys.NUMBER.unpack(value)[0]]
         ident = self.record.next_server if known is None else known.server
         state = body.state if known is None else known.state
-        note = "" if known is None else known.note
+        note = body.note if known is None else known.note
         public_key = body.public_key or self._key_of(body.name, body.address)
         if len(public_key) not in KEY_LENGTHS:
             raise FsError(Code.INVALID, f"a public key of {len(public_key)} characters")
@@ -201,9 +207,7 @@ class Root:
         if server is None:
             raise FsError(Code.NOT_FOUND, f"chunk server {body.server}")
         weight = server.weight if body.weight is None else body.weight
-        _check_server(body.state, weight)
-        if body.note not in NOTES or (body.note and body.state != "out"):
-            raise FsError(Code.INVALID, f"state {body.state!r}, note {body.note!r}")
+        _check_server(body.state, body.note, weight)
         server = replace(server, state=body.state, weight=weight, note=body.note)
         self._put_server(server)
         return server_record(server)
@@ -231,8 +235,10 @@ class Root:
                 _check_kept(self.groups[item.group], item)
         if body.strategy and body.strategy not in STRATEGIES:
             raise FsError(Code.INVALID, f"placement strategy {body.strategy!r}")
-        epoch = record.pg_epoch + 1
+        epoch = max(record.pg_epoch, body.beyond) + 1
         self._save(pg_epoch=epoch, groups=length, strategy=body.strategy or record.strategy)
+        for number, group in enumerate(self.groups if body.beyond else ()):
+            self._put_group(number, replace(group, changed=epoch))
         for number in range(len(self.groups), length):
             self._put_group(number, Group((), epoch))
         for item in body.items:
@@ -287,6 +293,8 @@ def _check_kept(group: Group, item: TableItem) -> None:
         raise FsError(Code.INVALID, f"placement group {item.group} from {group} to {item} could lose data")
 
 
-def _check_server(state: str, weight: float) -> None:
+def _check_server(state: str, note: str, weight: float) -> None:
     if state not in STATES or not math.isfinite(weight) or weight < 0:
         raise FsError(Code.INVALID, f"state {state!r}, weight {weight}")
+    if note not in NOTES or (note and state != "out"):
+        raise FsError(Code.INVALID, f"state {state!r}, note {note!r}")

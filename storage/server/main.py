@@ -90,17 +90,19 @@ class Registration:
             capacity_bytes=store.capacity_bytes, blocks=store.block_count, state="full" if store.full else "serving",
             host=entry.host, rack=entry.rack, corrupt_blocks=store.corrupt_count, name=entry.name, weight=entry.weight,
             quarantined_bytes=store.quarantined_bytes, unconfirmed_bytes=store.unconfirmed_bytes,
+            pg_epoch=store.pg_epoch,
         )
 
     def heartbeat(self) -> api.Heartbeat:
         """Return the next heartbeat."""
         reports = self.orders.reports() if self.orders is not None else ()
-        reached = self._table.table.reached
+        reached, founded_ns = self._table.table.reached, self._store.founded_ns
         bad_blocks = self._store.bad_blocks(BAD_BLOCKS_MAX)
-        return api.Heartbeat(self.status(), bad_blocks, self.pg_epoch, reports, reached, self.lists)
+        return api.Heartbeat(self.status(), bad_blocks, self.pg_epoch, reports, reached, self.lists, founded_ns)
 
     def take(self, sent: api.Heartbeat, reply: api.HeartbeatReply) -> None:
         """Take the answer to a heartbeat."""
+        self._store.joined(reply.founded_ns)
         self._store.reported(sent.bad_blocks)
         self.server, self.gc_epoch = reply.server, reply.gc_epoch
         self._table.server = reply.server

@@ -273,14 +273,7 @@ class Service:
         self._tasks.start_soon(self._task, self._find_blocks, call)
 
     async def _find_blocks(self, call: Call) -> None:
-        request: api.FindBlocks = call.request
-
-        def look() -> list[api.StoredBlock]:
-            found = [(block, self._store.find(block)) for block in request.blocks]
-            return [api.StoredBlock(block, entry.epoch, entry.state) for block, entry in found if entry is not None]
-
-        found = await trio.to_thread.run_sync(look, limiter=self._fetching)
-        call.reply(api.FindBlocksReply(tuple(found)))
+        call.reply(await trio.to_thread.run_sync(found_in, self._store, call.request, limiter=self._fetching))
 
     def group_digests(self, call: Call) -> None:
         """Say what groups add up to."""
@@ -469,6 +462,13 @@ def digest_of(store: BlockStore, group: int, groups: int) -> api.GroupDigest:
     doubtful = found.damaged if store.doubtful else 0
     sums = found.stored_bytes, found.digest, found.touches
     return api.GroupDigest(group, found.blocks, *sums, doubtful, found.damaged)
+
+
+def found_in(store: BlockStore, request: api.FindBlocks) -> api.FindBlocksReply:
+    """Return what a store has of some blocks. Any thread."""
+    found = [(block, store.find(block)) for block in request.blocks]
+    blocks = [api.StoredBlock(block, entry.epoch, entry.state) for block, entry in found if entry is not None]
+    return api.FindBlocksReply(tuple(blocks))
 
 
 def list_of(store: BlockStore, request: api.ListBlocks | api.ListDamaged) -> api.ListBlocksReply:

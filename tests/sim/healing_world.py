@@ -7,6 +7,7 @@ Time is trio's.
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -26,7 +27,7 @@ from node.wire.limits import REPORTS_MAX
 from storage import api as storage
 from storage.entry import State
 from storage.server.healing import Healing
-from storage.server.service import digest_of, list_of
+from storage.server.service import digest_of, found_in, list_of
 from storage.server.tables import KnownTable
 from storage.store import Operation
 from tests.sim.gc_world import GcWorld, RealStore
@@ -80,6 +81,8 @@ class Chunk(RealStore):
             return storage.GroupDigestsReply(tuple(found)), []
         if isinstance(request, storage.ListDamaged):
             return list_of(self.real, request), []
+        if isinstance(request, storage.FindBlocks):
+            return found_in(self.real, request), []
         if isinstance(request, storage.ListGroup):
             listed = self.real.group_listed(request.group, request.groups, request.after, request.limit + 1)
             blocks = [storage.GroupBlock(block, entry.epoch, entry.plain, entry.stored) for block, entry in listed]
@@ -198,6 +201,7 @@ class HealingWorld(GcWorld):
             for place in list(self.chunks):
                 nursery.start_soon(self._live, place)
             nursery.start_soon(self._lead)
+            nursery.start_soon(self._look_for_losses)
             task_status.started()
 
     async def _live(self, place: int) -> None:
@@ -273,6 +277,14 @@ class HealingWorld(GcWorld):
                 await self.healer.turn()
             except FsError:
                 continue
+
+    async def _look_for_losses(self) -> None:
+        """No schedule loses all copies of anything, so whatever is found is a false alarm."""
+        while True:
+            await trio.sleep(self._chance(1, 10))
+            with contextlib.suppress(FsError):
+                await self.healer.losses.turn()
+            assert not self.healer.losses.count, "blocks are said to be lost"
 
     def elect(self) -> None:
         """Another one leads, and knows only what is in the log."""

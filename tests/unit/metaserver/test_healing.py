@@ -41,6 +41,7 @@ class FakeServer:
     up: bool = True
     room: int = 1 << 20
     unreadable: set[Block] = field(default_factory=set)
+    pg_epoch: int = 0
 
     @property
     def full(self) -> bool:
@@ -67,6 +68,7 @@ class World:
         self.replicas = replicas
         self.servers: dict[int, FakeServer] = {}
         self.committed: set[Block] = set()
+        self.log: list[tuple[CommandKind, msgspec.Struct]] = []
         self.apply(CommandKind.FORMAT, Format(b"c" * 16, replicas))
         self.fleet = Fleet(0.0, replicas=replicas, expected=servers, silent_after_s=SILENT_S)
         for _ in range(servers):
@@ -79,7 +81,16 @@ class World:
     def apply(self, kind: CommandKind, body: msgspec.Struct) -> Any:
         outcome = self.machine.apply(self.machine.applied + 1, 1, encode_command(kind, 1, body))
         assert not isinstance(outcome.reply, FsError), outcome.reply
+        self.log.append((kind, body))
         return outcome.reply
+
+    def put_back(self, entries: int) -> None:
+        """The only member starts from a backup, which has so many of the entries."""
+        kept, self.log, self.engine = self.log[:entries], [], MemoryEngine()
+        self.machine = Machine(self.engine)
+        for kind, body in kept:
+            self.apply(kind, body)
+        self.elect()
 
     def elect(self) -> None:
         """A new leader, which knows nothing."""
@@ -115,7 +126,8 @@ class World:
                 uuid = bytes([number]) * 16
                 state = "full" if server.full else "serving"
                 sizes = len(server.blocks) * self.block_bytes, server.room * self.block_bytes, len(server.blocks)
-                status = ServerStatus(number, uuid, server.address, *sizes, state)
+                server.pg_epoch = max(server.pg_epoch, self.machine.pg_epoch)
+                status = ServerStatus(number, uuid, server.address, *sizes, state, pg_epoch=server.pg_epoch)
                 self.fleet.heard(number, status, self.now_s)
         self.fleet.lapse(self.now_s)
 
@@ -169,7 +181,7 @@ class World:
             self.apply(CommandKind.SET_TABLE, rows)
         self.healing.plan_orders(self.volume, self.view)
         for number in self.random.sample(list(self.servers), len(self.servers)):
-            if self.servers[number].up and working:
+            if self.servers[number].up and working and self.servers[number].pg_epoch <= self.machine.pg_epoch:
                 self.work(number)
 
     def digest(self, group: int, blocks: list[Block]) -> GroupDigest:
@@ -301,6 +313,27 @@ def test_a_server_that_stays_away_is_replaced_for_good_and_empties_when_it_retur
     assert world.state(2) == "serving"
     world.check()
     assert {block[0] for block in world.servers[2].blocks} <= {g for g, row in enumerate(world.table) if 2 in row}
+
+
+@pytest.mark.parametrize(("servers", "replicas"), [(2, 1), (4, 1), (4, 3)])
+@pytest.mark.parametrize("late", [False, True])
+def test_groups_that_have_moved_since_a_backup_of_the_state_are_found(servers: int, replicas: int, late: bool) -> None:
+    world = World(servers, replicas)
+    world.write(200)
+    world.settle()
+    backup = len(world.log)
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "draining"))
+    world.settle()
+    assert not world.servers[1].blocks
+    known_epoch = world.machine.pg_epoch
+    world.servers[2].up = not late
+    world.put_back(backup)
+    for _ in range(int(SILENT_S)):
+        world.step()
+    world.servers[2].up = True
+    world.settle()
+    world.check()
+    assert min(group.changed for group in world.machine.groups) > known_epoch, "or running servers would keep old rows"
 
 
 def test_a_wiped_server_fills_up_under_a_new_identity() -> None:

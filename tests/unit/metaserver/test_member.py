@@ -234,7 +234,21 @@ async def test_a_new_volume_takes_no_server_that_stores_another(tmp_path: Path) 
         machine = made[1].node is not None and made[1].node.machine
         assert machine
         await made.until(lambda: machine.table)
-        assert (await made.ask(beat(3, blocks=7))).server == 2, "what a server brings to a volume in use is collected"
+        with pytest.raises(FsError, match="storage-3 holds 7 blocks"):
+            await made.ask(beat(3, blocks=7))  # although the volume has a server by now
+
+
+async def test_a_server_that_two_volumes_know_is_of_that_whose_blocks_it_has(tmp_path: Path) -> None:
+    async with world(tmp_path) as made:
+        own = (await made.ask(beat(1))).founded_ns
+        assert own
+        for founded_ns, blocks in (own, 7), (0, 7), (own + 1, 0):
+            assert (await made.ask(msgspec.structs.replace(beat(1, blocks=blocks), founded_ns=founded_ns))).server == 1
+        with pytest.raises(FsError, match="7 blocks of another volume"):
+            await made.ask(msgspec.structs.replace(beat(1, blocks=7), founded_ns=own + 1))
+        await made.ask(msgspec.structs.replace(beat(2, blocks=7), founded_ns=own))
+        assert made[1].node is not None
+        assert made[1].node.machine.servers()[1].note == "lost", "it is younger than a backup, and joins as who returns"
 
 
 def moved(number: int, to: str) -> Heartbeat:

@@ -776,6 +776,22 @@ def test_a_leader_with_an_older_table_is_told_apart() -> None:
     assert again.current(7)
 
 
+def test_a_store_remembers_of_which_volume_its_blocks_are() -> None:
+    disk, catalog = FaultDisk(), MemoryCatalog()
+    store = open_store(disk, catalog)
+    store.joined(1)
+    store.checkpoint()
+    store.joined(2)
+    store_all(store, [plain(1)])
+    catalog.crash()
+    again = open_store(disk, catalog)
+    assert (again.block_count, again.founded_ns) == (1, 0), "the catalog knew of the first volume only"
+    again.joined(2)
+    again.checkpoint()
+    catalog.crash()
+    assert open_store(disk, catalog).founded_ns == 2
+
+
 def test_what_was_written_long_ago_leaves_the_kernels_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every byte of it once, the latest not, across segments."""
     monkeypatch.setattr("storage.segments.WRITTEN_CACHED_BYTES", 50_000)

@@ -1,0 +1,105 @@
+"""Blocks that files reference and no chunk server has: a duty of the leader.
+
+Comparing the members of a row finds what one of them lacks, but not what all lack: with one copy that is everything of
+a server that was wiped, given up, or put back from a backup. So the leader goes through the references, a page at a
+time, and asks for each. It counts them; ``fusefs fsck`` names the files. Damaged copies are for the census to count.
+
+What is only in quarantine, as after the only member was put back from a backup, is brought back by a touch. One that
+comes too late does no harm: the collector's next sweep lists the block.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from metadata.api import ServerRecord
+from metadata.placement import group_of
+from metadata.server.collector import CallServer, Group
+from metadata.server.fleet import Fleet
+from metadata.state.machine import Machine
+from node.host.logging import get_logger
+from node.wire.limits import HEAL_CALL_S, LOSS_PAGE_BLOCKS, LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX
+from storage.api import LIVE, QUARANTINED, FindBlocks, FindBlocksReply, Touch
+
+log = get_logger(__name__)
+
+
+class Losses:
+    """Counts in passes. One begins with a leadership, when a chunk server comes or goes, as long as anything is lost,
+    and else after a rest that grows with the volume."""
+
+    def __init__(
+        self, group: Group, machine: Machine, fleet: Callable[[], Fleet], call: CallServer, now_s: Callable[[], float]
+    ) -> None:
+        self._group = group
+        self._machine = machine
+        self._fleet = fleet
+        self._call = call
+        self._now_s = now_s
+        self._term = -1
+        self._servers: object = None  # as they were when the last pass began
+        self._rests_until_s = 0.0
+        self._before = 0  # what the last whole pass has found
+        self._after, self._pages, self._found = b"", 0, 0  # of the pass under way
+
+    @property
+    def count(self) -> int:
+        """How many blocks are known to be lost. Those of a row of which somebody is away are not: it may have them."""
+        return max(self._before, self._found) if self._term == self._group.term else 0
+
+    async def turn(self) -> None:
+        """Look at the next page, unless it is time to rest. Raises FsError where a chunk server does not answer."""
+        if self._term != self._group.term:
+            self._term, self._servers, self._before = self._group.term, None, 0
+            self._after, self._pages, self._found = b"", 0, 0
+        if not self._pages:
+            fleet = self._fleet()
+            servers = [(record.server, record.note, fleet.alive(record.server)) for record in self._machine.servers()]
+            if servers == self._servers and self._now_s() < self._rests_until_s:
+                return
+            self._servers, self._rests_until_s = servers, 0.0
+        page = self._machine.blocks(self._after, LOSS_PAGE_BLOCKS)
+        self._found += await self._lost_among([block for block, references in page if references])
+        self._pages += 1
+        if len(page) == LOSS_PAGE_BLOCKS:
+            self._after = page[-1][0]
+        else:
+            self._end_pass()
+
+    def _end_pass(self) -> None:
+        if self._found > self._before:
+            log.error("no chunk server has blocks that files need; `fusefs fsck` names them", blocks=self._found)
+        if not self._found:
+            self._rests_until_s = self._now_s() + min(self._pages * LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX)
+        self._before = self._found
+        self._after, self._pages, self._found = b"", 0, 0
+
+    async def _lost_among(self, blocks: Sequence[bytes]) -> int:
+        """A block that is referenced, and not in the log, is on its row from before it is asked for until after, unless
+        the row changes or the last reference goes."""
+        machine, pg_epoch = self._machine, self._machine.pg_epoch
+        table, records = machine.table, [record for record in machine.servers() if record.note != "lost"]
+        if not table:
+            return 0
+        logged = set(machine.logged_among(blocks))
+        rows = {block: table[group_of(block, len(table))] for block in blocks if block not in logged}
+        deleted: list[tuple[ServerRecord, list[bytes]]] = []
+        for record in records:
+            states = await self._states(record, [block for block, row in rows.items() if record.server in row])
+            rows = {block: row for block, row in rows.items() if states.get(block, QUARANTINED) == QUARANTINED}
+            deleted.append((record, [block for block, state in states.items() if state == QUARANTINED]))
+        groups = machine.groups
+        settled = [block for block in rows if groups[group_of(block, len(groups))].changed <= pg_epoch]
+        lost = set(filter(machine.references, settled)).difference(machine.logged_among(settled))
+        for record, theirs in deleted:
+            if wanted := tuple([block for block in theirs if block in lost]):
+                log.warning("files need blocks that are in quarantine", server=record.server, blocks=len(wanted))
+                await self._call(record, Touch(wanted, machine.gc_epoch, pg_epoch), timeout_s=HEAL_CALL_S)
+        return len(lost)
+
+    async def _states(self, record: ServerRecord, blocks: Sequence[bytes]) -> dict[bytes, int]:
+        """Of those that a server has. One that is away may have all."""
+        if not blocks or not self._fleet().alive(record.server):
+            return dict.fromkeys(blocks, LIVE)
+        reply: FindBlocksReply = await self._call(record, FindBlocks(tuple(blocks)), timeout_s=HEAL_CALL_S)
+        return {found.block: found.state for found in reply.blocks}

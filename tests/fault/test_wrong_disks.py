@@ -1,0 +1,80 @@
+"""Servers start on other directories than they had: a disk is not mounted, or was put back from a backup."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+from tests.harness import Cluster, cluster, need_fuse, wait_for
+
+DATA = os.urandom(12 << 20)  # blocks for each of two servers
+
+
+def store(made: Cluster, mount: Path) -> None:
+    (made.mount(mount) / "film").write_bytes(DATA)
+    made.down()
+
+
+def missing(made: Cluster) -> int:
+    return int(made.status()["volume"]["under_replicated_blocks"])
+
+
+def test_a_volume_that_was_made_by_mistake_drops_nothing_of_the_true_one(tmp_path: Path) -> None:
+    """The member shares its disk with one of the chunk servers, and the two are a cluster when the other one starts."""
+    need_fuse()
+    with cluster(tmp_path / "data", servers=2) as made:
+        store(made, tmp_path / "mnt")
+        for name in "metadata-1", "storage-1":
+            (made.directory / name).rename(tmp_path / name)
+            made.start(name)
+        wait_for(lambda: made.status()["servers"][0]["state"] == "serving", 60, "the new volume")
+        (made.mount(tmp_path / "mnt") / "new").write_bytes(DATA[: 1 << 20])
+        made.umount(tmp_path / "mnt")
+        done = made.command("up", made.directory, "--only", "storage-2", "--detach")
+        assert done.returncode == 7 and "blocks of another volume" in done.stderr
+        made.down()
+        for name in "metadata-1", "storage-1":
+            shutil.rmtree(made.directory / name)
+            (tmp_path / name).rename(made.directory / name)
+        made.up()
+        assert made.command("fsck", made.config).returncode == 0
+
+
+def test_a_cluster_is_not_healthy_while_the_only_copies_are_gone(tmp_path: Path) -> None:
+    need_fuse()
+    with cluster(tmp_path / "data") as made:
+        store(made, tmp_path / "mnt")
+        (made.directory / "storage-1").rename(tmp_path / "disk")
+        done = made.command("up", made.directory, "--detach")
+        assert done.returncode == 0 and "storage-1 came back empty" in done.stderr
+        wait_for(lambda: missing(made) == 12, 60, "the loss to be counted")
+        assert made.status()["health"] == "degraded"
+        made.down()
+        shutil.rmtree(made.directory / "storage-1")
+        (tmp_path / "disk").rename(made.directory / "storage-1")
+        assert not made.command("up", made.directory, "--detach").stderr
+        wait_for(lambda: made.status()["health"] == "healthy", 60, "the blocks to count again")
+        assert (made.mount(tmp_path / "mnt") / "film").read_bytes() == DATA
+
+
+def test_what_the_only_member_of_a_backup_needs_comes_out_of_quarantine(tmp_path: Path) -> None:
+    need_fuse()
+    with cluster(tmp_path / "data") as made:
+        store(made, tmp_path / "mnt")
+        shutil.copytree(made.directory / "metadata-1", tmp_path / "backup")
+        made.up()
+        (made.mount(tmp_path / "mnt") / "film").unlink()
+        made.umount(tmp_path / "mnt")
+
+        def collected() -> bool:
+            made.command("gc", made.config)
+            return not made.status()["servers"][0]["blocks"]
+
+        wait_for(collected, 60, "its blocks to be deleted")
+        made.down()
+        shutil.rmtree(made.directory / "metadata-1")
+        (tmp_path / "backup").rename(made.directory / "metadata-1")
+        made.up()
+        wait_for(lambda: made.status()["servers"][0]["blocks"] == 12 and not missing(made), 60, "them to be back")
+        assert (made.mount(tmp_path / "mnt") / "film").read_bytes() == DATA

@@ -1,0 +1,119 @@
+"""The leader's search for blocks that nobody has: what it counts, what it does not, and when it rests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from types import SimpleNamespace
+from typing import Any
+
+from metadata.server.losses import Losses
+from metadata.state.records import Group
+from node.wire.limits import LOSS_PAGE_BLOCKS, LOSS_REST_PER_PAGE_S
+from storage.api import LIVE, QUARANTINED, FindBlocksReply, StoredBlock, Touch
+
+PAGES = 3
+BLOCKS = [number.to_bytes(32, "big") for number in range(1, PAGES * LOSS_PAGE_BLOCKS)]
+
+
+class World:
+    """State, fleet and group in one: a single row of two servers, which have everything."""
+
+    term = pg_epoch = gc_epoch = 1
+    table = ((1, 2),)
+
+    def __init__(self) -> None:
+        self.groups = [Group((1, 2), 1)]
+        self.counts = dict.fromkeys(BLOCKS, 1)
+        self.stores = {server: dict.fromkeys(BLOCKS, LIVE) for server in (1, 2)}
+        self.logged: set[bytes] = set()
+        self.away: set[int] = set()
+        self.asked, self.now_s = 0, 0.0
+        self.meanwhile: Callable[[], object] = lambda: None
+        whole: Any = self
+        self.losses = Losses(whole, whole, lambda: whole, self.call, lambda: self.now_s)
+
+    def servers(self) -> list[Any]:
+        return [SimpleNamespace(server=server, note="") for server in self.stores]
+
+    def alive(self, server: int) -> bool:
+        return server not in self.away
+
+    def blocks(self, after: bytes, limit: int) -> list[tuple[bytes, int]]:
+        return [item for item in self.counts.items() if item[0] > after][:limit]
+
+    def references(self, block: bytes) -> int:
+        return self.counts[block]
+
+    def logged_among(self, blocks: Iterable[bytes]) -> tuple[bytes, ...]:
+        return tuple(self.logged.intersection(blocks))
+
+    async def call(self, record: Any, request: Any, *, timeout_s: float) -> Any:
+        store = self.stores[record.server]
+        self.asked += 1
+        self.meanwhile()
+        if isinstance(request, Touch):
+            return store.update(dict.fromkeys(request.blocks, LIVE))
+        return FindBlocksReply(tuple([StoredBlock(name, 1, store[name]) for name in request.blocks if name in store]))
+
+    def lose(self, *blocks: bytes) -> None:
+        for store in self.stores.values():
+            for block in blocks:
+                del store[block]
+
+    async def count(self) -> int:
+        for _ in range(PAGES):
+            await self.losses.turn()
+        return self.losses.count
+
+
+async def test_what_nobody_has_counts_for_as_long_as_a_file_needs_it() -> None:
+    world = World()
+    del world.stores[1][BLOCKS[1]], world.stores[2][BLOCKS[2]]
+    world.lose(BLOCKS[0], BLOCKS[LOSS_PAGE_BLOCKS], BLOCKS[-1], BLOCKS[5])
+    world.logged.add(BLOCKS[5])
+    assert await world.count() == 3
+    await world.losses.turn()
+    assert world.losses.count == 3, "a pass that has only begun takes nothing back"
+    world.counts = dict.fromkeys(BLOCKS, 0)
+    assert [await world.count(), await world.count()][-1] == 0
+
+
+async def test_it_rests_when_all_is_there_until_a_server_comes_or_goes() -> None:
+    world = World()
+    assert await world.count() == 0 and world.asked == PAGES, "the second server is asked only for what the first lacks"
+    world.lose(BLOCKS[0])
+    assert await world.count() == 0 and world.asked == PAGES
+    world.away.add(2)
+    assert await world.count() == 0 and world.asked == 2 * PAGES, "who is away may have it"
+    world.away.clear()
+    assert await world.count() == 1
+
+
+async def test_a_rest_ends() -> None:
+    world = World()
+    await world.count()
+    world.lose(BLOCKS[0])
+    world.now_s += PAGES * LOSS_REST_PER_PAGE_S
+    assert await world.count() == 1
+
+
+async def test_what_changes_while_servers_are_asked_is_not_lost() -> None:
+    changes: list[Callable[[World], object]] = [
+        lambda world: world.counts.update({BLOCKS[0]: 0}),
+        lambda world: world.logged.add(BLOCKS[0]),
+        lambda world: world.groups.__setitem__(0, Group((1, 2, 3), 2)),
+    ]
+    for change in changes:
+        world = World()
+        world.lose(BLOCKS[0])
+        world.meanwhile = lambda: change(world)  # noqa: B023  called within this turn of the loop
+        assert await world.count() == 0
+
+
+async def test_only_what_is_needed_and_nowhere_else_comes_out_of_quarantine() -> None:
+    world = World()
+    world.stores[1].update(dict.fromkeys(BLOCKS[:3], QUARANTINED))
+    del world.stores[2][BLOCKS[0]], world.stores[2][BLOCKS[1]]
+    world.counts[BLOCKS[1]] = 0
+    assert [await world.count(), await world.count()] == [1, 0]
+    assert [world.stores[1][block] for block in BLOCKS[:3]] == [LIVE, QUARANTINED, QUARANTINED]
