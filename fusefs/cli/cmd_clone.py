@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import trio
 
-from fusefs.cli.mounted import mount_of
+from fusefs.cli.mounted import interruptibly, mount_of
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Failure, Progress, count
 from fusefs.client.cloning import Cloned, User
@@ -35,17 +35,9 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     and holes are kept; a symbolic link is cloned as such. Whoever clones has to be allowed to read all of SRC and to
     make DST. Root keeps owners; what others clone and is not theirs becomes theirs, without setuid and setgid.
     """
-    mounts = [mount_of(source, source), mount_of(os.path.dirname(os.path.abspath(target)), target)]
-    paths = [os.path.realpath(table.cluster_of(mount.source)) for mount in mounts]
-    if paths[0] != paths[1]:
-        raise Failure(f"{source} is on {paths[0]}, {target} on {paths[1]}: a clone stays in one cluster")
-    parent, name = os.path.split(os.path.abspath(target))
-    _check(source, parent, target, name)
-    for mount in {mount.path: mount for mount in mounts}.values():
-        _flush(mount.path)
-    config = load_cluster(Path(paths[0]))
-    keys = client_keys(config, Path(paths[0]), key)
-    source_ino, parent_ino = os.lstat(source).st_ino, os.stat(parent).st_ino
+    path, source_ino, parent_ino, name = interruptibly(_prepare, source, target)
+    config = load_cluster(path)
+    keys = client_keys(config, path, key)
     begun = time.monotonic()
     with Progress(f"cloning {source}") as progress:
         done = trio.run(_clone, config, keys, source_ino, parent_ino, os.fsencode(name), progress)
@@ -56,6 +48,20 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     })
     directories = f" in {count(done.directories, 'directory', 'directories')}" if done.directories else ""
     output.line(f"{target}: {count(done.files, 'file')}{directories}, {format_size(done.bytes)} shared")
+
+
+def _prepare(source: str, target: str) -> tuple[Path, int, int, str]:
+    """All that asks the mounts. Return their cluster.toml, the inodes of the source and of the target's directory, and
+    the target's name."""
+    mounts = [mount_of(source, source), mount_of(os.path.dirname(os.path.abspath(target)), target)]
+    paths = [os.path.realpath(table.cluster_of(mount.source)) for mount in mounts]
+    if paths[0] != paths[1]:
+        raise Failure(f"{source} is on {paths[0]}, {target} on {paths[1]}: a clone stays in one cluster")
+    parent, name = os.path.split(os.path.abspath(target))
+    _check(source, parent, target, name)
+    for mount in {mount.path: mount for mount in mounts}.values():
+        _flush(mount.path)
+    return Path(paths[0]), os.lstat(source).st_ino, os.stat(parent).st_ino, name
 
 
 def _flush(path: str) -> None:

@@ -6,7 +6,7 @@ import os
 
 import click
 
-from fusefs.cli.mounted import mount_of
+from fusefs.cli.mounted import interruptibly, mount_of
 from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure, Progress
 from fusefs.mount import syncing
@@ -22,10 +22,15 @@ def sync(context: click.Context, path: str) -> None:
     Fails where that cannot be done, and once where something was lost earlier of which its writer has not heard.
     Use it after a copy, before the originals are removed: most kernels do not pass sync(1) on to a FUSE filesystem.
     """
+    with Progress(f"syncing {path}"):
+        real = interruptibly(_sync, path)
+    output_of(context).document({"path": real, "synced": True})
+
+
+def _sync(path: str) -> str:
     real = os.path.realpath(path)
     mount_of(real, path)
     if not (os.path.isdir(real) or os.path.isfile(real)):  # the driver of a device would be asked
         raise Failure(f"{path} is neither a directory nor a file")
-    with Progress(f"syncing {path}"):
-        syncing.sync(real)
-    output_of(context).document({"path": real, "synced": True})
+    syncing.sync(real)
+    return real

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from fusefs.cli.mounted import interruptibly
 from fusefs.cli.output import Failure, Progress
 from fusefs.cli.processes import Ending
 from fusefs.mount import syncing, table, utab
@@ -90,7 +91,7 @@ def synced(mount: LocalMount) -> Iterator[None]:
     if not mount.traced or len(mount.places) > 1:
         try:
             with Progress(f"syncing {mount.path}"):
-                syncing.sync(mount.path)
+                interruptibly(syncing.sync, mount.path)
         except (FsError, OSError) as error:
             doubt = f"it cannot be said that everything was flushed: {describe(error)}"
     try:

@@ -67,6 +67,7 @@ WORKERS_MIN, WORKERS_MAX = 8, 32  # each holds a buffer of 1 MiB
 READ_AHEAD_KIB = 1024  # of the kernel: reads then come in requests of 1 MiB
 FLUSH_PAUSE_S = 1.0
 CLAIM_PAUSE_S = 0.05
+_STOPPED_EARLY = "told to stop before the mount served"
 WATCH_INSIDE_S = 0.5
 LOOK_INSIDE_S = 10.0
 CLOSE_S = 5.0  # what closing the volume may take after everything was flushed, or after that was given up
@@ -107,7 +108,7 @@ def client_options(config: ClusterConfig, options: MountOptions) -> ClientOption
 
 async def serve(life: Lifecycle, plan: Plan, announcer: Announcer) -> None:
     """Mount and serve until told to stop or unmounted. Tells ``announcer`` once, whatever happens."""
-    state = await _claim(plan)
+    state = await _claim(plan, life)
     try:
         table.check_mount_point(plan.mount)
         with trio.CancelScope() as starting:
@@ -119,7 +120,7 @@ async def serve(life: Lifecycle, plan: Plan, announcer: Announcer) -> None:
     finally:
         state.clear()
     if starting.cancelled_caught:
-        raise FsError(Code.INTERRUPTED, "told to stop before the mount served")
+        raise FsError(Code.INTERRUPTED, _STOPPED_EARLY)
 
 
 def _last_word(error: BaseException) -> str:
@@ -128,7 +129,7 @@ def _last_word(error: BaseException) -> str:
     return describe(error) or f"unexpected {type(error).__name__}"
 
 
-async def _claim(plan: Plan) -> MountState:
+async def _claim(plan: Plan, life: Lifecycle) -> MountState:
     """Claim the mount point. A process that has unmounted there and still flushes is waited for.
 
     The lock is not released before the process ends: whoever waits for it waits for the process.
@@ -142,7 +143,9 @@ async def _claim(plan: Plan) -> MountState:
             mounted = table.mounted_at(plan.mount) is not None and not table.is_dead(plan.mount)
             if error.code is not Code.BUSY or mounted or trio.current_time() >= deadline:
                 raise
-        await trio.sleep(CLAIM_PAUSE_S)
+        with trio.move_on_after(CLAIM_PAUSE_S):
+            await life.wait_stop()
+            raise FsError(Code.INTERRUPTED, _STOPPED_EARLY)
 
 
 async def _serve_volume(
@@ -391,11 +394,9 @@ class _Kernel:
     async def _watch_inside(self, names: KernelNames) -> None:
         """See whether something is mounted inside, or an overlayfs shows what is: forgetting all names would take it
         away, so that looks itself. Other namespaces do not tell of changes, and are looked at now and then."""
-        mount = table.mounted_at(self._plan.mount)
-        device = "" if mount is None else mount.device
 
         async def look() -> None:
-            names.crowded = await trio.to_thread.run_sync(table.carries_mounts, device)
+            names.crowded = await trio.to_thread.run_sync(table.carries_mounts, self._device)
 
         names.look_inside = look
         due = trio.current_time()

@@ -89,12 +89,20 @@ def _unescape(text: str) -> str:
 
 
 def mounted_at(path: str) -> Mount | None:
-    """Return what is mounted on top at exactly this absolute path."""
-    found = None
-    for mount in read_table():
-        if mount.path == path:
-            found = mount
-    return found
+    """Return what is mounted on top at exactly this absolute path, and not covered by what is mounted further up."""
+    mounts = read_table()
+    return next((mount for mount in reversed(mounts) if mount.path == path and not _covered(mount, mounts)), None)
+
+
+def _covered(mount: Mount, mounts: list[Mount]) -> bool:
+    """Whether another one is mounted on a directory on the way to it. On the root that hides nothing."""
+    by_number = {one.number: one for one in mounts}
+    step: Mount | None = mount
+    while step is not None:
+        if any(one.below == step.below and step.path.startswith(f"{one.path}/") for one in mounts):
+            return True
+        step = by_number.pop(step.below, None)
+    return False
 
 
 def mounts_of(cluster_path: Path) -> list[Mount]:

@@ -7,6 +7,7 @@ import os
 import shlex
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -111,6 +112,38 @@ def test_down_unmounts_nothing_else(cluster: Cluster, mount: Path) -> None:
         done = run(FUSEFS, "down", cluster.directory, check=False, timeout_s=SOON_S)
         assert done.returncode == 1 and "stays below another filesystem" in done.stderr
         assert (mount / "theirs").read_text() == "nowhere else" and cluster.pids() == []
+
+
+def test_down_flushes_a_mount_whose_parent_directory_is_covered(cluster: Cluster, tmp_path: Path) -> None:
+    need_fuse()
+    cluster.up()
+    only_copy = take_photograph(mount := cluster.mount(tmp_path / "home" / "mnt"))
+    run("mount", "-t", "tmpfs", "above", mount.parent)
+    try:
+        done = run(FUSEFS, "down", cluster.directory, check=False, timeout_s=SOON_S)
+    finally:
+        table.unmount(str(mount.parent))
+    assert done.returncode == 1 and "stays below another filesystem" in done.stderr and cluster.pids() == []
+    assert found_again(cluster, mount) == only_copy
+
+
+def test_ctrl_c_ends_commands_that_wait_for_a_mount(cluster: Cluster, mount: Path) -> None:
+    def interrupt(*commands: list[str | Path]) -> None:
+        waiting = [subprocess.Popen([FUSEFS, *words], start_new_session=True) for words in commands]
+        time.sleep(2)
+        assert [one.poll() for one in waiting] == [None] * len(waiting)
+        for one in waiting:
+            os.killpg(one.pid, signal.SIGINT)
+        assert {one.wait(10) for one in waiting} <= {130, -signal.SIGINT}  # the latter while Python loads
+
+    cluster.kill(cluster.server_pids()["storage-1"])
+    take_photograph(mount)
+    interrupt(["sync", mount], ["clone", mount / "photograph", mount / "copy"])
+    table.unmount(str(mount))
+    interrupt(["mount", cluster.config, mount])  # for the one before it, which cannot flush
+    cluster.start("storage-1")
+    wait_for(lambda: len(cluster.pids()) == 2, SOON_S, "both mounts to end")
+    assert table.mounted_at(str(mount)) is None
 
 
 def test_a_mount_that_is_told_to_stop_does_not_wait_for_a_container(running: Cluster, mounted: Path) -> None:

@@ -41,6 +41,19 @@ def test_the_last_mount_on_a_path_is_on_top(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize(
+    ("below", "cover", "found"),
+    [(22, "/srv", False), (80, "/srv/disk", False), (80, "/srv/disk/a", False), (22, "/", True), (22, "/srv/di", True)],
+)
+def test_what_is_covered_further_up_is_not_at_its_path(
+    below: int, cover: str, found: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lines = "22 22 8:0 / /", "80 22 8:1 / /srv/disk", "90 80 0:57 / /srv/disk/a/m", f"99 {below} 0:9 / {cover}"
+    mounts = table.read_table("".join(f"{line} rw - tmpfs x rw\n" for line in lines))
+    monkeypatch.setattr(table, "read_table", lambda: mounts)
+    assert (table.mounted_at("/srv/disk/a/m") is not None) == found
+
+
+@pytest.mark.parametrize(
     ("options", "carries"),
     [
         ("rw,lowerdir=/mnt/with\\040space/l:/usr,upperdir=/u,workdir=/w", True),
