@@ -427,6 +427,8 @@ class ChangeMembers(msgspec.Struct, frozen=True, array_like=True):
     remove     a learner or a voter, dead or alive. NO_QUORUM where too few of the remaining voters live; the leader
                hands over first (RETRY)
     transfer   leadership to a voter. TIMEOUT where it does not take it
+    recover    said to that member, not to a leader: it goes on alone, because the others have lost their data. It has
+               begun when it answers. BUSY while another one is connected; STATE_DAMAGED where it lacks something itself
 
     What is so already is answered as done. NOT_FOUND: there is no such member; EXISTS: the name is taken; RETRY: an
     earlier change is under way. The answer comes when the change has taken effect.

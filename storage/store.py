@@ -384,7 +384,7 @@ class BlockStore:
         return self._at.founded_ns
 
     def joined(self, founded_ns: int) -> None:
-        """A leader of this volume has taken the store. Remembered with the next blocks."""
+        """A leader of this volume has taken the store. Remembered lazily."""
         with self.journal.index:
             self._at.founded_ns = founded_ns
 
@@ -534,7 +534,8 @@ class BlockStore:
     def checkpoint_wanted(self) -> bool:
         """Whether anything has collected."""
         at, flushed = self._at, self._catalog.summary()
-        return self._catalog.pending() > 0 or (at.scrub, at.pg_epoch) != (flushed.scrub, flushed.pg_epoch)
+        told = (at.pg_epoch, at.founded_ns) != (flushed.pg_epoch, flushed.founded_ns)
+        return self._catalog.pending() > 0 or at.scrub != flushed.scrub or told
 
     def checkpoint(self) -> None:
         """Commit the catalog. Nothing depends on it but the length of the next start; a full disk is only logged."""

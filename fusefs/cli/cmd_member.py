@@ -14,7 +14,7 @@ import trio
 from fusefs.cli.create import PEER_SUFFIX, peer_of
 from fusefs.cli.layout import MEMBER_PREFIX, Layout, config_path_of, layout_of
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
-from fusefs.cli.output import Output
+from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.query import Answers, ask_all, change_members
 from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, stop
 from fusefs.cli.rows import member_rows
@@ -103,6 +103,34 @@ def transfer_leader(context: click.Context, cluster: str, name: str, key: Path |
     number = _ask(config, path, key, ChangeMembers("transfer", name))
     output.line(f"{name} leads")
     output.document({"name": name, "id": number, "role": "leader"})
+
+
+@member.command("recover")
+@click.option("--others-are-lost", "lost", is_flag=True, help="Confirms that their data are gone for good.")
+@about_member
+def recover(context: click.Context, cluster: str, name: str, key: Path | None, lost: bool) -> None:
+    """Have member NAME go on alone, where most voters have lost their data and nobody can lead any more.
+
+    What the others knew and NAME does not is lost, and so is what mounts have not brought yet. Never do this for
+    members that are only down, or cut off.
+    """
+    path, config, output = _open(context, cluster)
+    survivor, keys = config.member(name), client_keys(config, path, key)
+    if not lost:
+        raise UsageError("this gives all other members up, with what only they know: say --others-are-lost")
+    leader = trio.run(ask_all, config, keys).leader
+    if leader is not None and leader.status.name != name:
+        raise Failure(f"{leader.status.name} leads: remove members that are lost with `fusefs member remove`")
+    only = msgspec.structs.replace(config, members=(survivor,))
+    with Progress(f"waiting for {name} to lead"):
+        _ask(only, path, key, ChangeMembers("recover", name))
+        _ask(only, path, key, ChangeMembers("transfer", name))  # answered when it leads
+    gone = [entry for entry in config.members if entry != survivor]
+    for entry in gone:
+        remove_process(path, entry)
+    output.line(f"{name} leads, and is the only voter. Never start the others with their data again")
+    output.line(f"see whether files have lost data: fusefs fsck {shlex.quote(cluster)}; then add new members")
+    output.document({"name": name, "id": survivor.id, "role": "leader", "removed": [entry.name for entry in gone]})
 
 
 @member.command("list")

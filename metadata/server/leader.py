@@ -205,7 +205,7 @@ class Leader:
         request: Heartbeat = call.request
         status = request.status
         record = self._machine.server_of(status.uuid)
-        ours = request.founded_ns == self._machine.founded_ns if request.founded_ns else record is not None
+        ours = request.founded_ns in self._machine.foundings if request.founded_ns else record is not None
         if status.blocks and not ours:  # they would be dropped, or collected
             raise FsError(
                 Code.STATE_DIFFERS,
@@ -334,7 +334,7 @@ class Leader:
                 orders=self.orders_for(server),
                 table=self._tables.behind(request.reached),
                 lists=lists,
-                founded_ns=machine.founded_ns,
+                founded_ns=machine.foundings[-1],
             )
         )
 

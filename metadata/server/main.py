@@ -40,8 +40,12 @@ async def serve(place: Place, life: Lifecycle) -> None:
         deaths_noted(place.data, partial(note_damage, RealDisk(), state_path(str(place.data)))),
     ):
         try:
-            async with Transport() as transport:
-                await _serve(place, life, transport)
+            alone = False
+            while True:
+                async with Transport() as transport:
+                    alone = await _serve(place, life, transport, alone)
+                if not alone:
+                    break
         except* FatalDiskError as group:
             reason = "; ".join(str(error) for error in leaves(group))
             sys.stderr.write(f"{PROGRAM}: the disk failed, this member ends: {reason}\n")
@@ -49,9 +53,10 @@ async def serve(place: Place, life: Lifecycle) -> None:
             os._exit(Exit.FAILED)  # nothing more may be written: what the kernel shows may not be on disk
 
 
-async def _serve(place: Place, life: Lifecycle, transport: Transport) -> None:
+async def _serve(place: Place, life: Lifecycle, transport: Transport, alone: bool) -> bool:
+    """Return whether the member is to begin again, alone."""
     member = MetadataMember(
-        place, transport, RealDisk(), report=lambda role: notify.status(role), tick=watchdog(time.monotonic)
+        place, transport, RealDisk(), report=notify.status, tick=watchdog(time.monotonic), alone=alone
     )
     async with trio.open_nursery() as nursery:
         if place.config.metadata.http:
@@ -65,9 +70,11 @@ async def _serve(place: Place, life: Lifecycle, transport: Transport) -> None:
         async with trio.open_nursery() as serving:
             with notify.patience():
                 await serving.start(member.run, life.stopping)
-            life.ready(f"serving {place.own.address}")
+            if not life.served:
+                life.ready(f"serving {place.own.address}")
             log.info("serving", member=place.own.name, address=place.own.address)
         nursery.cancel_scope.cancel()
+    return member.is_to_be_alone
 
 
 def leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:

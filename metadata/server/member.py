@@ -34,6 +34,7 @@ from metadata.api import (
 from metadata.raft.core import Config, RawNode, Role
 from metadata.raft.messages import ConfState
 from metadata.server import wire
+from metadata.server.alone import go_on_alone
 from metadata.server.audits import Audits
 from metadata.server.backups import Backups
 from metadata.server.collector import Collector, NodeGroup
@@ -94,7 +95,8 @@ class Place:
 
 
 class MetadataMember:
-    """A member for the life of one process. ``report`` is told the role whenever it changes."""
+    """A member for one life of its process. ``report`` is told the role whenever it changes.
+    ``alone``: it removes all others as it starts (``server.alone``)."""
 
     def __init__(
         self,
@@ -106,6 +108,7 @@ class MetadataMember:
         tick: Callable[[], None] = lambda: None,
         wall_ns: Callable[[], int] = time.time_ns,
         trailing: int = LOG_TRAILING_ENTRIES,
+        alone: bool = False,
     ) -> None:
         self.place = place
         self.node: Optional[Node] = None
@@ -132,6 +135,8 @@ class MetadataMember:
         self._trailing = trailing
         self._data = str(place.data)
         self._formable = trio.Event()
+        self._alone = alone
+        self._serving = trio.CancelScope()
         self.peers = Peers(
             place.own.id,
             self._incarnation(),
@@ -181,7 +186,8 @@ class MetadataMember:
     async def run(
         self, stopping: trio.Event, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Serve until ``stopping``. ``started()`` when the log is recovered and the sockets are bound."""
+        """Serve until ``stopping``, or until it ``is_to_be_alone``. ``started()`` when the log is recovered and the
+        sockets are bound."""
         with self._fit_to_serve(), ExitStack() as opened:
             if layout.exists(self._disk, self._data):
                 opened.enter_context(self._opened())
@@ -211,9 +217,15 @@ class MetadataMember:
                 await nursery.start(self.collector.run, opened.enter_context(kept_in(self._disk, age_path)))
                 await nursery.start(self.mover.run)
                 await nursery.start(self.healer.run)
-                await stopping.wait()
+                with self._serving:
+                    await stopping.wait()
                 await self._finish()
                 nursery.cancel_scope.cancel()
+
+    @property
+    def is_to_be_alone(self) -> bool:
+        """Whether an operator has asked for that: it takes a new start."""
+        return self._serving.cancel_called
 
     @contextmanager
     def _fit_to_serve(self) -> Iterator[None]:
@@ -281,6 +293,8 @@ class MetadataMember:
             stable, self.backups = Recovery(self._disk, directory, config).open(self._trailing)
             receiver = None
             try:
+                if self._alone:
+                    go_on_alone(stable, self.place.own.id, self._wall_ns())
                 receiver = self._build(stable, directory)
                 yield
                 stable.commit()
@@ -342,7 +356,8 @@ class MetadataMember:
         hooks.applied = applied
         self.reporter = reporter = Reporter(node, machine, leader, leasing, self.place.own, lambda: self.members)
         configured = max(member.id for member in config.members)
-        self.membership = membership = Membership(node, self.peers, lambda: self.members, configured)
+        alone = self._serving.cancel
+        self.membership = membership = Membership(node, self.peers, lambda: self.members, configured, alone)
         self.service = Service(
             node,
             machine,
@@ -355,6 +370,7 @@ class MetadataMember:
             healing=self._make_healer(node, machine, leader).handle,
         )
         self.peers.on_digest = audits.heard
+        self.peers.refounded = lambda: len(machine.foundings) > 1
         hooks.audited = audits.applied
         hooks.members = self._take_members
         self._take_members()

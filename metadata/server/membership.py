@@ -32,15 +32,18 @@ log = get_logger(__name__)
 
 
 class Membership:
-    """Handles ChangeMembers. ``members`` are all by number; ``configured`` the highest number in cluster.toml."""
+    """Handles ChangeMembers. ``members`` are all by number; ``configured`` the highest number in cluster.toml.
+    ``alone`` has this member begin anew as the only one."""
 
     def __init__(
-        self, node: Node, peers: Peers, members: Callable[[], Mapping[int, Member]], configured: int
+        self, node: Node, peers: Peers, members: Callable[[], Mapping[int, Member]], configured: int,
+        alone: Callable[[], None],
     ) -> None:
         self._node = node
         self._peers = peers
         self._members = members
         self._configured = configured
+        self._alone = alone
         self._moving: list[tuple[Call, int, float]] = []  # transfers that wait: to whom, until when
         self._stays_s = 0.0  # until when this member leads though its disk is full
         self._actions: dict[str, Callable[[Call, ChangeMembers], None]] = {
@@ -53,6 +56,9 @@ class Membership:
     def change(self, call: Call) -> None:
         """Take a request; it is answered when the change has taken effect."""
         node, request = self._node, call.request
+        if request.action == "recover":
+            self._recover(call, request)
+            return
         if not node.settled:
             raise node.not_leader()
         action = self._actions.get(request.action)
@@ -128,6 +134,24 @@ class Membership:
             self._hand_over()
             raise FsError(Code.RETRY, f"{member.name} leads, and hands over first")
         self._propose(call, ConfChangeKind.REMOVE, member.id)
+
+    def _recover(self, call: Call, request: ChangeMembers) -> None:
+        node, member = self._node, self._find(request.name)
+        if member.id != node.member:
+            raise FsError(Code.INVALID, f"this is not {member.name}")
+        others = [other for other in self._members().values() if other.id != member.id]
+        if living := [other.name for other in others if self._lives(other.id)]:
+            raise FsError(
+                Code.BUSY,
+                f"{living[0]} answers too. Where there is no leader all the same, take the one that has applied most, "
+                "and stop the others",
+            )
+        if node.stable.store.damaged or not node.machine.formatted:
+            raise FsError(Code.STATE_DAMAGED, f"{member.name} does not have the whole state itself")
+        if others:
+            log.critical("this member goes on alone", without=[other.name for other in others])
+            self._alone()
+        call.reply(ChangeMembersReply(member.id))
 
     def _lives(self, number: int) -> bool:
         if number == self._node.member:

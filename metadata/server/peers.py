@@ -106,6 +106,7 @@ class Peers:
             else:
                 self.peers[other.id] = Peer(other, connect(other), connect(other))
         self.on_digest: Callable[[int, int, bytes], None] = _ignore  # sender, index, digest
+        self.refounded: Callable[[], bool] = lambda: False  # whether a member has ever gone on alone
         self._connect = connect
         self._highest = max((other.id for other in members), default=0)  # nobody above it can have been removed
         self._node: Optional[Steps] = None
@@ -139,7 +140,8 @@ class Peers:
         self._later, self._standing, self._lost = later, standing, lost
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep the connections and introduce this member until cancelled. Raises where a peer says it was wiped."""
+        """Keep the connections and introduce this member until cancelled. Raises where a peer says it was wiped,
+        or given up."""
         async with self._tasks.hosting():
             for peer in list(self.peers.values()):
                 await self._tasks.start(self._attend, peer)
@@ -217,6 +219,8 @@ class Peers:
             except Wiped:
                 raise
             except FsError as error:
+                if error.code is Code.STATE_DIFFERS:
+                    raise
                 if error.code in _REFUSALS and error.detail != said:
                     said = error.detail
                     log.warning("a member refuses this one", peer=peer.member.name, reason=said)
@@ -251,6 +255,9 @@ class Peers:
             raise FsError(Code.INVALID, f"this is member {self.member}, not {greet.target}")
         if greet.sender not in self.peers and greet.sender > self._highest and greet.peer_address:
             self._introduce(greet)
+        if greet.sender not in self.peers and greet.sender <= self._highest and self.refounded():
+            # With others that were given up it could elect a leader, whom mounts would believe.
+            raise FsError(Code.STATE_DIFFERS, f"member {self.member} has gone on without it")
         if greet.sender not in self.peers:
             raise FsError(Code.NOT_FOUND, f"member {greet.sender} is not in the configuration of member {self.member}")
         known = self.pins.pin(greet.sender, greet.incarnation)

@@ -119,7 +119,7 @@ class Recovery:
             if error.code is not Code.STATE_DAMAGED:
                 raise
             log.error("the state is damaged", reason=error.detail)
-            if not store.whole and any(conf.has_only(self._own) for conf in _memberships(store)):
+            if not store.whole and any(conf.has_only(self._own) for conf in memberships(store)):
                 return self._from_backup(store) or self._only_state()
             return self._state_anew(store)
         try:
@@ -179,7 +179,7 @@ class Recovery:
         return LmdbEngine(self._disk, path, map_bytes=map_bytes, doubtful=doubtful, upgrade=self._directory.outdated)
 
 
-def _memberships(store: LogStore) -> Iterator[ConfState]:
+def memberships(store: LogStore) -> Iterator[ConfState]:
     """Yield each membership that may be in force, by the log alone: the last that is committed, and those behind it."""
     hard, first = store.initial_state()
     conf = membership.restore(first)

@@ -50,6 +50,7 @@ class CommandKind(enum.IntEnum):
     AUDIT = 13
     INTRODUCE_SERVER = 14
     MOVE_OUT = 15
+    REFOUND = 16
 
 
 class Format(msgspec.Struct, frozen=True, array_like=True):
@@ -61,6 +62,13 @@ class Format(msgspec.Struct, frozen=True, array_like=True):
     gid: int = 0
     mode: int = 0o755
     founded_ns: int = 0  # tells it from another volume of the same cluster, as a member makes one whose disk is missing
+
+
+class Refound(msgspec.Struct, frozen=True, array_like=True):
+    """Entries before this one may be lost (``server.alone``). All sessions end, because they may rest on those, and the
+    volume is known by another founding from now on. Reply: EpochReply."""
+
+    founded_ns: int
 
 
 class ExpireSession(msgspec.Struct, frozen=True, array_like=True):
@@ -242,6 +250,7 @@ BODIES: dict[int, tuple[int, type[msgspec.Struct]]] = {
     CommandKind.AUDIT: (ROOT, Audit),
     CommandKind.INTRODUCE_SERVER: (ROOT, IntroduceServer),
     CommandKind.MOVE_OUT: (SHARD, MoveOut),
+    CommandKind.REFOUND: (ROOT, Refound),
 }
 """Whose command a kind is, and its body."""
 
@@ -317,6 +326,7 @@ __all__ = [
     "ROOT",
     "Reclaim",
     "ReclaimReply",
+    "Refound",
     "RegisterServer",
     "SHARD",
     "ServerRecord",

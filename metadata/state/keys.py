@@ -32,7 +32,7 @@ The root's rows::
     P pg                  placement group    records.Group: its ordered servers, the epoch that last changed it
     Z slot                slot table         group (8 bytes) of this slot and those above, up to the next row
     Mr                    root record        records.RootRecord: identity, epochs, counters
-    Mf                    founding           Format.founded_ns (8 bytes); missing where that was 0
+    Mf                    foundings          founded_ns of Format and of each Refound (8 bytes each); missing: one of 0
     Mk                    introductions      records.Introduced, a tuple of them; missing until there was one
 
 The machine's rows::

@@ -202,9 +202,9 @@ class Machine:
         return self._root.record.cluster
 
     @property
-    def founded_ns(self) -> int:
-        """When the volume was formatted, by that leader's wall clock; 0 where an earlier release did it."""
-        return self._root.founded_ns
+    def foundings(self) -> tuple[int, ...]:
+        """When the volume was formatted, and founded anew, by wall clocks; 0 where an earlier release made it."""
+        return self._root.foundings
 
     @property
     def replicas(self) -> int:

@@ -25,6 +25,7 @@ from metadata.state.command import (
     Format,
     FormatReply,
     IntroduceServer,
+    Refound,
     RegisterServer,
     SetServerState,
     SetTable,
@@ -53,6 +54,7 @@ NOTES = frozenset({"", "lost", "drained"})
 REPLICAS_MAX = 16
 UUID_BYTES = 16
 CLUSTER_BYTES_MAX = 64
+SESSIONS_SKIPPED = 1_000_000  # numbers that lost entries may have given to mounts that still use them
 KEY_LENGTHS = frozenset({0, 40})  # of z85 text
 
 
@@ -63,7 +65,7 @@ class Root:
         self._tables = tables
         self._sessions = sessions
         self.record = RootRecord()
-        self.founded_ns = 0
+        self.foundings: tuple[int, ...] = (0,)
         self.servers: dict[int, Server] = {}
         self.groups: list[Group] = []
         self.introduced: tuple[Introduced, ...] = ()  # replaced, never changed, when one comes or goes
@@ -78,6 +80,7 @@ class Root:
             IntroduceServer: self.introduce_server,
             SetServerState: self.set_server_state,
             SetTable: self.set_table,
+            Refound: self.refound,
             AdvanceEpoch: self.advance_epoch,
         }
 
@@ -86,7 +89,7 @@ class Root:
         value = self._tables.get(keys.ROOT_KEY)
         self.record = RootRecord() if value is None else decode_root(value)
         value = self._tables.get(keys.FOUNDED_KEY)
-        self.founded_ns = 0 if value is None else keys.NUMBER.unpack(value)[0]
+        self.foundings = tuple([founded_ns for (founded_ns,) in keys.NUMBER.iter_unpack(value or bytes(8))])
         rows = self._tables.range(keys.SERVER, keys.prefix_end(keys.SERVER))
         self.servers = {keys.first(key): decode_server(value) for key, value in rows}
         rows = self._tables.range(keys.GROUP, keys.prefix_end(keys.GROUP))
@@ -117,10 +120,20 @@ class Root:
         """Give the volume its identity; every slot belongs to group 0."""
         self._save(format=FORMAT, cluster=body.cluster, replicas=body.replicas)
         self._tables.put(keys.slot(0), keys.NUMBER.pack(0))
-        if body.founded_ns > 0:
-            self.founded_ns = body.founded_ns
-            self._tables.put(keys.FOUNDED_KEY, keys.NUMBER.pack(body.founded_ns))
+        if body.founded_ns:
+            self._found((body.founded_ns,))
         return FormatReply(body.cluster, body.replicas)
+
+    def refound(self, body: Refound, turn: Turn) -> EpochReply:
+        for session in self._sessions.live:
+            self._sessions.end(session, turn)
+        self._save(next_session=self.record.next_session + SESSIONS_SKIPPED)
+        self._found((*self.foundings, body.founded_ns))
+        return EpochReply(self.record.gc_epoch, self.record.pg_epoch)
+
+    def _found(self, foundings: tuple[int, ...]) -> None:
+        self.foundings = tuple([max(founded_ns, 0) for founded_ns in foundings])  # a clock may be set to anything
+        self._tables.put(keys.FOUNDED_KEY, b"".join(map(keys.NUMBER.pack, self.foundings)))
 
     def group_of_slot(self, slot: int) -> int:
         """The group of a slot: what the row at it, or the next one below, says."""

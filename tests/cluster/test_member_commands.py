@@ -181,6 +181,24 @@ def test_one_member_grows_over_tcp_and_its_founder_goes(cluster: Cluster, tmp_pa
     wait_for(lambda: cluster.status()["health"] == "healthy", 60, "the chunk server to find the new leader")
 
 
+def test_one_member_goes_on_where_the_others_are_lost(three: Cluster, tmp_path: Path) -> None:
+    mount, survivor, former = tmp_path / "mnt", follower(three), three.config.with_name("former.toml")
+    shutil.copy(three.config, former)
+    write_synced(mount / "photograph", "the only copy")
+    assert "--others-are-lost" in member(three, "recover", survivor, code=2)
+    assert "leads" in member(three, "recover", survivor, "--others-are-lost", code=1)
+    wait_for(lambda: not rows(three)[survivor]["lag"], 60, "it to have everything")
+    lost = {name: pid for name, pid in three.server_pids().items() if name in rows(three).keys() - {survivor}}
+    three.kill(*lost.values())
+    assert member(three, "recover", survivor, "--others-are-lost")["removed"] == list(lost)
+    assert (mount / "photograph").read_text() == "the only copy"
+    write_synced(mount / "later", "too")
+    done = run(Path(FUSEFS).with_name("fusefs-meta"), "--cluster", former, "--name", min(lost), check=False)
+    assert done.returncode == 7 and "has gone on without it" in done.stderr, "two of them would be a second service"
+    assert join(three, "metadata-4") == 4
+    assert (three.mount(tmp_path / "other") / "later").read_text() == "too"
+
+
 def test_a_wiped_member_returns_only_as_a_new_one(three: Cluster, tmp_path: Path) -> None:
     (tmp_path / "mnt" / "before").write_text("x")
     victim = follower(three)

@@ -83,7 +83,7 @@ class World:
         )
         self.connections: dict[int, Connection] = {}
 
-    def make(self, number: int) -> MetadataMember:
+    def make(self, number: int, *, alone: bool = False) -> MetadataMember:
         data = self.path / f"metadata-{number}"
         data.mkdir(exist_ok=True)
         return MetadataMember(
@@ -92,13 +92,14 @@ class World:
             self.disks.get(number, RealDisk()),
             wall_ns=lambda: self.wall_ns,
             trailing=self.trailings.get(number, self.trailing),
+            alone=alone,
         )
 
-    async def start(self, *numbers: int) -> None:
+    async def start(self, *numbers: int, alone: bool = False) -> None:
         """Start members; returns when all serve, or wait for others."""
         events = []
         for number in numbers:
-            running = self.running[number] = Running(self.make(number))
+            running = self.running[number] = Running(self.make(number, alone=alone))
             events.append(trio.Event())
             self.nursery.start_soon(running.run, events[-1])
         for event in events:

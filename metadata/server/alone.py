@@ -1,0 +1,31 @@
+"""The way out where most voters have lost their data for good: one member goes on alone.
+
+This is outside of Raft, which can only wait. What the others had committed without this one is lost, and should most
+of them come back after all, there are two services. So the volume is founded anew: a former member that reaches a
+present one stops for good, and a former leader refuses the chunk servers that have heard of it, so deletes nothing.
+"""
+
+from __future__ import annotations
+
+from metadata.raft.membership import encode_change
+from metadata.raft.messages import ConfChange, ConfChangeItem, ConfChangeKind, Entry, EntryKind, HardState
+from metadata.server.recovery import memberships
+from metadata.server.roster import members_of
+from metadata.server.stable import Stable
+from metadata.state.command import CommandKind, Refound, encode_command
+
+
+def go_on_alone(stable: Stable, own: int, wall_ns: int) -> None:
+    """Before the member takes part: declare all of its log committed, with entries behind it that remove the others.
+    Durable on return, all or nothing; they take effect as any others do, when they are applied."""
+    store = stable.store
+    *_, conf = memberships(store)
+    steps = [ConfChangeItem(ConfChangeKind.REMOVE, other) for other in sorted(members_of(conf) - {own})]
+    if own not in conf.voters:
+        steps.insert(0, ConfChangeItem(ConfChangeKind.ADD_VOTER, own))
+    changes = [ConfChange()] * bool(conf.outgoing) + [ConfChange((step,)) for step in steps]
+    contents = [(EntryKind.CONF, encode_change(change)) for change in changes]
+    contents.append((EntryKind.NORMAL, encode_command(CommandKind.REFOUND, wall_ns, Refound(wall_ns))))
+    term = store.initial_state()[0].term + 1
+    entries = [Entry(index, term, *content) for index, content in enumerate(contents, store.last_index() + 1)]
+    stable.append(HardState(term, own, entries[-1].index), entries, must_sync=True)
