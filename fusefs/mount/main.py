@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import logging.handlers
 import os
+import socket
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -101,5 +102,8 @@ def _redirect_output(cluster_path: Path, mount: str) -> str:
 def _log_to_syslog() -> None:
     if os.path.exists("/dev/log"):
         handler = logging.handlers.SysLogHandler("/dev/log")
+        if handler.socktype == socket.SOCK_DGRAM:  # lines are lost while nobody takes them, but the mount goes on
+            handler.unixsocket = False  # or each failure would make a socket that waits
+            handler.socket.setblocking(False)  # type: ignore[attr-defined]
         handler.setFormatter(logging.getLogger().handlers[0].formatter)
         logging.getLogger().addHandler(handler)

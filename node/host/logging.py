@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, TextIO, cast
 
 from node.host.loading import without
+from node.host.streams import ImpatientHandler
 
 with without("rich"):  # for coloured tracebacks, which no log of ours has: an eighth of the time to start
     import structlog
@@ -47,11 +48,11 @@ def setup_logging(name: str, level: str = "info", *, json: bool = False) -> None
     tail: list[Processor] = [structlog.stdlib.ProcessorFormatter.remove_processors_meta]
     tail += [_process(name), structlog.processors.format_exc_info]
     tail.append(structlog.processors.JSONRenderer(default=str) if json else _render)
-    handler = logging.StreamHandler(sys.stderr)
+    root = logging.getLogger()
+    handler = next((one for one in root.handlers if isinstance(one, ImpatientHandler)), None) or ImpatientHandler(2)
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=shared, processors=tail))
     if journal:
         handler.setFormatter(_JournalFormatter(handler.formatter))
-    root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
 

@@ -1,9 +1,15 @@
-"""Standard output and error of a process whose reader has gone."""
+"""Standard output and error of a process whose reader has gone, or does not read."""
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import os
 import sys
+import threading
+from collections import deque
+
+from node.wire.limits import STDERR_BYTES_MAX, STDERR_WAIT_S
 
 
 def drop_unwritable() -> None:
@@ -15,3 +21,59 @@ def drop_unwritable() -> None:
                 stream.flush()
         except OSError:
             os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+
+
+class ImpatientHandler(logging.Handler):
+    """Writes a log to a descriptor that may block: a disk that hangs, a pipe or terminal that nobody reads. A mount
+    that waited for that would keep its programs unkillable, a member its lead.
+
+    So a thread writes. Who logs waits for it, and his line is there should he be killed next; but not for long.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        super().__init__()
+        self._descriptor = descriptor
+        self._changed = threading.Condition()
+        self._lines: deque[bytes] = deque()  # the first is being written
+        self._bytes = self._left_out = 0
+        threading.Thread(target=self._write, name="log", daemon=True).start()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            line = f"{self.format(record)}\n".encode(errors="backslashreplace")
+        except Exception:
+            self.handleError(record)
+            return
+        with self._changed:
+            behind = bool(self._lines)
+            if behind and self._bytes + len(line) > STDERR_BYTES_MAX:
+                self._left_out += 1
+                return
+            self._add(line)
+            if not behind:
+                self.flush()
+
+    def flush(self) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: not self._lines, STDERR_WAIT_S)
+
+    def _add(self, line: bytes) -> None:
+        self._lines.append(line)
+        self._bytes += len(line)
+        self._changed.notify_all()
+
+    def _write(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._lines)
+                rest = self._lines[0]
+            with contextlib.suppress(OSError):  # the disk is full, or the reader has gone: nobody can be told
+                while rest:
+                    rest = rest[os.write(self._descriptor, rest) :]
+            with self._changed:
+                self._bytes -= len(self._lines.popleft())
+                self._changed.notify_all()
+                if self._left_out and not self._lines:
+                    said, self._left_out = f"{self._left_out} lines were left out: the log was not taken", 0
+                    record = logging.LogRecord(__name__, logging.WARNING, "", 0, said, (), None)
+                    self._add(f"{self.format(record)}\n".encode())

@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from fusefs.mount import table
 from tests.fault.test_data_path import configure
-from tests.harness import Cluster, cluster, need_fuse, wait_for, write_synced
+from tests.harness import FUSEFS, Cluster, cluster, need_fuse, wait_for, write_synced
 
 pytestmark = pytest.mark.root
 
@@ -111,6 +112,28 @@ def test_who_waits_can_be_killed_and_the_others_go_on(volume: Cluster, tmp_path:
     volume.mount(mount)
     assert not (mount / "mkdir" / "new").exists(), "what was not begun is never done"
     assert "fsync" not in calls or (mount / "fsync" / "new").read_bytes() == DATA, "what has returned goes on"
+
+
+def test_nobody_waits_for_a_log_that_is_not_read(volume: Cluster, tmp_path: Path) -> None:
+    """As behind a pager, or on a disk that hangs."""
+    (mount := tmp_path / "a").mkdir()
+    with subprocess.Popen([FUSEFS, "mount", volume.config, mount, "-f"], stderr=subprocess.PIPE) as process:
+        try:
+            assert process.stderr is not None
+            fcntl.fcntl(process.stderr, fcntl.F_SETPIPE_SZ, 4096)
+            wait_for(lambda: table.mounted_at(str(mount)), 60, "the mount")
+            write_synced(mount / "file", "x")
+            for _ in range(10):
+                process.send_signal(signal.SIGUSR1)  # a long line each
+                time.sleep(0.05)
+            with subprocess.Popen(["mkdir", mount / "directory"]) as making:
+                try:
+                    assert making.wait(ENDS_S) == 0
+                finally:
+                    process.kill()
+        finally:
+            process.kill()
+            table.unmount(str(mount), lazy=True)
 
 
 def test_a_change_that_is_on_its_way_does_not_outlive_its_program(volume: Cluster, tmp_path: Path) -> None:

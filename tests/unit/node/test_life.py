@@ -23,6 +23,8 @@ from node.host import notify
 from node.host.exitcodes import UsageError
 from node.host.http import serve_http
 from node.host.logging import get_logger, setup_logging
+from node.host.streams import ImpatientHandler
+from node.wire.limits import STDERR_BYTES_MAX
 from node.host.metrics import Metrics
 from tests.harness import wait_for
 
@@ -254,10 +256,10 @@ def emit() -> None:
         log.exception("failed")
 
 
-def test_logs_are_lines_for_people(capsys: pytest.CaptureFixture[str], root_logger: None) -> None:
+def test_logs_are_lines_for_people(capfd: pytest.CaptureFixture[str], root_logger: None) -> None:
     setup_logging("fusefs-meta")
     emit()
-    lines = capsys.readouterr().err.splitlines()
+    lines = capfd.readouterr().err.splitlines()
     assert lines[0].endswith("Z info    fusefs-meta a.module: sealed it segment=7 path='a b' name=b'x'")
     assert lines[1].endswith("warning fusefs-meta library: old style 3")
     assert lines[2].endswith("error   fusefs-meta a.module: failed")
@@ -265,14 +267,28 @@ def test_logs_are_lines_for_people(capsys: pytest.CaptureFixture[str], root_logg
     assert lines[-1] == "ZeroDivisionError: a bug"
 
 
-def test_logs_are_json_when_asked(capsys: pytest.CaptureFixture[str], root_logger: None) -> None:
+def test_logs_are_json_when_asked(capfd: pytest.CaptureFixture[str], root_logger: None) -> None:
     setup_logging("fusefs-meta", "debug", json=True)
     emit()
-    entries = [json.loads(text) for text in capsys.readouterr().err.splitlines()]
+    entries = [json.loads(text) for text in capfd.readouterr().err.splitlines()]
     assert [entry["level"] for entry in entries] == ["debug", "info", "warning", "error"]
     assert entries[1]["segment"] == 7
     assert entries[1]["process"] == "fusefs-meta"
     assert "ZeroDivisionError: a bug" in entries[3]["exception"]
+
+
+def test_a_log_that_is_not_taken_keeps_nobody_and_says_what_it_lacks() -> None:
+    reading, writing = os.pipe()
+    handler, count = ImpatientHandler(writing), 3 * STDERR_BYTES_MAX // 1000
+    for number in range(count):
+        handler.handle(logging.makeLogRecord({"msg": f"{number:999}"}))
+    with open(reading) as pipe, open(writing):
+        taken = 0
+        while (line := pipe.readline()) == f"{taken:999}\n":
+            taken += 1
+        assert STDERR_BYTES_MAX // 1000 <= taken < count and line.startswith(f"{count - taken} lines were left out")
+        handler.handle(logging.makeLogRecord({"msg": "again"}))
+        assert pipe.readline() == "again\n"
 
 
 def test_the_journal_gets_priorities(tmp_path: Path) -> None:
