@@ -7,7 +7,7 @@ import time
 
 import click
 
-from fusefs.cli.layout import Layout, can_do_without, layout_of, names_of
+from fusefs.cli.layout import Layout, can_do_without, check_entry, layout_of, names_of
 from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Ending
@@ -28,6 +28,7 @@ WAIT_S = STOP_FLUSH_S + 15.0  # a server gives up by itself before
 def down(context: click.Context, directory: str) -> None:
     """Unmount this host's mounts of the cluster in DIR, flush, and stop every process of it that runs here."""
     layout = layout_of(directory)
+    check_entry(layout.run)  # else nothing would seem to run
     if not layout.config_path.exists() and not layout.living():
         raise Failure(f"{layout.config_path}: no such cluster", Exit.NOT_FOUND)
     output = output_of(context)

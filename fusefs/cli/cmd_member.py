@@ -13,9 +13,10 @@ import trio
 
 from fusefs.cli.create import PEER_SUFFIX, peer_of
 from fusefs.cli.layout import MEMBER_PREFIX, Layout, config_path_of, layout_of
+from fusefs.cli.leading import ask_leader
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress
-from fusefs.cli.query import Answers, ask_all, change_members
+from fusefs.cli.query import Answers, ask_all
 from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, stop
 from fusefs.cli.rows import member_rows
 from metadata.api import ChangeMembers
@@ -25,6 +26,9 @@ from node.host.exitcodes import Exit, UsageError
 from node.host.keys import create_keys, key_path, load_keys
 from node.host.paths import ipc_address
 from node.wire.errors import Code, FsError
+
+CHANGE_TRY_S = 8.0
+CHANGE_FIND_S = 20.0  # a leader that is removed hands over first
 
 
 @click.group(short_help="Add, promote, remove and list metadata members.")
@@ -57,8 +61,8 @@ def add(
     number = _ask(config, path, key, request)
     add_process(path, msgspec.structs.replace(wanted, id=number))
     output.line(f"{name} is member {number}, a learner")
-    if all(known.name != name for known in config.members) and (layout.data(name) / "IDENTITY").exists():
-        output.line(f"remove {layout.data(name)} first: that is of a former member")
+    if all(known.id != number for known in config.members) and (layout.data(name) / "IDENTITY").exists():
+        output.line(f"first stop what runs under this name, and remove {layout.data(name)}: that is another member's")
     output.line(f"start it, on its host: {layout.start_command(name)}")
     word = shlex.quote(cluster)
     output.line(f"once `fusefs member list {word}` shows no lag: fusefs member promote {word} {name}")
@@ -181,7 +185,7 @@ def _open(context: click.Context, cluster: str) -> tuple[Path, ClusterConfig, Ou
 
 
 def _ask(config: ClusterConfig, path: Path, key: Path | None, request: ChangeMembers) -> int:
-    return trio.run(change_members, config, client_keys(config, path, key), request).member
+    return int(ask_leader(config, client_keys(config, path, key), request, CHANGE_TRY_S, CHANGE_FIND_S).member)
 
 
 def _place(layout: Layout, config: ClusterConfig, name: str, address: str | None, peer_address: str | None) -> Member:

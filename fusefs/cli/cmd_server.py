@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from fusefs.cli.layout import SERVER_PREFIX, Layout, config_path_of, layout_of
-from fusefs.cli.leading import asking_leader
+from fusefs.cli.leading import ask_leader
 from fusefs.cli.options import as_size, client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Failure, Output, missing_copies
 from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, stop
@@ -194,11 +194,7 @@ def _open(context: click.Context, cluster: str) -> tuple[Path, ClusterConfig, Ou
 
 
 def _ask(config: ClusterConfig, path: Path, key: Path | None, request: msgspec.Struct) -> Any:
-    async def once() -> Any:
-        async with asking_leader(config, client_keys(config, path, key)) as ask:
-            return await ask(request, CALL_TIMEOUT_S)
-
-    return trio.run(once)
+    return ask_leader(config, client_keys(config, path, key), request, CALL_TIMEOUT_S)
 
 
 def _again(config: ClusterConfig, path: Path, key: Path | None, name: str, *, new: bool = False) -> None:

@@ -12,7 +12,7 @@ from fusefs.cli.layout import config_path_of
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Output, count, missing_copies
 from fusefs.cli.query import Answers, ask_all
-from fusefs.cli.rows import DOWN, member_rows
+from fusefs.cli.rows import DOWN, member_rows, strangers
 from metadata.api import ServerRecord, StatusReply
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.exitcodes import Exit
@@ -43,6 +43,8 @@ def status(context: click.Context, cluster: str, key: Path | None) -> None:
     output.document(report)
     if not output.as_json:
         _print(output, report)
+        for name in strangers(answers):
+            output.line(f"{name} runs, but is no member and has no copy: members come by `fusefs member add`")
     context.exit(HEALTH_EXIT[report["health"]])
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from node.host.cluster import ClusterConfig
 from node.host.exitcodes import UsageError
 from node.host.lock import lock_holder
+from node.wire.errors import Code, FsError
 
 CONFIG_NAME = "cluster.toml"
 MEMBER_PREFIX, SERVER_PREFIX = "metadata-", "storage-"
@@ -100,6 +101,12 @@ def _absolute(path: str | os.PathLike[str]) -> Path:
     if shown != full:
         raise UsageError(f"the path of the cluster, {shown}, is not UTF-8; use another directory")
     return Path(full)
+
+
+def check_entry(directory: str | os.PathLike[str]) -> None:
+    """Raise UNAUTHORIZED where there is such a directory of a cluster, and this user may not look into it."""
+    if os.path.isdir(directory) and not os.access(directory, os.X_OK, effective_ids=True):
+        raise FsError(Code.UNAUTHORIZED, f"{os.fspath(directory)} is another user's: only he and root may do this")
 
 
 def names_of(config: ClusterConfig) -> list[str]:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import msgspec
 import trio
 
-from metadata.api import CATALOGUE
-from node.host.cluster import ClusterConfig
+from fusefs.cli.query import ASK_TIMEOUT_S
+from metadata.api import CATALOGUE, GetStatus, MemberAddress, StatusReply
+from node.host.cluster import ClusterConfig, Member
 from node.host.keys import client_security
 from node.rpc.client import Connection
 from node.rpc.context import Transport
@@ -24,16 +25,33 @@ Ask = Callable[[msgspec.Struct, float], Awaitable[Any]]
 
 
 @asynccontextmanager
-async def asking_leader(config: ClusterConfig, keys: CurveKeys | None) -> AsyncIterator[Ask]:
+async def asking_leader(
+    config: ClusterConfig, keys: CurveKeys | None, find_s: float = FIND_TIMEOUT_S
+) -> AsyncIterator[Ask]:
     """Yield a function that puts a request to the leader and returns the reply's body; requests must be repeatable.
 
-    It raises FsError: UNREACHABLE when no leader is found in FIND_TIMEOUT_S.
+    It raises FsError: UNREACHABLE when no leader is found in ``find_s``. One that cluster.toml does not name yet is
+    found through those that it does.
     """
     connections: dict[int, Connection] = {}
 
+    async def connect(number: int, entry: Member | MemberAddress) -> None:
+        security = client_security(config, keys, entry.public_key)
+        connections[number] = Connection(
+            transport, entry.address, CATALOGUE, cluster_id=config.cluster_id_bytes, security=security
+        )
+        await nursery.start(connections[number].run)
+
+    async def meet(through: Connection) -> None:
+        with suppress(FsError):
+            reply: StatusReply = (await through.call(GetStatus(brief=True), timeout_s=ASK_TIMEOUT_S)).body
+            for entry in reply.roster:
+                if entry.member not in connections:
+                    await connect(entry.member, entry)
+
     async def ask(request: msgspec.Struct, timeout_s: float) -> Any:
         last = FsError(Code.UNREACHABLE, "no metadata member answers")
-        deadline = trio.current_time() + FIND_TIMEOUT_S
+        deadline = trio.current_time() + find_s
         target = 0
         while trio.current_time() < deadline:
             refusals = [connection.failure for connection in connections.values() if connection.failure is not None]
@@ -47,19 +65,19 @@ async def asking_leader(config: ClusterConfig, keys: CurveKeys | None) -> AsyncI
                 except FsError as error:
                     if not error.retryable:
                         raise
+                    if error.code is Code.NOT_LEADER and error.hint and error.hint not in connections:
+                        await meet(connections[target])
                     last = error
                     target = error.hint or able[(able.index(target) + 1) % len(able)]
             await trio.sleep(_PAUSE_S)
+        if last.code is Code.NOT_LEADER:  # what the last one of many said of itself alone is no answer
+            raise FsError(Code.UNREACHABLE, "no metadata member leads; there is no quorum, or not for long enough")
         raise FsError(Code.UNREACHABLE, last.detail)
 
     failure: FsError | None = None
     async with Transport() as transport, trio.open_nursery() as nursery:
         for member in config.members:
-            security = client_security(config, keys, member.public_key)
-            connections[member.id] = Connection(
-                transport, member.address, CATALOGUE, cluster_id=config.cluster_id_bytes, security=security
-            )
-            await nursery.start(connections[member.id].run)
+            await connect(member.id, member)
         try:
             yield ask
         except FsError as error:
@@ -67,3 +85,16 @@ async def asking_leader(config: ClusterConfig, keys: CurveKeys | None) -> AsyncI
         nursery.cancel_scope.cancel()
     if failure is not None:
         raise failure
+
+
+def ask_leader(
+    config: ClusterConfig, keys: CurveKeys | None, request: msgspec.Struct, timeout_s: float,
+    find_s: float = FIND_TIMEOUT_S,
+) -> Any:
+    """The same for a single request."""
+
+    async def once() -> Any:
+        async with asking_leader(config, keys, find_s) as ask:
+            return await ask(request, timeout_s)
+
+    return trio.run(once)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
+from fusefs.cli.layout import check_entry
 from fusefs.cli.output import Output
 from node.host.cluster import ClusterConfig, split_address
 from node.host.exitcodes import UsageError
@@ -66,7 +68,9 @@ def key_option(command: F) -> F:
 
 
 def client_keys(config: ClusterConfig, cluster_path: Path, given: Path | None) -> CurveKeys | None:
-    """Return this client's keys, None where the cluster needs none."""
+    """Return this client's keys, None where the cluster needs none. UNAUTHORIZED where its sockets are closed to this
+    user: else it would seem down."""
     if config.transport == "ipc":
+        check_entry(os.path.dirname(config.members[0].address.removeprefix("ipc://")))
         return None
     return load_keys(given or key_path(cluster_path, CLIENT_NAME))

@@ -8,7 +8,7 @@ from typing import Any
 import trio
 
 from metadata.api import CATALOGUE as METADATA
-from metadata.api import ChangeMembers, ChangeMembersReply, GetStatus, StatusReply
+from metadata.api import GetStatus, MemberAddress, StatusReply
 from node.host.cluster import ChunkServer, ClusterConfig, Member
 from node.host.keys import client_security
 from node.rpc.client import Connection
@@ -20,9 +20,6 @@ from storage.api import CATALOGUE as STORAGE
 from storage.api import GetServerStatus, ServerStatus
 
 ASK_TIMEOUT_S = 2.0
-CHANGE_TIMEOUT_S = 20.0
-CHANGE_TRY_S = 8.0
-CHANGE_PAUSE_S = 0.1
 # What a peer says of us rather than of itself: the same will be true of the next attempt.
 REFUSALS = frozenset({Code.UNAUTHORIZED, Code.FOREIGN_CLUSTER, Code.UNSUPPORTED_VERSION})
 
@@ -54,18 +51,23 @@ class Answers:
 
 
 async def ask_all(config: ClusterConfig, keys: CurveKeys | None, timeout_s: float = ASK_TIMEOUT_S) -> Answers:
-    """Ask every member and every chunk server; return after ``timeout_s`` at the latest."""
-    answers = Answers()
+    """Ask every member and every chunk server, each for ``timeout_s`` at most. Members that cluster.toml does not name
+    yet are asked when another one does."""
+    answers, asked = Answers(), {member.name for member in config.members}
     async with Transport() as transport, trio.open_nursery() as nursery:
 
         async def ask(
-            into: dict[str, Any], entry: Member | ChunkServer, service: Catalogue, request: Any
+            into: dict[str, Any], entry: Member | MemberAddress | ChunkServer, service: Catalogue, request: Any
         ) -> None:
             security = client_security(config, keys, entry.public_key)
             connection = Connection(
                 transport, entry.address, service, cluster_id=config.cluster_id_bytes, security=security
             )
-            into[entry.name] = await ask_one(connection, request, timeout_s)
+            into[entry.name] = answer = await ask_one(connection, request, timeout_s)
+            for other in answer.roster if isinstance(answer, StatusReply) else ():
+                if other.name not in asked:
+                    asked.add(other.name)
+                    nursery.start_soon(ask, into, other, service, request)
 
         for member in config.members:
             nursery.start_soon(ask, answers.members, member, METADATA, GetStatus())
@@ -87,45 +89,3 @@ async def ask_one(connection: Connection, request: Any, timeout_s: float) -> Any
                 answer = error
         nursery.cancel_scope.cancel()
     return answer
-
-
-async def change_members(
-    config: ClusterConfig, keys: CurveKeys | None, request: ChangeMembers, timeout_s: float = CHANGE_TIMEOUT_S
-) -> ChangeMembersReply:
-    """Have the leader, whoever it is, change the membership. Safe to repeat. FsError UNREACHABLE where none answers."""
-    async with Transport() as transport, trio.open_nursery() as nursery:
-        connections = {}
-        for member in config.members:
-            security = client_security(config, keys, member.public_key)
-            connections[member.id] = Connection(
-                transport, member.address, METADATA, cluster_id=config.cluster_id_bytes, security=security
-            )
-            nursery.start_soon(connections[member.id].run)
-        reply = await _ask_leader(connections, request, trio.current_time() + timeout_s)
-        nursery.cancel_scope.cancel()
-    if isinstance(reply, FsError):
-        raise reply
-    return reply
-
-
-async def _ask_leader(
-    connections: dict[int, Connection], request: ChangeMembers, deadline: float
-) -> ChangeMembersReply | FsError:
-    """Ask one after the other, following their hints, until one gives an answer that is final."""
-    target, last = 0, FsError(Code.UNREACHABLE, "no metadata member answers")
-    while trio.current_time() < deadline:
-        numbers = [number for number, connection in connections.items() if connection.connected]
-        if numbers:
-            target = target if target in numbers else numbers[0]
-            try:
-                reply: ChangeMembersReply = (await connections[target].call(request, timeout_s=CHANGE_TRY_S)).body
-                return reply
-            except FsError as error:
-                if not error.retryable:
-                    return error
-                last = error
-                target = error.hint or numbers[(numbers.index(target) + 1) % len(numbers)]
-        await trio.sleep(CHANGE_PAUSE_S)
-    if last.code is Code.NOT_LEADER:  # what the last one of many said of itself alone is no answer
-        return FsError(Code.UNREACHABLE, "no metadata member leads; there is no quorum, or not for long enough")
-    return last

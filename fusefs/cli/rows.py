@@ -19,11 +19,20 @@ def member_rows(config: ClusterConfig, answers: Answers) -> list[dict[str, Any]]
     places = {member.name: member.address for member in config.members}
     for member in leader.roster if leader is not None else ():
         places.setdefault(member.name, member.address)
-    return [_row(name, address, answers, commit) for name, address in places.items()]
+    apart = strangers(answers)
+    return [_row(name, address, None if name in apart else answers.members.get(name), commit)
+            for name, address in places.items()]
 
 
-def _row(name: str, address: str, answers: Answers, commit: int | None) -> dict[str, Any]:
-    answer = answers.members.get(name)
+def strangers(answers: Answers) -> list[str]:
+    """Who runs as a member and is none for the leader: it was only written into cluster.toml, or is removed."""
+    leader = answers.leader
+    known = {entry.member for entry in leader.roster} if leader is not None else set()
+    running = {name: reply.status.member for name, reply in answers.members.items() if isinstance(reply, StatusReply)}
+    return [name for name, number in running.items() if known and number not in known]
+
+
+def _row(name: str, address: str, answer: object, commit: int | None) -> dict[str, Any]:
     if not isinstance(answer, StatusReply):
         return {"name": name, "address": address, "role": DOWN, "term": 0, "commit": 0, "applied": 0, "lag": None}
     state = answer.status

@@ -116,8 +116,8 @@ async def open_volume(
                 gone=certainly_gone,
             )
             volumes.append(volume)
+            await nursery.start(Roster(members, dict(cluster.members), dial).run)  # ``cluster`` may lack the leader
             await volume.start()
-            await nursery.start(Roster(members, dict(cluster.members), dial).run)
             try:
                 yield volume
             finally:

@@ -241,6 +241,9 @@ class Healer:
         for name, address in there.items():
             if address == request.address and name != request.name:
                 raise FsError(Code.EXISTS, f"{name} answers at {address} already")
+        for known in self._machine.servers():
+            if known.name == request.name and known.address != request.address and self._fleet().alive(known.server):
+                raise FsError(Code.EXISTS, f"there is a chunk server {known.name} already, at {known.address}")
         told = IntroduceServer(request.name, request.address, request.public_key)
         await self._group.propose(CommandKind.INTRODUCE_SERVER, told)
         log.info("chunk server introduced", name=request.name, address=request.address)

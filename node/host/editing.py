@@ -22,14 +22,21 @@ Entries = list[dict[str, Any]]
 
 
 def add_process(path: Path, entry: Member | ChunkServer) -> None:
-    """Put an entry behind the others of its kind, unless one has its name. Durable on return."""
+    """Put an entry behind the others of its kind, unless one has its name; of a member, name and number. Durable on
+    return."""
     kind, new = "members" if isinstance(entry, Member) else "servers", msgspec.to_builtins(entry)
 
+    def in_tree(old: Entries) -> Entries:
+        if any((one["name"], one.get("id")) == (entry.name, new.get("id")) for one in old):
+            return old
+        return [*[one for one in old if one["name"] != entry.name], new]
+
     def in_text(text: str) -> str:
+        text = _without(text, kind, entry.name)
         end = max([table.end() for table in _tables(text, kind)], default=len(text))
         return f"{text[:end]}\n{dumps({kind: [new]})}{text[end:]}"
 
-    _edit(path, kind, lambda old: old if any(one["name"] == entry.name for one in old) else [*old, new], in_text)
+    _edit(path, kind, in_tree, in_text)
 
 
 def remove_process(path: Path, entry: Member | ChunkServer) -> None:
@@ -40,13 +47,14 @@ def remove_process(path: Path, entry: Member | ChunkServer) -> None:
         left = [one for one in old if one["name"] != entry.name]
         return left if left or kind == "servers" else old
 
-    def in_text(text: str) -> str:
-        for table in _tables(text, kind):
-            if tomllib.loads(table[0])[kind][0].get("name") == entry.name:
-                return text[: table.start()] + text[table.end() :].removeprefix("\n")
-        return text
+    _edit(path, kind, in_tree, lambda text: _without(text, kind, entry.name))
 
-    _edit(path, kind, in_tree, in_text)
+
+def _without(text: str, kind: str, name: str) -> str:
+    for table in _tables(text, kind):
+        if tomllib.loads(table[0])[kind][0].get("name") == name:
+            return text[: table.start()] + text[table.end() :].removeprefix("\n")
+    return text
 
 
 def _tables(text: str, kind: str) -> list[re.Match[str]]:

@@ -167,6 +167,7 @@ def test_one_member_grows_over_tcp_and_its_founder_goes(cluster: Cluster, tmp_pa
     cluster.up()
     top = cluster.mount(tmp_path / "mnt")
     (top / "before").write_text("x")
+    elsewhere = shutil.copy(cluster.config, cluster.config.with_name("elsewhere.toml"))
     assert "--address" in member(cluster, "add", "metadata-2", code=2)
     address = f"127.0.0.1:{free_port()}"
     arguments = ["--address", address, "--peer-address", f"127.0.0.1:{free_port()}"]
@@ -174,6 +175,13 @@ def test_one_member_grows_over_tcp_and_its_founder_goes(cluster: Cluster, tmp_pa
     assert "is a voter already" in member(cluster, "add", "metadata-2", *arguments, code=1)
     assert rows(cluster)["metadata-2"]["address"] == f"tcp://{address}"
     assert (cluster.directory / "keys" / "metadata-2.key").stat().st_mode & 0o777 == 0o600
+    member(cluster, "transfer-leader", "metadata-2")
+    # A host that has not got the new cluster.toml finds the leader through the member that it knows.
+    wait_for(lambda: cluster.command("status", elsewhere).returncode == 0, 60, "health, seen from there")
+    run(FUSEFS, "server", "list", elsewhere)
+    (tmp_path / "there").mkdir()
+    run(FUSEFS, "mount", elsewhere, tmp_path / "there")
+    run(FUSEFS, "umount", tmp_path / "there")
     member(cluster, "remove", "metadata-1")
     assert leader(cluster) == "metadata-2"
     (top / "after").write_text("y")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +47,7 @@ def test_a_server_is_added_over_tcp_and_nothing_is_restarted(cluster: Cluster, t
     write(mount, 1, FILES)
     before, leaves = set(cluster.pids()), cluster.server_pids()["storage-1"]
     address = f"127.0.0.1:{free_port()}"
+    elsewhere = shutil.copy(cluster.config, cluster.config.with_name("elsewhere.toml"))
     added = json.loads(run(FUSEFS, "server", "add", cluster.config, "storage-3", "--address", address, "--json").stdout)
     assert added["introduced"] and added["address"] == f"tcp://{address}"
     taken = run(FUSEFS, "server", "add", cluster.config, "storage-4", "--address", address, check=False)
@@ -53,6 +55,8 @@ def test_a_server_is_added_over_tcp_and_nothing_is_restarted(cluster: Cluster, t
     assert "storage-4" not in cluster.config.read_text()
     run(FUSEFS, "up", cluster.directory, "--only", "storage-3", "--detach")
     wait_for(lambda: servers(cluster).get("storage-3", {}).get("groups"), 120, "storage-3 to get groups")
+    twin = cluster.command("server", "add", elsewhere, "storage-3", "--address", f"127.0.0.1:{free_port()}")
+    assert twin.returncode == 1 and "there is a chunk server storage-3 already" in twin.stderr
     write(mount, 2, 20)  # by the mount that was there before, some of it to the new one
     done = json.loads(run(FUSEFS, "rebalance", cluster.config, "--json", timeout_s=240).stdout)
     stored = {row["name"]: row["stored_bytes"] for row in done["servers"]}

@@ -9,7 +9,8 @@ import pytest
 
 from fusefs.cli.cmd_status import report_of
 from fusefs.cli.query import Answers
-from metadata.api import MemberStatus, ServerRecord, SessionStatus, StatusReply, VolumeStat
+from fusefs.cli.rows import strangers
+from metadata.api import MemberAddress, MemberStatus, ServerRecord, SessionStatus, StatusReply, VolumeStat
 from node.host.cluster import ChunkServer, ClusterConfig, Member
 from node.wire.errors import Code, FsError
 from storage.api import ServerStatus
@@ -151,3 +152,11 @@ def test_nobody_lets_us_in() -> None:
     answers = healthy()
     answers.servers["storage-1"] = denied
     assert answers.refusal is None, "somebody did"
+
+
+def test_a_member_that_was_only_written_into_the_file_is_none() -> None:
+    """Else who wanted three would believe that he has them."""
+    answers, roster = healthy(), (MemberAddress(1, "metadata-1", "ipc:///m1"),)
+    answers.members["metadata-1"] = msgspec.structs.replace(answers.leader, roster=roster)
+    report = report_of(CONFIG, answers)
+    assert (report["health"], report["members"][1]["role"], strangers(answers)) == ("degraded", "down", ["metadata-2"])

@@ -54,6 +54,11 @@ def test_a_server_takes_its_own_comments_along_and_no_others(path: Path) -> None
     assert names(path) == ["metadata-1", "storage-3"] and TUNED in path.read_text()
 
 
+def test_a_member_that_was_written_in_by_hand_gets_its_true_number(path: Path) -> None:
+    add_process(path, entry := Member(id=7, name="metadata-1", address="ipc://a", peer_address="ipc://b"))
+    assert [(one.id, one.name) for one in load_cluster(path).members] == [(7, entry.name)] and TUNED in path.read_text()
+
+
 def test_entries_that_are_written_otherwise_change_all_the_same(path: Path) -> None:
     inline = HEAD + 'servers = [{name = "storage-1", address = "ipc://s1"}]\n' + MEMBER + TUNED
     path.write_text(inline)
