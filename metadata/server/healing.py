@@ -64,6 +64,8 @@ class Healing:
             if _returned(record, volume, fleet):
                 if self._welcomed(record.server, volume):
                     state, note = "serving", ""
+            elif record.state == OUT and record.note != "lost" and fleet.pg_epoch() > volume.pg_epoch:
+                state, note = OUT, "lost"  # only in the backup, maybe: so it is welcomed whenever it answers
             elif record.note == "lost":
                 self.census.outdated(record.server)
             if (state, note) != (record.state, record.note):
@@ -131,7 +133,7 @@ class Healing:
     def _overtake(self, volume: Volume, view: View) -> SetTable | None:
         """The state is of a backup, and groups have moved since. Everybody joins the rows of what he has, and then the
         table gets an epoch by which all take orders again."""
-        if not all(self.census.current(server) for server in view.servers if not view.out(server)):
+        if any(view.out(server) or not self.census.current(server) for server in view.servers if not view.lost(server)):
             return None
         changed: dict[int, Group] = {}
         self._welcome(volume, view, changed, view.servers)

@@ -126,7 +126,7 @@ class Service:
         self._counts["puts"] += 1
         self._table.heard(request.pg_epoch)
         names = [info.block for info in request.blocks]
-        stale = self._table.stale(names, request.pg_epoch)
+        stale = self._table.refused(names, request.pg_epoch)
         self._pending_bytes += size_bytes
         if size_bytes < _THREAD_BYTES and not request.forward and not any(map(self._store.find, names)):
             operations = _verified(request, call.data, stale)
@@ -175,7 +175,7 @@ class Service:
         self._counts["touches"] += 1
         self._table.heard(request.pg_epoch)
         operations = [Operation(Kind.TOUCH, block, request.touch_epoch) for block in request.blocks]
-        for at in self._table.stale(request.blocks, request.pg_epoch):
+        for at in self._table.refused(request.blocks, request.pg_epoch):
             operations[at].code = Code.STALE_EPOCH
         self._committer.submit(operations, partial(self._touch_done, call, operations))
 

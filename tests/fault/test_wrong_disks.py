@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.harness import Cluster, cluster, need_fuse, wait_for
+from tests.harness import Cluster, cluster, need_fuse, wait_for, write_synced
 
 DATA = os.urandom(12 << 20)  # blocks for each of two servers
 
@@ -78,3 +79,23 @@ def test_what_the_only_member_of_a_backup_needs_comes_out_of_quarantine(tmp_path
         made.up()
         wait_for(lambda: made.status()["servers"][0]["blocks"] == 12 and not missing(made), 60, "them to be back")
         assert (made.mount(tmp_path / "mnt") / "film").read_bytes() == DATA
+
+
+def test_what_is_synced_while_a_wiped_server_starts_is_kept(tmp_path: Path) -> None:
+    """Writers go by addresses, and are at the new store before it has found the leader: the first member is away."""
+    need_fuse()
+    with cluster(tmp_path / "data", members=3, servers=3) as made:
+        mount = made.mount(tmp_path / "mnt")
+        write_synced(mount / "first", "so that the table stays")
+        made.kill(*[made.server_pids()[name] for name in ("metadata-1", "storage-1")])
+        shutil.rmtree(made.directory / "storage-1")
+        texts = {mount / str(number): os.urandom(40_000).hex() for number in range(40)}
+        with ThreadPoolExecutor(len(texts)) as pool:
+            written = pool.map(write_synced, texts, texts.values())
+            made.start("storage-1")
+            list(written)
+        assert made.command("rebalance", made.config).returncode == 0
+        made.umount(mount)
+        made.mount(mount)
+        assert all(path.read_text() == text for path, text in texts.items())
+        assert "storage-1" in made.server_pids()

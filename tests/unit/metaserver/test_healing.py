@@ -336,6 +336,24 @@ def test_groups_that_have_moved_since_a_backup_of_the_state_are_found(servers: i
     assert min(group.changed for group in world.machine.groups) > known_epoch, "or running servers would keep old rows"
 
 
+@pytest.mark.parametrize("late", [False, True])
+def test_a_server_that_is_drained_only_in_a_backup_brings_what_it_has_got_since(late: bool) -> None:
+    world = World(3, 1)
+    world.write(200)
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "draining"))
+    world.settle()
+    backup = len(world.log)
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "serving"))
+    world.settle()
+    assert world.servers[1].blocks
+    world.servers[1].up = not late
+    world.put_back(backup)
+    world.rest()
+    world.servers[1].up = True
+    world.settle()
+    world.check()
+
+
 def test_a_wiped_server_fills_up_under_a_new_identity() -> None:
     world = World(3, 3)
     world.write(200)
