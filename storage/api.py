@@ -50,12 +50,15 @@ class Put(msgspec.Struct, frozen=True, array_like=True):
 
     ``pg_epoch`` is of the placement table that the sender knows, 0: he does not say. A block whose group changed since
     then, as far as the server knows, is not stored: its code is STALE_EPOCH.
+
+    ``server`` is who is meant, 0: whoever answers. Another one answers RETRY.
     """
 
     blocks: tuple[BlockInfo, ...]
     touch_epoch: int
     pg_epoch: int = 0
     forward: tuple[int, ...] = ()  # chunk servers still to come in the pipeline, in order
+    server: int = 0
 
 
 class PutReply(msgspec.Struct, frozen=True, array_like=True):

@@ -32,6 +32,7 @@ class Placement:
         self._map: Optional[ClusterMap] = None
         self._table = PlacementTable()
         self._records: dict[int, ServerRecord] = {}
+        self._replaced: set[int] = set()  # lost, and another store answers at their address
         self._callers: dict[int, tuple[str, Caller]] = {}
         self._refresh_lock = trio.Lock()
         self._dial_lock = trio.Lock()
@@ -62,9 +63,9 @@ class Placement:
     def writers_of(self, block: bytes) -> Sequence[int]:
         """The servers whose durable copies of a block count, first the head of its pipeline."""
         row = self._table.row_of(block)
-        if row is None or not row.leaving:
+        if row is None or not (row.leaving or self._replaced):
             return row.servers if row is not None else ()
-        return tuple([server for server in row.servers if server not in row.leaving])
+        return tuple([server for server in row.servers if server not in row.leaving and server not in self._replaced])
 
     def changed(self, block: bytes, pg_epoch: int) -> bool:
         """Whether a block's group has, or may have, changed since that epoch."""
@@ -112,6 +113,8 @@ class Placement:
                 self._table.take(difference)
                 self._map = new
                 self._records = {record.server: record for record in new.servers}
+                taken = {record.address for record in new.servers if record.note != "lost"}
+                self._replaced = {one.server for one in new.servers if one.note == "lost" and one.address in taken}
         self._session.take_epochs(new.gc_epoch, new.pg_epoch)
 
     async def call(self, server: int, request: Any, data: Sequence[Any], timeout_s: float) -> Answer:

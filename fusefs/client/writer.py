@@ -323,6 +323,7 @@ class Writer:
             epoch,
             min(item.round.pg_epoch for item in batch),  # whose rows lead here
             chain,
+            server,
         )
         self._puts += 1
         self._blocks += len(batch)

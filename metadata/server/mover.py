@@ -92,7 +92,8 @@ class Mover:
 
         async def put(server: int, indices: Sequence[int]) -> None:
             blocks = tuple([BlockInfo(page[index][0], len(page[index][1])) for index in indices])
-            codes = await self._put(records[server], Put(blocks, gc_epoch, pg_epoch), [frames[i] for i in indices])
+            request = Put(blocks, gc_epoch, pg_epoch, server=server)
+            codes = await self._put(records[server], request, [frames[i] for i in indices])
             for index, code in zip(indices, codes):
                 copies[index] += not code
 

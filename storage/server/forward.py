@@ -99,7 +99,7 @@ class Forwarding:
             await self._send(step)
 
     async def _send(self, step: Send) -> None:
-        put = api.Put(self._put.blocks, self._put.touch_epoch, self._put.pg_epoch, step.forward)
+        put = api.Put(self._put.blocks, self._put.touch_epoch, self._put.pg_epoch, step.forward, step.server)
         try:
             connection = await self._peers.connection(step.server)
             if connection is None:

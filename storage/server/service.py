@@ -120,13 +120,14 @@ class Service:
         """Verify, store, and answer when durable (here, and as far down the pipeline as it got)."""
         request: api.Put = call.request
         size_bytes = _check_put(request, call.data)
+        self._table.check_put(request.server, request.pg_epoch)
         if self._pending_bytes + size_bytes > STORE_PENDING_BYTES_MAX:
             self._counts["overloaded"] += 1
             raise FsError(Code.OVERLOADED, f"{self._pending_bytes} bytes of puts are waiting for the disk")
         self._counts["puts"] += 1
         self._table.heard(request.pg_epoch)
         names = [info.block for info in request.blocks]
-        stale = self._table.refused(names, request.pg_epoch)
+        stale = self._table.stale(names, request.pg_epoch)
         self._pending_bytes += size_bytes
         if size_bytes < _THREAD_BYTES and not request.forward and not any(map(self._store.find, names)):
             operations = _verified(request, call.data, stale)
@@ -175,7 +176,7 @@ class Service:
         self._counts["touches"] += 1
         self._table.heard(request.pg_epoch)
         operations = [Operation(Kind.TOUCH, block, request.touch_epoch) for block in request.blocks]
-        for at in self._table.refused(request.blocks, request.pg_epoch):
+        for at in self._table.stale(request.blocks, request.pg_epoch):
             operations[at].code = Code.STALE_EPOCH
         self._committer.submit(operations, partial(self._touch_done, call, operations))
 

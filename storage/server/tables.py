@@ -52,16 +52,13 @@ class KnownTable:
         self._counts["stale_blocks"] += len(found)
         return frozenset(found)
 
-    def refused(self, blocks: Sequence[bytes], pg_epoch: int) -> frozenset[int]:
-        """As ``stale``, for a put or touch. RETRY where the others may be meant for another store that was at this
-        address: they would count as durable, and be dropped here."""
+    def check_put(self, server: int, pg_epoch: int) -> None:
+        """Raise RETRY where a put may be meant for another store that was at this address. What is taken for that one
+        counts as a copy of its own, beside this one's, and is dropped where this one is not in the row."""
         if pg_epoch and not self.server:
             raise FsError(Code.RETRY, "this chunk server has not been registered since its start")
-        stale = self.stale(blocks, pg_epoch)
-        others = [block for at, block in enumerate(blocks) if at not in stale]
-        if 0 < pg_epoch <= self.table.epoch and not all(map(self.is_member, others)):
-            raise FsError(Code.RETRY, f"this is chunk server {self.server}, which is not in the rows of these blocks")
-        return stale
+        if server not in (0, self.server):
+            raise FsError(Code.RETRY, f"this is chunk server {self.server}, not {server}")
 
     def news(self, pg_epoch: int) -> Optional[TableDifference]:
         """Return what one who knows the table of ``pg_epoch`` lacks, None where he lacks nothing, or too much."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 from tests.harness import Cluster, cluster, need_fuse, wait_for, write_synced
@@ -99,3 +99,19 @@ def test_what_is_synced_while_a_wiped_server_starts_is_kept(tmp_path: Path) -> N
         made.mount(mount)
         assert all(path.read_text() == text for path, text in texts.items())
         assert "storage-1" in made.server_pids()
+
+
+def test_a_wiped_server_does_not_answer_for_the_store_before_it_too(tmp_path: Path) -> None:
+    """Both are in the rows, with one address, until the new one is filled. Its copy is one, and no quorum."""
+    need_fuse()
+    with cluster(tmp_path / "data", servers=3, replicas=3) as made:
+        mount = made.mount(tmp_path / "mnt")
+        write_synced(mount / "first", DATA[: 1 << 20].hex())
+        made.kill(*[pid for name, pid in made.server_pids().items() if name.startswith("storage-")])
+        shutil.rmtree(made.directory / "storage-1")
+        made.start("storage-1")
+        with ThreadPoolExecutor(1) as pool:
+            written = pool.submit(write_synced, mount / "second", DATA[-(1 << 20) :].hex())
+            assert not wait([written], 4).done
+            made.start("storage-2")
+            written.result()

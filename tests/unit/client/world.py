@@ -182,6 +182,7 @@ class Store(Faults):
         request = _roundtrip(_STORE, request)
         with trio.move_on_after(timeout_s):
             await self.apply(self.before, request)
+            assert not isinstance(request, storage.Put) or request.server == self.ident, "a put says whom it is for"
             if isinstance(request, storage.Suspect):
                 self.suspects.append(request.blocks)
                 body, frames = storage.SuspectReply(len(request.blocks)), []
@@ -199,7 +200,7 @@ class Store(Faults):
         """Pass a put on down its chain, leaving out who does not answer."""
         chain, failed = request.forward, []
         while chain:
-            passed = msgspec.structs.replace(request, forward=chain[1:])
+            passed = msgspec.structs.replace(request, forward=chain[1:], server=chain[0])
             try:
                 reply = await self.peers[chain[0]].call(passed, data, timeout_s=timeout_s / (len(chain) + 1))
             except FsError:

@@ -59,8 +59,7 @@ async def test_a_put_by_an_old_table_is_refused_where_the_group_changed(size: in
         assert reply.table is not None and reply.table.last
         assert reply.table.rows == (api.GroupRow(3, 2, (2, 3)),), "what the writer lacks"
         assert one.store.block_count == 16 - len(refused_here)
-        tell(one, 3, {3: (1, 3)})
-        again = await put(one, 3, datas)
+        again = await put(one, 2, datas)
         assert set(again.codes) == {0} and again.table is None
         assert (await put(one, 0, datas)).table is None, "one that does not say is not told"
     assert one.service.statistics()["rejected_blocks"] == 0
@@ -68,15 +67,14 @@ async def test_a_put_by_an_old_table_is_refused_where_the_group_changed(size: in
 
 async def test_a_store_takes_nothing_that_is_meant_for_the_one_whose_place_it_has() -> None:
     async with chunk_servers() as (one,):
-        for registered_as in (0, 3):
+        name, frame = api.encode_block(DATAS[0])
+        blocks = (api.BlockInfo(name, len(DATAS[0])),)
+        for registered_as, meant in (0, 0), (0, 1), (3, 1):
             one.table.server = registered_as
-            for asking in put(one, 1), one.client.call(api.Touch(tuple(NAMES), 1, 1)):
-                with pytest.raises(FsError) as caught:
-                    await asking
-                assert caught.value.code is Code.RETRY and not one.store.block_count
-            tell(one, 1, everywhere(1, 2))
-        tell(one, 2, everywhere(1, 2, 3))
-        assert set((await put(one, 2)).codes) == {0}
+            with pytest.raises(FsError) as caught:
+                await one.client.call(api.Put(blocks, 1, 1, server=meant), [frame])
+            assert caught.value.code is Code.RETRY and not one.store.block_count
+        assert (await one.client.call(api.Put(blocks, 1, 1, server=3), [frame])).body.codes == (0,)
 
 
 async def test_one_who_lacks_too_much_is_sent_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -350,6 +350,7 @@ async def test_a_full_server_in_the_chain() -> None:
 
 async def test_a_server_that_moves() -> None:
     async with chunk_servers(3) as servers:
+        servers[2].table.server = 2  # it has got that one's disk
         await send(servers[0].client, [plain(1)], forward=(2,))
         servers[0].peers.update([api.ServerAddress(2, "storage-3")])
         await send(servers[0].client, [plain(2)], forward=(2,))
