@@ -133,11 +133,13 @@ class Healing:
     def _overtake(self, volume: Volume, view: View) -> SetTable | None:
         """The state is of a backup, and groups have moved since. Everybody joins the rows of what he has, and then the
         table gets an epoch by which all take orders again."""
-        if any(view.out(server) or not self.census.current(server) for server in view.servers if not view.lost(server)):
-            return None
         changed: dict[int, Group] = {}
         self._welcome(volume, view, changed, view.servers)
-        return replace(_change(volume, changed), beyond=view.pg_epoch if len(changed) <= TABLE_ITEMS_MAX else 0)
+        awaited = [server for server in view.servers if not view.lost(server)]
+        if len(changed) <= TABLE_ITEMS_MAX and all(view.living(one) and self.census.current(one) for one in awaited):
+            return replace(_change(volume, changed), beyond=view.pg_epoch)
+        # Readers find those who are there; but not by so many changes that nobody would seem ahead any more.
+        return _change(volume, changed) if changed and volume.pg_epoch + 1 < view.pg_epoch else None
 
     def _shares(self, volume: Volume, view: View, candidates: Sequence[Candidate]) -> Shares:
         sizes, room = self.census.sizes(volume.groups), Room(volume.groups, view, self.census, self.orders)

@@ -65,8 +65,8 @@ class Format(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Refound(msgspec.Struct, frozen=True, array_like=True):
-    """Entries before this one may be lost (``server.alone``). All sessions end, because they may rest on those, and the
-    volume is known by another founding from now on. Reply: EpochReply."""
+    """Entries before this one may be lost (``server.alone``). All sessions end, because they may rest on those; numbers
+    that they may have given are skipped; and the volume is known by another founding from now on. Reply: EpochReply."""
 
     founded_ns: int
 

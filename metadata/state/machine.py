@@ -21,7 +21,9 @@ import msgspec
 from metadata.api import Query, Result, ServerRecord, Submit
 from metadata.state import keys
 from metadata.state.audit import Auditor
-from metadata.state.command import ROOT, Audit, Command, FenceSession, Format, FormatReply, Nothing, decode_command
+from metadata.state.command import (
+    ROOT, Audit, Command, FenceSession, Format, FormatReply, Nothing, Refound, decode_command,
+)
 from metadata.state.inventory import Inventory
 from metadata.state.query import Queries
 from metadata.state.records import Applied, Audited, Group, Introduced, Session, decode_applied, encode
@@ -31,7 +33,7 @@ from metadata.state.shard import Shard
 from metadata.state.tables import Tables
 from metadata.state.turn import Turn
 from node.wire.errors import Code, FsError
-from node.wire.limits import NAME_BYTES_MAX, ORPHANS_PAGE_MAX
+from node.wire.limits import INODES_SKIPPED, NAME_BYTES_MAX, ORPHANS_PAGE_MAX
 from node.wire.types import slot_of
 
 ENTRY_TIME_MAX_NS = 1 << 62  # the year 2116: a leader's clock beyond is wrong, and must not use up the time there is
@@ -149,6 +151,8 @@ class Machine:
             return self._format(body, turn)
         if not self.formatted:
             raise FsError(Code.INVALID, "the volume is not formatted")
+        if isinstance(body, Refound):
+            self._shard.inodes.allocate(INODES_SKIPPED)
         part = self._root if command.machine == ROOT else self._shard
         return part.handlers[type(body)](body, turn)
 

@@ -46,7 +46,9 @@ from metadata.state.sessions import Sessions
 from metadata.state.tables import Tables
 from metadata.state.turn import Turn
 from node.wire.errors import Code, FsError
-from node.wire.limits import INTRODUCED_MAX, PLACEMENT_GROUPS_MAX, SESSION_LEASE_S, SESSION_TEXT_BYTES_MAX
+from node.wire.limits import (
+    INTRODUCED_MAX, PLACEMENT_GROUPS_MAX, SESSION_LEASE_S, SESSION_TEXT_BYTES_MAX, SESSIONS_SKIPPED,
+)
 
 FORMAT = 1
 STATES = frozenset({"joining", "serving", "suspect", "out", "draining"})
@@ -54,7 +56,6 @@ NOTES = frozenset({"", "lost", "drained"})
 REPLICAS_MAX = 16
 UUID_BYTES = 16
 CLUSTER_BYTES_MAX = 64
-SESSIONS_SKIPPED = 1_000_000  # numbers that lost entries may have given to mounts that still use them
 KEY_LENGTHS = frozenset({0, 40})  # of z85 text
 
 

@@ -125,6 +125,18 @@ async def test_an_expired_session_costs_what_was_open_and_unwritten_and_nothing_
     world.check()
 
 
+async def test_a_new_session_goes_by_the_epoch_of_a_service_that_has_lost_entries() -> None:
+    world = World()
+    async with world.mount() as volume:
+        volume._session.take_epochs(7, 0)
+        world.expire(volume._session.id)
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+        await volume.write(handle, 0, bytes(range(256)) * 1000)
+        await volume.fsync(handle)
+        await volume.release(handle)
+    world.check()
+
+
 async def test_who_syncs_what_the_journal_had_taken_hears_of_an_expired_session_at_once() -> None:
     world = World(alone=True)
     async with world.mount() as volume:

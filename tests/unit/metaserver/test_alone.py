@@ -48,7 +48,7 @@ async def test_it_has_what_it_had_and_takes_new_members(
             await trio.sleep(1)
             await made.running[number].stop()
             session = await Session.open(made)
-        await session.do(make(b"last"))
+        (last,) = await session.do(make(b"last"))
         await trio.sleep(5)
         if who == "behind":
             for running in made.running.values():
@@ -66,7 +66,8 @@ async def test_it_has_what_it_had_and_takes_new_members(
         await made.start(5)
         await trio.sleep(5)
         await made.promote(5)
-        await new.do(make(b"new"))
+        (made_now,) = await new.do(make(b"new"))
+        assert made_now.attr.ino > last.attr.ino, "a program may still be in what is lost"
 
 
 async def test_a_change_of_members_that_only_it_has_counts_too(

@@ -354,6 +354,27 @@ def test_a_server_that_is_drained_only_in_a_backup_brings_what_it_has_got_since(
     world.check()
 
 
+def test_after_a_backup_who_is_there_is_found_at_once_and_who_falls_silent_is_waited_for() -> None:
+    world = World(3, 1)
+    world.write(200)
+    backup = len(world.log)
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "draining"))
+    world.settle()
+    world.servers[1].up = False
+    world.put_back(backup)
+    world.step()
+    world.check_readable()
+    known_epoch, world.servers[2].up = world.servers[2].pg_epoch, False
+    for _ in range(int(SILENT_S)):
+        world.step()
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "out", note="lost"))
+    world.step()
+    assert world.machine.pg_epoch < known_epoch
+    world.servers[2].up = True
+    world.settle()
+    world.check()
+
+
 def test_a_wiped_server_fills_up_under_a_new_identity() -> None:
     world = World(3, 3)
     world.write(200)
