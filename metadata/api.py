@@ -395,6 +395,7 @@ class MemberStatus(msgspec.Struct, frozen=True, array_like=True):
     last: int
     match: int = 0  # what the leader knows it has durably; 0 from anybody else
     state: str = ""  # how the leader supplies it: probe, replicate, snapshot
+    full: bool = False  # its disk; only it knows
 
 
 class SessionStatus(msgspec.Struct, frozen=True, array_like=True):
@@ -470,7 +471,8 @@ class ServerHealing(msgspec.Struct, frozen=True, array_like=True):
 class HealingReply(msgspec.Struct, frozen=True, array_like=True):
     """``changing``: groups where somebody is filling or leaving; ``waiting``: moves that will follow;
     ``lacking_bytes``: what filling members still lack. ``scrub_order``: the number of the last StartScrub. ``stuck``:
-    of those that change, so many have blocks that no server can read at present, or that find no room."""
+    of those that change, so many have blocks that no server can read at present, or that find no room; or they
+    wait for a server that is away."""
 
     servers: tuple[ServerHealing, ...]
     under_replicated_blocks: int

@@ -26,13 +26,14 @@ from node.host.keys import client_security
 from node.rpc.client import Connection
 from node.rpc.context import Transport
 from node.rpc.security import CurveKeys
-from node.wire.errors import FsError
+from node.wire.errors import Code, FsError
 from storage.api import CATALOGUE, LIVE, FindBlocks, FindBlocksReply, ListBlocks, ListBlocksReply, StoredBlock, group_of
 
 PAGE_BLOCKS = 4096
 CALL_TIMEOUT_S = 30.0
 WINDOW_EPOCHS = 3  # a block that nobody references is a candidate, or young, for so long
 SHOWN_MAX = 20
+AWAY_HINT = "start it; or, if its disk is gone, `fusefs server remove --lost` it"
 
 AskServer = Callable[[msgspec.Struct], Awaitable[Any]]
 
@@ -121,8 +122,7 @@ def _asking(connection: Connection, name: str) -> AskServer:
         except FsError as error:
             if exit_code(error) is not Exit.UNREACHABLE:
                 raise
-            hint = "start it; or, if its disk is gone, `fusefs server remove --lost` it"
-            raise FsError(error.code, f"{name} does not answer ({error.detail}): {hint}") from error
+            raise FsError(error.code, f"{name} does not answer ({error.detail}): {AWAY_HINT}") from error
 
     return ask
 
@@ -157,7 +157,16 @@ async def compare(cluster: ClusterMap, ask: Ask, servers: dict[int, AskServer]) 
         stored = await _stored(blocks, servers)
         page = await ask(FindReferences(tuple(blocks)), CALL_TIMEOUT_S)
         _judge(cluster, page, stored, audit)
+    _check_not_only_away(cluster, audit.lost)
     return audit
+
+
+def _check_not_only_away(cluster: ClusterMap, lost: Sequence[bytes]) -> None:
+    """A server that was given up for its silence is not asked; but what it may have is not lost."""
+    rows = [cluster.table[number] for number in {group_of(block, len(cluster.table)) for block in lost}]
+    for record in cluster.servers:
+        if record.state == "out" and not record.note and any(record.server in row for row in rows):
+            raise FsError(Code.UNREACHABLE, f"{record.name} does not answer, and may have the only copies: {AWAY_HINT}")
 
 
 async def _stored(blocks: Sequence[bytes], servers: dict[int, AskServer]) -> dict[int, dict[bytes, StoredBlock]]:

@@ -33,7 +33,7 @@ def rebalance(context: click.Context, cluster: str, key: Path | None, strategy: 
     what is written goes where the new strategy wants it from then on, and the rest follows: weighted spreads bytes by
     size and weight, round-robin gives everybody as many groups, random draws for each group.
 
-    Exit code 3 where groups cannot move, because blocks are unreadable or find no room.
+    Exit code 3 where groups cannot move, because blocks are unreadable or find no room, or a server is away.
     """
     path = config_path_of(cluster)
     config = load_cluster(path)
@@ -43,7 +43,7 @@ def rebalance(context: click.Context, cluster: str, key: Path | None, strategy: 
         nonlocal calm
         left = reply.changing + reply.waiting
         calm = 0 if left else calm + 1
-        return Step(left, f"{count(left, 'group')} to move", calm >= SETTLED_LOOKS, 0 < reply.changing == reply.stuck)
+        return Step(left, f"{count(left, 'group')} to move", calm >= SETTLED_LOOKS, reply.changing == reply.stuck)
 
     first = SetStrategy(strategy) if strategy else None
     reply = trio.run(watch, config, client_keys(config, path, key), step, "rebalancing", first)
@@ -75,12 +75,15 @@ def scrub(context: click.Context, cluster: str, key: Path | None, rate: int | No
     passes: dict[int, int] = {}
 
     def step(reply: HealingReply) -> Step:
+        if not reply.scrub_order:  # another member leads now
+            passes.clear()
+            return Step(0, "beginning again", done=False, forgotten=True)
         left, waiting = 0, 0
         for found in reply.servers:
-            if not found.record.alive:
+            if not found.record.alive and found.record.state not in ("serving", "joining"):  # else not heard yet
                 continue
             server = found.record.server
-            taken = reply.scrub_order and found.scrub_order == reply.scrub_order
+            taken = found.scrub_order == reply.scrub_order
             if taken:
                 passes.setdefault(server, found.scrub_pass)
             if not taken or found.scrub_passes < passes[server]:

@@ -95,22 +95,31 @@ def add(
 def drain(context: click.Context, cluster: str, name: str, key: Path | None, no_wait: bool) -> None:
     """Move everything from chunk server NAME to the others while it serves; no block ever has fewer copies.
 
-    Exit code 3 where groups cannot move, because blocks are unreadable or find no room. All else has been copied then:
-    where its disk will never read these again, stop it and remove it with --lost.
+    Exit code 3 where groups cannot move, because blocks are unreadable or find no room, or a server is away. All
+    else has been copied then: where its disk will never read these again, stop it and remove it with --lost.
     """
     path, config, output = _open(context, cluster)
 
+    given_up = False  # for its silence, which ends a drain
+
     def step(reply: HealingReply) -> Step:
+        nonlocal given_up
         found = _row(reply, name)
+        state = found.record.state
         done = no_wait or found.record.note == "drained"
+        if not done and state == "serving" and not given_up:
+            raise Failure(f"{name} is not being drained any more: it was added again")
+        given_up = state == "out"
         text = f"{found.groups} groups, {format_size(found.stored_bytes)} left"
-        return Step(found.groups, text, done, 0 < reply.changing == reply.stuck)
+        forgotten = state == "serving" or (given_up and not found.groups)
+        return Step(found.groups, text, done, reply.changing == reply.stuck, forgotten)
 
     request = ChangeServer("drain", name)
     reply = trio.run(watch, config, client_keys(config, path, key), step, f"draining {name}", request)
-    state = _row(reply, name).record.state
-    output.line(f"{name} is {'empty; remove it with: fusefs server remove ' + cluster + ' ' + name}" if state == "out"
-                else f"{name} is being drained")
+    record = _row(reply, name).record
+    state, command = record.state, shlex.join(["fusefs", "server", "remove", cluster, name])
+    empty = record.note == "drained"
+    output.line(f"{name} is empty; remove it with: {command}" if empty else f"{name} is being drained")
     output.document({"name": name, "state": state, "groups": _row(reply, name).groups})
 
 

@@ -12,7 +12,7 @@ from fusefs.cli.layout import config_path_of
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Output, count, missing_copies
 from fusefs.cli.query import Answers, ask_all
-from fusefs.cli.rows import DOWN, member_rows, strangers
+from fusefs.cli.rows import DOWN, member_rows, troubles
 from metadata.api import ServerRecord, StatusReply
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.exitcodes import Exit
@@ -43,8 +43,8 @@ def status(context: click.Context, cluster: str, key: Path | None) -> None:
     output.document(report)
     if not output.as_json:
         _print(output, report)
-        for name in strangers(answers):
-            output.line(f"{name} runs, but is no member and has no copy: members come by `fusefs member add`")
+        for trouble in troubles(answers):
+            output.line(trouble)
     context.exit(HEALTH_EXIT[report["health"]])
 
 
@@ -69,7 +69,7 @@ def report_of(config: ClusterConfig, answers: Answers) -> dict[str, Any]:
     if leader is not None and all(isinstance(answer, ServerStatus) for answer in answers.servers.values()):
         volume["stored_bytes"] = sum(server["used_bytes"] for server in servers)  # fresher than the last heartbeats
     return {
-        "health": _health(leader, members, servers, volume),
+        "health": _health(answers, members, servers, volume),
         "members": members,
         "servers": servers,
         "volume": volume,
@@ -124,15 +124,16 @@ def _volume(config: ClusterConfig, leader: StatusReply | None) -> dict[str, Any]
 
 
 def _health(
-    leader: StatusReply | None, members: list[dict[str, Any]], servers: list[dict[str, Any]], volume: dict[str, Any]
+    answers: Answers, members: list[dict[str, Any]], servers: list[dict[str, Any]], volume: dict[str, Any]
 ) -> str:
+    leader = answers.leader
     if leader is None:
         return "down"
     drained = {record.name for record in leader.servers if record.note == "drained"}
     well = all(member["role"] != DOWN for member in members) and all(
         server["state"] == "serving" or server["name"] in drained for server in servers
     )
-    return "healthy" if well and not volume["under_replicated_blocks"] else "degraded"
+    return "healthy" if well and not volume["under_replicated_blocks"] and not troubles(answers) else "degraded"
 
 
 def _member_cells(row: dict[str, Any]) -> tuple[object, ...]:

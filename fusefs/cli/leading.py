@@ -68,7 +68,8 @@ async def asking_leader(
                     if error.code is Code.NOT_LEADER and error.hint and error.hint not in connections:
                         await meet(connections[target])
                     last = error
-                    target = error.hint or able[(able.index(target) + 1) % len(able)]
+                    if error.code is not Code.RETRY:  # which the leader says
+                        target = error.hint or able[(able.index(target) + 1) % len(able)]
             await trio.sleep(_PAUSE_S)
         if last.code is Code.NOT_LEADER:  # what the last one of many said of itself alone is no answer
             raise FsError(Code.UNREACHABLE, "no metadata member leads; there is no quorum, or not for long enough")

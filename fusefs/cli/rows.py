@@ -19,17 +19,29 @@ def member_rows(config: ClusterConfig, answers: Answers) -> list[dict[str, Any]]
     places = {member.name: member.address for member in config.members}
     for member in leader.roster if leader is not None else ():
         places.setdefault(member.name, member.address)
-    apart = strangers(answers)
+    apart = _strangers(answers)
     return [_row(name, address, None if name in apart else answers.members.get(name), commit)
             for name, address in places.items()]
 
 
-def strangers(answers: Answers) -> list[str]:
+def _strangers(answers: Answers) -> list[str]:
     """Who runs as a member and is none for the leader: it was only written into cluster.toml, or is removed."""
     leader = answers.leader
     known = {entry.member for entry in leader.roster} if leader is not None else set()
     running = {name: reply.status.member for name, reply in answers.members.items() if isinstance(reply, StatusReply)}
     return [name for name, number in running.items() if known and number not in known]
+
+
+def troubles(answers: Answers) -> list[str]:
+    """A line for each member that answers, and is not what the others can count on all the same."""
+    found = [f"{name} runs, but is no member and has no copy: members come by `fusefs member add`"
+             for name in _strangers(answers)]
+    for name, reply in sorted(answers.members.items()):
+        if isinstance(reply, StatusReply) and reply.status.full:
+            found.append(f"the disk of {name} is full")
+        elif isinstance(reply, StatusReply) and reply.status.role == "candidate" and answers.leader is not None:
+            found.append(f"{name} does not hear the leader")
+    return found
 
 
 def _row(name: str, address: str, answer: object, commit: int | None) -> dict[str, Any]:

@@ -28,17 +28,19 @@ STUCK_LOOKS = 60  # in a row; room is made, and damaged blocks are read again, s
 
 class Step(NamedTuple):
     """How far it is: ``left`` of what there was, in whatever unit; ``text`` for a person. ``stuck``: nothing is left
-    but groups that do not get on."""
+    but groups that do not get on. ``forgotten``: what was asked for first has to be asked for again."""
 
     left: float
     text: str
     done: bool
     stuck: bool = False
+    forgotten: bool = False
 
 
 def stuck_text(groups: int) -> str:
     """Why these do not get on."""
-    return f"{count(groups, 'group')} cannot move: blocks are unreadable or find no room (see the chunk servers' logs)"
+    which = count(groups, "group") if groups else "groups"
+    return f"{which} cannot move: blocks are unreadable or find no room, or a server is away (see status and the logs)"
 
 
 async def watch(
@@ -63,6 +65,8 @@ async def watch(
                 bar.update(task, total=most or 1, completed=most - now.left, description=f"{what}: {now.text}")
                 if now.done:
                     return reply
+                if now.forgotten and first is not None:
+                    await ask(first, CALL_TIMEOUT_S)
                 stuck = stuck + 1 if now.stuck else 0
                 if stuck >= STUCK_LOOKS:
                     raise Failure(f"{what}: {stuck_text(reply.stuck)}; it goes on when that is over", Exit.FINDINGS)

@@ -27,7 +27,7 @@ from node.host.logging import get_logger
 from node.host.tasks import Tasks
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
-from node.wire.limits import GROUP_DIGESTS_MAX, HEAL_ASK_S, HEAL_CALL_S, HEAL_DAMAGED_MAX, HEAL_DUTY_S
+from node.wire.limits import FIRST_HEARD_S, GROUP_DIGESTS_MAX, HEAL_ASK_S, HEAL_CALL_S, HEAL_DAMAGED_MAX, HEAL_DUTY_S
 from storage.api import GroupDigest, GroupDigests, ListBlocksReply, ListDamaged, Order, Report
 
 log = get_logger(__name__)
@@ -203,6 +203,8 @@ class Healer:
             if request.action == "introduce":
                 call.reply(await self._introduce(request))
                 return
+            if request.action == "lost":
+                self._check_silent(self.healing.named(request.name, self.volume))
             change = self.healing.asked_for(request.action, request.name, self.volume, self._fleet())
             if change is not None:
                 await self._change(change)
@@ -215,6 +217,12 @@ class Healer:
             call.reply(record)
         except FsError as error:
             call.fail(error)
+
+    def _check_silent(self, record: ServerRecord) -> None:
+        """A new leader has heard nobody yet."""
+        fleet = self._fleet()
+        if record.server not in fleet.beats and fleet.silent_s(record.server, self._now_s()) < FIRST_HEARD_S:
+            raise FsError(Code.RETRY, f"the leader is new, and does not know yet whether {record.name} answers")
 
     async def _set_strategy(self, call: Call, strategy: str) -> None:
         try:

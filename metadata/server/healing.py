@@ -192,9 +192,9 @@ class Healing:
                     found.add(number)
         return found
 
-    def _stuck(self, volume: Volume) -> int:
+    def _stuck(self, volume: Volume, view: View) -> int:
         """How many of the rows that change do not get on."""
-        return sum(volume.groups[number].changing for number in self.orders.stuck())
+        return sum(volume.groups[number].changing for number in self._held_up(volume, view))
 
     def _balance(self, volume: Volume, view: View, shares: Shares, changed: dict[int, Group]) -> None:
         """Move groups towards the weights: only while nothing else is under way but moves, and only so many."""
@@ -267,7 +267,7 @@ class Healing:
             self.orders.pulled,
             self.orders.scrub_order,
             volume.strategy,
-            self._stuck(volume),
+            self._stuck(volume, view),
         )
 
     def _server(self, record: ServerRecord, rows: Mapping[int, int], shares: Shares) -> ServerHealing:

@@ -523,6 +523,8 @@ class MetadataMember:
         """Why this member cannot take part in its work, None when it can."""
         if self.node is None:
             return "waiting for the other members"
+        if self.node.full:
+            return "the disk is full"
         return None if self.node.leader else "no leader"
 
     def statistics(self) -> dict[str, float]:

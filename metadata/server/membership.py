@@ -26,7 +26,7 @@ from node.host.logging import get_logger
 from node.rpc.security import KEY_TEXT_BYTES
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
-from node.wire.limits import FULL_LEADER_S, PROMOTE_LAG_MAX, SESSION_TEXT_BYTES_MAX, TRANSFER_WAIT_S
+from node.wire.limits import FULL_LEADER_S, PROMOTE_LAG_MAX, REMOVAL_ASKED_S, SESSION_TEXT_BYTES_MAX, TRANSFER_WAIT_S
 
 log = get_logger(__name__)
 
@@ -45,6 +45,7 @@ class Membership:
         self._configured = configured
         self._alone = alone
         self._moving: list[tuple[Call, int, float]] = []  # transfers that wait: to whom, until when
+        self._removal = 0, 0, 0.0  # who, the commit index then, and when it was first asked for
         self._stays_s = 0.0  # until when this member leads though its disk is full
         self._actions: dict[str, Callable[[Call, ChangeMembers], None]] = {
             "add": self._add,
@@ -130,10 +131,24 @@ class Membership:
                     f"without {member.name} only {living} of {len(rest)} voters would live: no quorum; "
                     "bring others back first",
                 )
+            self._check_followed(member.id, rest)
         if member.id == self._node.member:
             self._hand_over()
             raise FsError(Code.RETRY, f"{member.name} leads, and hands over first")
         self._propose(call, ConfChangeKind.REMOVE, member.id)
+
+    def _check_followed(self, leaving: int, rest: list[int]) -> None:
+        """RETRY until most of the rest have what was committed when this removal was first asked for. One whose disk is
+        full is connected, and would leave the group without a quorum and entries with one copy."""
+        node, now_s = self._node, self._node.running_s
+        asked, index, since_s = self._removal
+        if asked != leaving or now_s > since_s + REMOVAL_ASKED_S:
+            index = node.core.status().commit
+            self._removal = leaving, index, now_s
+        behind = [voter for voter in rest if voter != node.member and node.core.progress[voter].match < index]
+        if 2 * len(behind) >= len(rest):
+            name = self._members()[behind[0]].name
+            raise FsError(Code.RETRY, f"{name} does not keep up, and would be needed for a quorum: see its log")
 
     def _recover(self, call: Call, request: ChangeMembers) -> None:
         node, member = self._node, self._find(request.name)

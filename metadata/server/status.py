@@ -81,6 +81,7 @@ class Reporter:
             self._machine.applied,
             status.last,
             status.last if self._node.role is Role.LEADER else 0,
+            full=self._node.full,
         )
 
     def _members(self, own: api.MemberStatus) -> tuple[api.MemberStatus, ...]:

@@ -6,11 +6,14 @@ from collections.abc import Collection
 from typing import Any
 
 import msgspec
+import pytest
 import trio
 
 from fusefs.cli.cmd_fsck import Audit, compare
-from metadata.api import ClusterMap, FindReferences, ListReferences, References
+from metadata.api import ClusterMap, FindReferences, ListReferences, References, ServerRecord
+from node.wire.errors import FsError
 from storage.api import FindBlocks, FindBlocksReply, ListBlocks, ListBlocksReply, StoredBlock
+from tests.unit.cli.test_status import record
 
 EPOCH = 10
 
@@ -20,7 +23,8 @@ def name(number: int) -> bytes:
 
 
 async def audit(
-    known: dict[int, int], *servers: dict[int, tuple[int, int]], page: int = 2, logged: Collection[int] = ()
+    known: dict[int, int], *servers: dict[int, tuple[int, int]], page: int = 2, logged: Collection[int] = (),
+    records: tuple[ServerRecord, ...] = (),
 ) -> Audit:
     """Compare references by block with (epoch, state) by block of each server; every answer is a short page. The bytes
     of ``logged`` blocks are in the log."""
@@ -51,7 +55,7 @@ async def audit(
 
         return answer
 
-    cluster = ClusterMap(1, EPOCH, len(row), (), (row,) * 4)
+    cluster = ClusterMap(1, EPOCH, len(row), records, (row,) * 4)
     return await compare(cluster, ask, {number: server(blocks) for number, blocks in zip(row, servers)})
 
 
@@ -70,6 +74,14 @@ async def test_what_is_missing_and_what_is_left_over() -> None:
     assert found.short == [name(2), name(7)], "nor is what was deleted"
     assert found.unreferenced == [name(4)], "candidates, quarantine and young blocks are as they should be"
     assert not found.clean
+
+
+async def test_what_a_server_may_have_that_is_only_away_is_not_called_lost() -> None:
+    away, lost = (record(2, state="out"),), (record(2, state="out", note="lost"),)
+    with pytest.raises(FsError, match="storage-2 does not answer"):
+        await audit({1: 1}, {}, {}, records=away)
+    assert (await audit({1: 1}, {1: (1, 1)}, {}, records=away)).short == [name(1)]
+    assert (await audit({1: 1}, {}, {}, records=lost)).lost == [name(1)]
 
 
 async def test_what_is_still_in_the_log_need_not_be_stored() -> None:

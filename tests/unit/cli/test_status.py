@@ -9,7 +9,7 @@ import pytest
 
 from fusefs.cli.cmd_status import report_of
 from fusefs.cli.query import Answers
-from fusefs.cli.rows import strangers
+from fusefs.cli.rows import troubles
 from metadata.api import MemberAddress, MemberStatus, ServerRecord, SessionStatus, StatusReply, VolumeStat
 from node.host.cluster import ChunkServer, ClusterConfig, Member
 from node.wire.errors import Code, FsError
@@ -159,4 +159,12 @@ def test_a_member_that_was_only_written_into_the_file_is_none() -> None:
     answers, roster = healthy(), (MemberAddress(1, "metadata-1", "ipc:///m1"),)
     answers.members["metadata-1"] = msgspec.structs.replace(answers.leader, roster=roster)
     report = report_of(CONFIG, answers)
-    assert (report["health"], report["members"][1]["role"], strangers(answers)) == ("degraded", "down", ["metadata-2"])
+    assert (report["health"], report["members"][1]["role"]) == ("degraded", "down")
+    assert troubles(answers)[0].startswith("metadata-2 runs, but is no member")
+
+
+def test_a_member_that_answers_and_does_not_follow_is_not_well() -> None:
+    for changes, said in ({"full": True}, "the disk of metadata-2 is full"), ({"role": "candidate"}, "does not hear"):
+        answers = healthy()
+        answers.members["metadata-2"] = StatusReply(msgspec.structs.replace(member(2, "follower").status, **changes))
+        assert report_of(CONFIG, answers)["health"] == "degraded" and said in troubles(answers)[0]

@@ -15,7 +15,7 @@ from metadata.store import layout
 from metadata.store.disk import File, RealDisk
 from node.host.identity import own_identity
 from node.wire.errors import Code, FatalDiskError, FsError
-from node.wire.limits import SESSION_EXPIRY_S, SESSION_LEASE_S
+from node.wire.limits import FIRST_HEARD_S, SESSION_EXPIRY_S, SESSION_LEASE_S
 from node.wire.types import Buffer
 from storage.api import Heartbeat, ServerStatus
 from tests.unit.metaserver.world import Session, make, world
@@ -435,3 +435,31 @@ async def test_a_full_disk_waits_and_goes_on(tmp_path: Path) -> None:
         await made.until(lambda: not node.full)
         await session.do(make(b"after"))
         assert isinstance(await session.look(b"before"), api.AttrResult)
+
+
+async def test_no_voter_is_removed_while_one_that_would_be_needed_does_not_follow(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is connected all the same, as when its disk is full."""
+    async with world(tmp_path, 3) as made:
+        session, leader = await Session.open(made), await made.leader()
+        good, bad = made.running.keys() - {leader}
+        removal = api.ChangeMembers("remove", f"metadata-{good}")
+        with monkeypatch.context() as patch:
+            patch.setattr(made[bad].node, "step", lambda message: None)
+            await session.do(make(b"a"))
+            with pytest.raises(FsError, match=f"metadata-{bad} does not keep up"):
+                await made.call(leader, removal)
+        await made.ask(removal)
+
+
+async def test_a_new_leader_gives_up_no_server_that_it_could_not_have_heard(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
+    async with world(tmp_path) as made:
+        await made.ask(beat(1))
+        await made.running[1].stop()
+        await made.start(1)
+        began_s = trio.current_time()
+        assert (await made.ask(api.ChangeServer("lost", "storage-1"))).server == 1
+        assert trio.current_time() - began_s > FIRST_HEARD_S - 1

@@ -1,0 +1,61 @@
+"""Commands that wait for the leader's healing end, whatever becomes of leader and servers meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from fusefs.cli import watching
+from fusefs.cli.main import main
+from metadata.api import GetHealing, HealingReply, ServerHealing
+from node.host.cluster import save_cluster
+from tests.unit.cli.test_status import CONFIG, record
+
+
+def told(groups: int = 0, *, changing: int = 0, stuck: int = 0, order: int = 0, passes: int = 0, **state: Any) -> Any:
+    found = ServerHealing(record(1, **state), groups, 0.0, 0, scrub_order=order, scrub_pass=1, scrub_passes=passes)
+    return HealingReply((found,), 0, changing, 0, 0, 0, 0, scrub_order=order, stuck=stuck)
+
+
+AWAY = {"state": "out", "alive": False}
+DRAINED = told(state="out", note="drained")
+DRAIN = "server drain {} storage-1"
+
+
+@pytest.mark.parametrize(
+    ("command", "looks", "code", "asked"),
+    [
+        (DRAIN, [told(5, changing=5, state="draining"), DRAINED], 0, 1),
+        (DRAIN, [told(5, changing=5, **AWAY), told(0, **AWAY), DRAINED], 0, 2),  # the others had copies
+        (DRAIN, [told(5, changing=5, **AWAY), told(5), told(5, changing=5, state="draining"), DRAINED], 0, 2),
+        (DRAIN, [told(5, changing=5, stuck=5, **AWAY)], 3, 1),
+        (DRAIN, [told(5, state="draining")], 3, 1),  # nobody is there to take them
+        (DRAIN, [told(5, changing=5, state="draining"), told(5)], 1, 1),
+        ("scrub {}", [told(5, order=1), told(5), told(5, order=9, alive=False), told(5, order=9, passes=1)], 0, 2),
+        ("scrub {}", [told(5, order=1, state="suspect", alive=False)], 3, 1),
+    ],
+)
+def test_it_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, looks: list[HealingReply], code: int, asked: int
+) -> None:
+    """The last of ``looks`` stays. ``asked``: how often the leader is told to begin."""
+    requests: list[object] = []
+
+    async def ask(request: object, timeout_s: float) -> Any:
+        requests.append(request)
+        assert len(requests) < 2 * watching.STUCK_LOOKS, "it waits for ever"
+        return looks[min(requests.count(GetHealing()), len(looks)) - 1]
+
+    @asynccontextmanager
+    async def asking_leader(*_: object) -> AsyncIterator[Any]:
+        yield ask
+
+    monkeypatch.setattr(watching, "asking_leader", asking_leader)
+    monkeypatch.setattr(watching, "LOOK_S", 0)
+    save_cluster(tmp_path / "cluster.toml", CONFIG)
+    assert main(command.format(tmp_path).split()) == code
+    assert len(requests) - requests.count(GetHealing()) == asked
