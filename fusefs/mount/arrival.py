@@ -16,7 +16,7 @@ from typing import Optional
 
 import trio
 
-from node.host.identity import STATE, stat_fields
+from node.host.identity import state_of
 
 ARRIVAL_S = 0.002  # for a reply to reach who asked, at least
 LOOK_S = 0.001
@@ -45,7 +45,7 @@ def run_ns(thread: int) -> Optional[int]:
     """How long a thread has run that wants to run at this moment. None: it sleeps, so it has looked at all that has
     woken it before, or it cannot be seen."""
     try:
-        state = stat_fields(thread)[STATE]
+        state = state_of(thread)
         return int(Path(f"/proc/{thread}/schedstat").read_text().split()[0]) if state == "R" else None
     except (OSError, ValueError, IndexError):
         return None
@@ -54,7 +54,7 @@ def run_ns(thread: int) -> Optional[int]:
 def blocked(thread: int) -> bool:
     """Whether a thread waits for a lock of the kernel's, as far as it can be seen."""
     try:
-        return stat_fields(thread)[STATE] == "D"
+        return state_of(thread) == "D"
     except (OSError, ValueError, IndexError):
         return False
 

@@ -14,8 +14,9 @@ from functools import cache
 from pathlib import Path
 
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
-STATE, FLAGS, THREADS, STARTED, PENDING, EXIT_CODE = 0, 6, 17, 19, 28, 49  # of ``stat_fields``
+STATE, FLAGS, THREADS, STARTED, EXIT_CODE = 0, 6, 17, 19, 49  # of ``stat_fields``
 _PF_EXITING = 4
+_STATUS_HEAD_BYTES = 512  # name, umask and state are within these
 
 
 def own_identity() -> str:
@@ -56,7 +57,7 @@ def certainly_gone(identity: str) -> bool:
 def is_ending(pid: int) -> bool:
     """Whether the main thread of a process has gone, and so its program, while the kernel has it still."""
     try:
-        return stat_fields(pid)[STATE] in ("Z", "X")
+        return state_of(pid) in ("Z", "X")
     except (OSError, IndexError):
         return False
 
@@ -66,11 +67,14 @@ def is_killed(thread: int) -> bool:
     ends it without a core. Or a signal has ended it, and its files are being closed. False also where that cannot be
     seen."""
     try:
+        status = status_fields(thread)
+        if int(status["SigPnd"], 16) >> (signal.SIGKILL - 1) & 1:
+            return bool(_view())
+        if "VmSize" in status:  # who exits gives up his memory before his files
+            return False
         fields = stat_fields(thread)
-        marked = int(fields[PENDING]) >> (signal.SIGKILL - 1) & 1
-        ended = int(fields[FLAGS]) & _PF_EXITING and os.WIFSIGNALED(int(fields[EXIT_CODE]))
-        return bool(_view() and (marked or ended))
-    except (OSError, ValueError, IndexError):
+        return bool(_view() and int(fields[FLAGS]) & _PF_EXITING and os.WIFSIGNALED(int(fields[EXIT_CODE])))
+    except (OSError, ValueError, LookupError):
         return False
 
 
@@ -78,16 +82,25 @@ def rests(thread: int) -> bool:
     """Whether a thread has gone, or sleeps and may be interrupted. False also where that cannot be seen."""
     try:
         os.kill(thread, 0)
-        return bool(_view()) and stat_fields(thread)[STATE] in ("S", "Z", "X")
+        return bool(_view()) and state_of(thread) in ("S", "Z", "X")
     except ProcessLookupError:
         return True
     except (OSError, IndexError):
         return False
 
 
+def state_of(thread: int) -> str:
+    """The letter for what a thread does. OSError, IndexError: it has gone, or is hidden."""
+    with open(f"/proc/{thread}/status", "rb", buffering=0) as file:
+        return chr(file.read(_STATUS_HEAD_BYTES).split(b"\nState:\t")[1][0])
+
+
 def stat_fields(pid: int | str) -> list[str]:
     """What /proc/PID/stat says of a process or thread behind its name, which may hold anything. OSError, IndexError: it
-    has gone, or is hidden."""
+    has gone, or is hidden.
+
+    Not for a mount's loop about any program: some kernels have the reader wait for its execve(2), which closes files
+    and so may wait for the mount. /proc/PID/status waits for nothing."""
     return Path(f"/proc/{pid}/stat").read_text(errors="replace").rsplit(")", 1)[1].split()
 
 
