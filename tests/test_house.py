@@ -108,6 +108,7 @@ def test_only_one_file_owns_each_engine() -> None:
             assert "zmq" not in imports or name.startswith("node/rpc/"), name
             assert "pyfuse3" not in imports or name.startswith("fusefs/mount/"), name
             assert "lmdb" not in imports or name in LMDB, name
+            assert "trio.to_thread" not in text or name.startswith(("node/threads", "fusefs/cli/")), name
             if name.startswith(PURE):
                 assert not imports & {"trio", "zmq", "lmdb", "os", "time", "random", "socket"}, name
 

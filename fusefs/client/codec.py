@@ -8,6 +8,7 @@ from typing import Optional
 import trio
 from msgspec import Struct
 
+from node.threads import in_thread
 from node.wire.errors import FsError
 from node.wire.limits import KIB
 from node.wire.types import Buffer
@@ -56,13 +57,13 @@ class Codec:
         """Encode blocks, each given in parts."""
         if _inline(len(plain), sum([len(part) for parts in plain for part in parts])):
             return [_encode(parts) for parts in plain]
-        return await trio.to_thread.run_sync(lambda: [_encode(parts) for parts in plain], limiter=self._threads())
+        return await in_thread(lambda: [_encode(parts) for parts in plain], limiter=self._threads())
 
     async def decode(self, frame: Buffer, block: bytes, offset: int, length: int, block_length: int) -> Buffer:
         """Return verified plaintext. CORRUPT_BLOCK when it is not what the name says."""
         if length <= THREAD_BYTES_MIN:
             return decode_block(frame, block, offset, length, block_length)
-        return await trio.to_thread.run_sync(
+        return await in_thread(
             decode_block, frame, block, offset, length, block_length, limiter=self._threads()
         )
 
@@ -70,7 +71,7 @@ class Codec:
         """Decode whole blocks in one go; CORRUPT_BLOCK in the place of each that is not what its name says."""
         if _inline(len(blocks), sum([one.length for one in blocks])):
             return [_decode(one) for one in blocks]
-        return await trio.to_thread.run_sync(lambda: [_decode(one) for one in blocks], limiter=self._threads())
+        return await in_thread(lambda: [_decode(one) for one in blocks], limiter=self._threads())
 
     def _threads(self) -> trio.CapacityLimiter:
         if self._limiter is None:

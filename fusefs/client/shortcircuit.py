@@ -16,6 +16,7 @@ import trio
 
 from fusefs.client.placement import Placement
 from node.host.diskreads import DiskReads
+from node.threads import in_thread
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
     LOCATE_BLOCKS_MAX, PIECE_TABLE_BYTES, PLACE_BYTES, PLACES_MAX, SHORT_CIRCUIT_AGAIN_S, SHORT_CIRCUIT_IDLE_S,
@@ -111,7 +112,7 @@ class ShortCircuit:
     async def _readable(self, server: int, store: SegmentReader, place: Located) -> bool:
         with trio.move_on_after(SHORT_CIRCUIT_S):
             try:
-                await trio.to_thread.run_sync(store.check, place, limiter=self._limiter(), abandon_on_cancel=True)
+                await in_thread(store.check, place, limiter=self._limiter(), abandon_on_cancel=True)
                 self._keep_tidy()
                 return True
             except (OSError, FsError) as error:
@@ -140,7 +141,7 @@ class ShortCircuit:
             plain = await self._little(store, place, block, offset, length) if little else None
             if plain is None:
                 with trio.fail_after(SHORT_CIRCUIT_S):
-                    plain = await trio.to_thread.run_sync(
+                    plain = await in_thread(
                         store.read, place, block, offset, length, limiter=self._limiter(), abandon_on_cancel=True
                     )
             self.reads += 1

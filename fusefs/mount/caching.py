@@ -63,6 +63,7 @@ from fusefs.mount.notify import Notifier
 from fusefs.mount.pages import CHANGED, READ, Pages, Patience
 from fusefs.mount.wanted import WANTED_S, Wanted
 from metadata.api import Attr
+from node.threads import in_thread
 from node.wire.limits import KERNEL_NAMES_BYTES
 
 INLINE_MAX = 16  # inodes; a thread hop costs as much as many of them
@@ -488,7 +489,7 @@ class KernelCache:
             if len(inos) <= INLINE_MAX:
                 unknown = self._notifier.forget_attributes(inos)
             else:
-                unknown = await trio.to_thread.run_sync(self._notifier.forget_attributes, inos)
+                unknown = await in_thread(self._notifier.forget_attributes, inos)
             inos = {ino for ino in unknown if self._view.knows(ino)}
             if not inos or trio.current_time() >= end:
                 return

@@ -34,6 +34,7 @@ from fusefs.mount.notify import Notifier
 from fusefs.mount.pages import LOOK_S
 from metadata.api import Attr
 from node.host.identity import rests
+from node.threads import in_thread
 from node.wire.limits import SESSION_LEASE_S
 
 NEGATIVE_AFTER = 3  # a missing name that was asked for so often is believed to be missing by the kernel too
@@ -241,7 +242,7 @@ class KernelNames:
             done = trio.Event()
 
             async def forget() -> None:
-                await trio.to_thread.run_sync(self._notifier.forget_names, names, abandon_on_cancel=True)
+                await in_thread(self._notifier.forget_names, names, abandon_on_cancel=True)
                 done.set()
 
             nursery.start_soon(forget)

@@ -12,6 +12,7 @@ from fusefs.mount.calls import KernelCalls
 from fusefs.mount.crossing import Crossings
 from fusefs.mount.pages import THREADS_MAX
 from node.host.logging import get_logger
+from node.threads import in_thread
 
 log = get_logger(__name__)
 
@@ -42,7 +43,7 @@ class PageDropper:
 
     async def in_thread(self, call: Callable[[], None]) -> None:
         """Make another call of the kernel that may wait for pages, for the same handlers."""
-        await trio.to_thread.run_sync(call, abandon_on_cancel=True, limiter=self._threads)
+        await in_thread(call, abandon_on_cancel=True, limiter=self._threads)
 
     async def run(self) -> None:
         """Serve until cancelled."""
@@ -50,7 +51,7 @@ class PageDropper:
             await self._wake.wait()
             self._wake = trio.Event()
             inos, self._pending = self._pending, set()
-            await trio.to_thread.run_sync(self._drop_all, sorted(inos), abandon_on_cancel=True)
+            await in_thread(self._drop_all, sorted(inos), abandon_on_cancel=True)
             self._dropped += len(inos)
 
     def statistics(self) -> dict[str, int]:

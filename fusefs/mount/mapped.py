@@ -18,6 +18,7 @@ import trio
 
 from fusefs.mount.mappings import mapped
 from fusefs.mount.names import Busy
+from node.threads import in_thread
 
 if TYPE_CHECKING:
     from fusefs.client.handles import Handle
@@ -180,7 +181,7 @@ class Mappable:
         openers = {ino: frozenset(self._readable[ino].values()) for ino in inos if ino in self._readable}
         found = list(inos)
         with trio.move_on_after(MAPS_S):  # what a process waits for may hold its list up, and may be us
-            found = await trio.to_thread.run_sync(mapped, openers, self.device, abandon_on_cancel=True)
+            found = await in_thread(mapped, openers, self.device, abandon_on_cancel=True)
         return found
 
     def truncating(self, ino: int, really: bool) -> AbstractContextManager[None]:

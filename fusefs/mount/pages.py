@@ -24,6 +24,7 @@ from fusefs.mount.arrival import ARRIVAL_S
 from fusefs.mount.kernel import KernelView
 from fusefs.mount.mapped import Mappable, Piece
 from fusefs.mount.notify import Notifier
+from node.threads import in_thread
 
 PAGES_S = 1.0  # for the kernel to write back what programs have changed in mapped pages
 READ_S = 0.05  # the same where pages are being read: who reads may wait for a mount that waits for such a one
@@ -165,7 +166,7 @@ class Pages:
 
     async def _in_thread(self, ino: int, one: _Drop, drops: _Drops) -> None:
         piece = one.piece
-        await trio.to_thread.run_sync(
+        await in_thread(
             self._notifier.forget_pages, ino, piece.start, piece.end, abandon_on_cancel=True, limiter=self._threads
         )
         drops.ended(one)

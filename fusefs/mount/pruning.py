@@ -9,6 +9,7 @@ import trio
 
 from fusefs.mount.kernel import KernelView
 from fusefs.mount.notify import Notifier
+from node.threads import in_thread
 
 INODE_BYTES = 360  # of memory for one inode that the kernel knows
 EVERY_S = 0.5
@@ -35,7 +36,7 @@ class Pruner:
             inos = self._view.oldest(excess + self._max // SLACK)
             for at in range(0, len(inos), BATCH):
                 batch = inos[at : at + BATCH]
-                if not await trio.to_thread.run_sync(self._notifier.prune, batch, abandon_on_cancel=True):
+                if not await in_thread(self._notifier.prune, batch, abandon_on_cancel=True):
                     return
                 self._asked += len(batch)
 

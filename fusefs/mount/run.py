@@ -57,6 +57,7 @@ from node.host.daemon import Lifecycle
 from node.host.exitcodes import describe
 from node.host.identity import own_identity
 from node.host.logging import get_logger
+from node.threads import in_thread
 from node.wire.errors import Code, FsError
 from node.wire.limits import STOP_FLUSH_S
 
@@ -244,7 +245,7 @@ class _Kernel:
                 await self._probe()
                 self._allow_caching(nursery)
                 await self._show(nursery, socket_path)
-                await trio.to_thread.run_sync(utab.note, table.source_of(self._plan.cluster_path), self._plan.mount)
+                await in_thread(utab.note, table.source_of(self._plan.cluster_path), self._plan.mount)
                 serving()
                 nursery.start_soon(self._unmount_on_stop)
         except Exception:
@@ -342,7 +343,7 @@ class _Kernel:
     async def _probe(self) -> None:
         """Ask our own mount as any program would: then it serves."""
         try:
-            await trio.to_thread.run_sync(os.stat, self._plan.mount, abandon_on_cancel=True)
+            await in_thread(os.stat, self._plan.mount, abandon_on_cancel=True)
         except OSError as error:
             raise FsError(Code.IO, f"{self._plan.mount} does not answer: {error.strerror}") from None
         _raise_read_ahead(self._device)  # only now: the negotiation that comes first lowers it again
@@ -396,7 +397,10 @@ class _Kernel:
         away, so that looks itself. Other namespaces do not tell of changes, and are looked at now and then."""
 
         async def look() -> None:
-            names.crowded = await trio.to_thread.run_sync(table.carries_mounts, self._device)
+            try:
+                names.crowded = await in_thread(table.carries_mounts, self._device)
+            except OSError:  # no descriptor is left, say
+                names.crowded = True
 
         names.look_inside = look
         due = trio.current_time()
@@ -440,7 +444,7 @@ class _Kernel:
 
     async def _unmount_on_stop(self) -> None:
         await self._life.wait_stop()
-        if not await trio.to_thread.run_sync(self._leave, abandon_on_cancel=True):
+        if not await in_thread(self._leave, abandon_on_cancel=True):
             await trio.sleep(table.KEPT_S)  # the kernel ends the loop, and so this; unless it is mounted elsewhere too
         # Taken out of the tree but still in use, so the kernel does not end the loop: we do.
         try:

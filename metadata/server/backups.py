@@ -18,6 +18,7 @@ from metadata.store.disk import Disk
 from metadata.store.engine_lmdb import LmdbEngine, is_whole_copy
 from metadata.store.layout import MemberDirectory
 from node.host.logging import get_logger
+from node.threads import in_thread
 from node.wire.errors import FsError
 from node.wire.limits import BACKUP_AGAIN_S, BACKUP_AGE_S, BACKUP_LOOK_S, BACKUP_REST, BACKUP_STEP_ROWS
 
@@ -53,7 +54,7 @@ class Backups:
         if self._engine.doubtful:
             return  # whatever is left may be of use to a person
         path = self._directory.backup_path(self._index)
-        if self._index and not await trio.to_thread.run_sync(is_whole_copy, path):
+        if self._index and not await in_thread(is_whole_copy, path):
             log.error("the backup of the state is damaged, and is made anew", path=path)
             self._index = 0
         self._keep(self._index)
@@ -87,7 +88,7 @@ class Backups:
         try:
             self._disk.make_directory(new)
             with self._engine.copying() as copy:
-                await trio.to_thread.run_sync(copy, new)
+                await in_thread(copy, new)
             with self._engine.copy_at(new) as view, closing(view.every()) as rows:
                 while True:
                     began_s = trio.current_time()

@@ -23,6 +23,7 @@ from metadata.store.snapshot import SnapshotName, SnapshotSource, SnapshotSpool
 from node.host.logging import get_logger
 from node.rpc.client import Connection
 from node.rpc.server import Call
+from node.threads import in_thread
 from node.wire.errors import Code, FsError, ProtocolError
 from node.wire.limits import SNAPSHOT_BYTES_PER_S, SNAPSHOT_LOAD_S, SNAPSHOT_STALL_S
 
@@ -132,7 +133,7 @@ class Receiver:
             self._loading = True
             try:
                 log.info("loading a snapshot", index=spool.name.meta.index, chunks=spool.next_chunk)
-                self._loaded = await trio.to_thread.run_sync(self._load, spool.items())
+                self._loaded = await in_thread(self._load, spool.items())
             except FsError as error:
                 log.error("a received snapshot could not be loaded", reason=error.detail)
                 self.discard()

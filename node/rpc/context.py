@@ -12,9 +12,11 @@ import zmq
 import zmq.utils.z85
 
 from node.rpc.link import ClientEvents
+from node.rpc.names import Name, host_name
 from node.rpc.owner import OwnedSocket, never
 from node.rpc.security import AllowList, Security
 from node.rpc.zmqlink import ZmqClientLink, ZmqServerLink
+from node.threads import in_thread
 from node.wire.errors import Code, FsError
 
 if TYPE_CHECKING:
@@ -40,10 +42,10 @@ class Transport:
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
         self._zap: Zap | None = None
         self._tasks = trio.open_nursery()
+        self._names: dict[str, Name] = {}
 
     async def __aenter__(self) -> Transport:
-        nursery = await self._tasks.__aenter__()
-        self._tasks_scope = nursery.cancel_scope
+        self._nursery = nursery = await self._tasks.__aenter__()
         self._context = zmq.Context(self._io_threads)
         self._context.set(zmq.MAX_SOCKETS, _SOCKETS_MAX)
         self._zap = Zap(self._context, nursery)
@@ -52,13 +54,13 @@ class Transport:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._tasks_scope.cancel()
+        self._nursery.cancel_scope.cancel()
         try:
             await self._tasks.__aexit__(None, None, None)  # noqa: ASYNC102  cancelled just now: ends at once
         finally:
             self.zap.close()
             with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(self.context.term)
+                await in_thread(self.context.term)
 
     @property
     def context(self) -> zmq.Context[zmq.Socket[bytes]]:
@@ -75,7 +77,9 @@ class Transport:
     def client_link(self, address: str, security: Security, events: ClientEvents) -> ClientLink:
         """A link for a Connection."""
         self._check(address, security)
-        return ZmqClientLink(self, address, security, events)
+        name = host_name(address)
+        known = self._names.setdefault(name, Name(name, self._nursery)) if name else None
+        return ZmqClientLink(self, address, security, events, known)
 
     def server_link(self, address: str, security: Security) -> ServerLink:
         """A link for a Server."""

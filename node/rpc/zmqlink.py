@@ -20,6 +20,7 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from node.rpc.link import ClientEvents, ServerReceive
+from node.rpc.names import Name, at, to_listen_at
 from node.rpc.owner import OwnedSocket, never
 from node.rpc.security import Security
 from node.wire.errors import Code, FsError
@@ -32,6 +33,7 @@ from node.wire.limits import (
     HEARTBEAT_TIMEOUT_S,
     LINGER_S,
     MESSAGE_BYTES_MAX,
+    NAME_AGAIN_S,
     RECONNECT_MAX_S,
     RECONNECT_MIN_S,
     REFUSED_RETRY_S,
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
 
 _BROKEN_OFF_MAX = 3  # a peer that just died accounts for one
 _RELEASE_POLL_S = 0.002
+_LOOK_UP_POLL_S = 0.005
 _FRAME_BYTES_MAX = max(MESSAGE_BYTES_MAX, BODY_BYTES_MAX + HEADER_BYTES)
 
 
@@ -87,7 +90,11 @@ def _close(sock: zmq.Socket[bytes], watch: zmq.Socket[bytes] | None) -> None:
 class ZmqClientLink:
     """A DEALER and its monitor. See link.ClientLink."""
 
-    def __init__(self, transport: Transport, address: str, security: Security, events: ClientEvents) -> None:
+    def __init__(
+        self, transport: Transport, address: str, security: Security, events: ClientEvents, name: Name | None
+    ) -> None:
+        self._name = name
+        self._host = ""  # the number of that name to connect to
         self._transport = transport
         self._address = address
         self._security = security
@@ -113,6 +120,9 @@ class ZmqClientLink:
     async def _connection(self, task_status: trio.TaskStatus[None]) -> None:
         """One socket, from connecting to the end of its connection. Where there can be none, because the address is no
         address or the process has no descriptor left, the peer is as good as away."""
+        if self._name is not None and not self._choose_host(self._name):
+            task_status.started()
+            return
         try:
             sock, watch = self._open()
         except zmq.ZMQError as error:
@@ -128,11 +138,34 @@ class ZmqClientLink:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(owned.run)
                     nursery.start_soon(monitor.run)
+                    if self._name is not None:
+                        nursery.start_soon(self._follow, self._name)
                     self._owned = owned
                     task_status.started()
         finally:
             self._owned = self._monitor = None
             _close(sock, watch)
+
+    def _choose_host(self, name: Name) -> bool:
+        """Return whether the name has a number yet. The one that has served before is tried first."""
+        if not name.hosts:
+            name.refresh()
+            self._backoff_s = RECONNECT_MAX_S if name.tried else _LOOK_UP_POLL_S
+            if name.tried:
+                self._events.link_down("its host name is not known")
+            return False
+        self._host = self._host if self._host in name.hosts else name.hosts[0]
+        return True
+
+    async def _follow(self, name: Name) -> None:
+        """While nobody answers: see whether the name has moved, and try its other numbers."""
+        while not self._stands:
+            name.refresh()
+            await trio.sleep(NAME_AGAIN_S)
+            if not self._reached and name.hosts != (self._host,):
+                following = name.hosts.index(self._host) + 1 if self._host in name.hosts else 0
+                self._host = name.hosts[following % len(name.hosts)]
+                self.reset()
 
     def _open(self) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes]]:
         """Return a socket that connects, and its monitor."""
@@ -141,7 +174,7 @@ class ZmqClientLink:
         try:
             self._configure(sock)
             watch = sock.get_monitor_socket()
-            sock.connect(self._address)
+            sock.connect(at(self._address, self._host) if self._host else self._address)
         except BaseException:
             _close(sock, watch)
             raise
@@ -186,7 +219,7 @@ class ZmqClientLink:
 
     @property
     def reaching(self) -> bool:
-        return self._reached and not self._stands
+        return (self._reached and not self._stands) or (self._name is not None and not self._name.tried)
 
     def wake_at(self, deadline: float) -> None:
         if self._owned is not None:
@@ -297,7 +330,7 @@ class ZmqServerLink:
                 sock.set(zmq.CURVE_SECRETKEY, self._security.keys.secret)
                 sock.set(zmq.ZAP_DOMAIN, self._transport.zap.admit(self._security.allowed))
             with _os_errors(self._address):
-                sock.bind(self._address)
+                sock.bind(to_listen_at(self._address))
         except BaseException:
             sock.close(0)
             raise

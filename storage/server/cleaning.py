@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import trio
 
+from node.threads import in_thread
 from node.wire.limits import COMPACTION_BYTES_PER_S
 from storage.cleaning import Cleaner
 
@@ -21,7 +22,7 @@ class Cleaning:
         """Clean until cancelled; a step that has begun is finished. Raises FatalDiskError, OSError."""
         task_status.started()
         while True:
-            written = await trio.to_thread.run_sync(self._cleaner.step)
+            written = await in_thread(self._cleaner.step)
             await trio.sleep(written / COMPACTION_BYTES_PER_S if written else self._idle_s)
 
     def statistics(self) -> dict[str, int]:

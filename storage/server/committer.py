@@ -12,6 +12,7 @@ from typing import Optional, TypeVar
 
 import trio
 
+from node.threads import in_thread
 from node.wire.limits import CATALOG_COMMIT_S, KIB, STORE_GROUP_BYTES_MAX, STORE_HUNG_S
 from storage.records import RECORD_HEADER_BYTES
 from storage.store import BlockStore, Operation
@@ -71,7 +72,7 @@ class Committer:
             finally:
                 del self._overdue_s[threading.get_ident()]
 
-        return await trio.to_thread.run_sync(timed, limiter=limiter)
+        return await in_thread(timed, limiter=limiter)
 
     async def flush(self) -> None:
         """Return when everything submitted so far is committed."""
@@ -126,7 +127,7 @@ class Committer:
                 await self._checkpoint.wait()
             self._checkpoint = trio.Event()
             if self._store.checkpoint_wanted:
-                await trio.to_thread.run_sync(self._store.checkpoint)
+                await in_thread(self._store.checkpoint)
 
     def statistics(self) -> dict[str, int]:
         """Return how well grouping works: operations and requests by group commit."""

@@ -14,6 +14,7 @@ from typing import Any, Optional, Union
 
 import trio
 
+from node.threads import in_thread
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
     DROP_BATCH_BLOCKS, DROP_PAUSE_S, SYNC_BYTES_PER_S, SYNC_CALL_S, SYNC_GROUPS_MAX, SYNC_PAGE_BLOCKS,
@@ -64,14 +65,14 @@ class Healing:
     """The orders of one server about groups, and its reports. ``take`` and the others from the trio thread only.
 
     ``own`` returns the server's id; ``finished`` is called when an order is done, so that a heartbeat may tell of it;
-    ``in_thread`` runs what takes long, as trio.to_thread.run_sync does.
+    ``in_thread`` runs what takes long.
     Groups are made complete in the order in which they were ordered, a few at a time.
     """
 
     def __init__(
         self, store: BlockStore, committer: Committer, connect: Connect, *, own: Callable[[], int],
         finished: Callable[[], None], bytes_per_s: float = SYNC_BYTES_PER_S, table: Optional[KnownTable] = None,
-        in_thread: Callable[..., Awaitable[Any]] = trio.to_thread.run_sync,
+        in_thread: Callable[..., Awaitable[Any]] = in_thread,
     ) -> None:
         self._store = store
         self._committer = committer

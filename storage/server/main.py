@@ -30,6 +30,7 @@ from node.rpc.client import Connection
 from node.rpc.context import Transport
 from node.rpc.security import AllowList
 from node.rpc.server import Server
+from node.threads import in_thread
 from node.wire.catalogue import Catalogue
 from node.wire.limits import (
     BUFFER_BYTES_MAX, BUFFERS_KEPT_BYTES, SEGMENT_BYTES_MIN, STORE_SEGMENTS_MIN,
@@ -171,12 +172,12 @@ async def serve(place: Place, life: Lifecycle) -> None:
         store = await _recover(place)
         async with Transport() as transport:
             await _serve_store(place, life, store, transport)
-        await trio.to_thread.run_sync(store.close)
+        await in_thread(store.close)
 
 
 async def _recover(place: Place) -> BlockStore:
     """Open the store in a thread, and have the service manager wait for it."""
-    store = await trio.to_thread.run_sync(notify.patience()(open_store), place, abandon_on_cancel=True)
+    store = await in_thread(notify.patience()(open_store), place, abandon_on_cancel=True)
     found, used = store.recovery, format_size(store.used_bytes)
     _log.info("%d blocks, %s; %d records were scanned", store.block_count, used, found.records)
     return store

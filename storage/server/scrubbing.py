@@ -8,6 +8,7 @@ from typing import Optional
 
 import trio
 
+from node.threads import in_thread
 from node.wire.limits import SCRUB_BYTES_PER_S
 from storage import api
 from storage.scrubbing import Scrubber
@@ -58,7 +59,7 @@ class Scrubbing:
         task_status.started()
         while True:
             passes = self._scrubber.state.passes
-            read_bytes = await trio.to_thread.run_sync(self._scrubber.step)
+            read_bytes = await in_thread(self._scrubber.step)
             if self._scrubber.state.passes != passes:
                 self._finished()
             with trio.move_on_after(read_bytes / self._bytes_per_s if read_bytes else _IDLE_S):

@@ -16,6 +16,7 @@ import trio
 
 from node.host.disk import PASSING
 from node.host.tasks import Tasks
+from node.threads import in_thread
 from node.wire.errors import Code, FsError, ProtocolError
 from node.wire.limits import (
     GET_BYTES_MAX, GET_RANGES_MAX, GROUP_DIGESTS_MAX, KIB, LOCATE_BLOCKS_MAX, PIECE_BYTES, PUT_BLOCKS_MAX,
@@ -243,7 +244,7 @@ class Service:
             return *store.unconfirmed(request.epoch, request.limit), store.unconfirmed_bytes
 
         try:
-            blocks, place, more, left_bytes = await trio.to_thread.run_sync(look, limiter=self._fetching)
+            blocks, place, more, left_bytes = await in_thread(look, limiter=self._fetching)
         except OSError as error:
             if error.errno not in PASSING:
                 raise
@@ -265,7 +266,7 @@ class Service:
         self._tasks.start_soon(self._task, self._list_blocks, call)
 
     async def _list_blocks(self, call: Call) -> None:
-        call.reply(await trio.to_thread.run_sync(list_of, self._store, call.request, limiter=self._fetching))
+        call.reply(await in_thread(list_of, self._store, call.request, limiter=self._fetching))
 
     def find_blocks(self, call: Call) -> None:
         """Say which of some blocks are here."""
@@ -274,7 +275,7 @@ class Service:
         self._tasks.start_soon(self._task, self._find_blocks, call)
 
     async def _find_blocks(self, call: Call) -> None:
-        call.reply(await trio.to_thread.run_sync(found_in, self._store, call.request, limiter=self._fetching))
+        call.reply(await in_thread(found_in, self._store, call.request, limiter=self._fetching))
 
     def group_digests(self, call: Call) -> None:
         """Say what groups add up to."""
@@ -304,7 +305,7 @@ class Service:
             found = self._store.group_listed(request.group, request.groups, request.after, request.limit + 1)
             return [api.GroupBlock(block, entry.epoch, entry.plain, entry.stored) for block, entry in found]
 
-        found = await trio.to_thread.run_sync(look, limiter=self._fetching)
+        found = await in_thread(look, limiter=self._fetching)
         call.reply(api.GroupBlocks(tuple(found[: request.limit]), len(found) > request.limit))
 
     def suspect(self, call: Call) -> None:
@@ -320,7 +321,7 @@ class Service:
         def look() -> int:
             return sum(not self._store.intact(block) for block in ours)
 
-        call.reply(api.SuspectReply(bad=await trio.to_thread.run_sync(look, limiter=self._fetching)))
+        call.reply(api.SuspectReply(bad=await in_thread(look, limiter=self._fetching)))
 
     # -- get
 
@@ -384,7 +385,7 @@ class Service:
         def look() -> tuple[api.Located, ...]:
             return tuple(map(self._place_of, request.blocks))
 
-        places = await trio.to_thread.run_sync(look, limiter=self._fetching)
+        places = await in_thread(look, limiter=self._fetching)
         call.reply(api.LocateReply(self._directory, self._store.identity, places))
 
     def _place_of(self, block: bytes) -> api.Located:

@@ -1,0 +1,76 @@
+"""Host names in addresses.
+
+libzmq would look a name up at each attempt to connect, in the one thread that moves all messages of the process: a dead
+peer and a slow name server would stall the connections to everybody else. So it is given numbers only.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import math
+import socket
+
+import trio
+
+from node.threads import in_thread
+from node.wire.limits import NAME_AGAIN_S
+
+log = logging.getLogger(__name__)
+
+_OWN_NAME = "127.0.1.1"  # what Debian's /etc/hosts makes of the name of a host that has no fixed address
+
+
+def host_name(address: str) -> str:
+    """The name in an address; "" where it has numbers, or is no tcp."""
+    host = address.removeprefix("tcp://").rpartition(":")[0] if address.startswith("tcp://") else ""
+    try:
+        ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        return "" if host == "*" else host
+    return ""
+
+
+def at(address: str, host: str) -> str:
+    """The same port at another host."""
+    return f"tcp://{f'[{host}]' if ':' in host else host}:{address.rpartition(':')[2]}"
+
+
+def look_up(name: str) -> tuple[str, ...]:
+    """The numbers of a name, those of IPv6 first, as libzmq listens; none where that fails. May take long."""
+    try:
+        found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return ()
+    return tuple(sorted(dict.fromkeys(str(entry[4][0]) for entry in found), key=lambda host: ":" not in host))
+
+
+def to_listen_at(address: str) -> str:
+    """Where a server binds that others know by this address: everywhere, where its name is for it alone a loopback."""
+    name = host_name(address)
+    if name and look_up(name) == (_OWN_NAME,):
+        log.info("%s is %s here, which no other host reaches: listening on all interfaces", name, _OWN_NAME)
+        return at(address, "*")
+    return address
+
+
+class Name:
+    """What is known of one name. Its last numbers stay when a look-up fails."""
+
+    def __init__(self, name: str, nursery: trio.Nursery) -> None:
+        self.hosts: tuple[str, ...] = ()
+        self.tried = False  # a look-up has ended
+        self._name = name
+        self._nursery = nursery
+        self._due_s = -math.inf
+
+    def refresh(self) -> None:
+        """Look it up in the background, unless that is under way or was done a moment ago."""
+        if trio.current_time() >= self._due_s:
+            self._due_s = math.inf
+            self._nursery.start_soon(self._look_up)
+
+    async def _look_up(self) -> None:
+        own = trio.CapacityLimiter(1)  # a name server that hangs must not take the threads of others
+        self.hosts = await in_thread(look_up, self._name, abandon_on_cancel=True, limiter=own) or self.hosts
+        self.tried, self._due_s = True, trio.current_time() + NAME_AGAIN_S
