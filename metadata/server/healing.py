@@ -62,11 +62,11 @@ class Healing:
         for record in volume.servers:
             state, note = self._state(record, fleet, now_s, rows.get(record.server, 0))
             if _returned(record, volume, fleet):
-                if self._welcomed(record.server, volume):
+                if not fleet.beats[record.server].status.blocks or self._welcomed(record.server, volume):
                     state, note = "serving", ""
             elif record.state == OUT and record.note != "lost" and fleet.pg_epoch() > volume.pg_epoch:
                 state, note = OUT, "lost"  # only in the backup, maybe: so it is welcomed whenever it answers
-            elif record.note == "lost":
+            elif _given_up(record):
                 self.census.outdated(record.server)
             if (state, note) != (record.state, record.note):
                 found.append(SetServerState(record.server, state, note=note))
@@ -76,7 +76,7 @@ class Healing:
         silent_s = fleet.silent_s(record.server, now_s)
         state = record.state
         if state == OUT:
-            return ("serving", "") if not record.note and fleet.alive(record.server) else (state, record.note)
+            return state, record.note
         if state == DRAINING and not rows:
             return OUT, "drained"
         if silent_s > fleet.silent_after_s + self._noout_s:
@@ -121,7 +121,7 @@ class Healing:
             after = settled(group, view, read, shares.preference(number), volume.pg_epoch + 1)
             if after is not None:
                 changed[number] = after
-        self._welcome(volume, view, changed, {server for server, known in view.servers.items() if known.note == "lost"})
+        self._welcome(volume, view, changed, _servers_given_up(volume))
         held_up = self._held_up(volume, view)
         moves = HEAL_MOVES_MAX - sum(g.changing for n, g in enumerate(volume.groups) if n not in held_up)
         self._substitute(volume, view, shares, changed, moves)
@@ -146,7 +146,7 @@ class Healing:
         return Shares(volume.groups, volume.servers, volume.strategy, view, candidates, sizes, self._draws, room)
 
     def _welcome(self, volume: Volume, view: View, changed: dict[int, Group], servers: Collection[int]) -> None:
-        """Let these stores, such as were not lost after all, join the rows of all that they hold: each may have the
+        """Let these stores, such as were given up and are back, join the rows of all that they hold: each may have the
         only copies, and leaves again, as others do, when somebody has read them."""
         for server, number in self.census.strangers(volume.groups):
             group = changed.get(number, volume.groups[number])
@@ -236,11 +236,9 @@ class Healing:
                 wanted.append((copies, number, server, group.changed, frozenset(sources)))
         wanted.sort(key=lambda item: item[:3])
         self.orders.want([(server, number, epoch, sources) for _, number, server, epoch, sources in wanted])
-        drops = {}
-        for server, number in self.census.strangers(volume.groups):
-            group = volume.groups[number]
-            known = view.servers.get(server)
-            if not group.changing and known is not None and known.note != "lost" and view.pg_epoch <= volume.pg_epoch:
+        drops, spared = {}, _servers_given_up(volume)
+        for server, number in self.census.strangers(volume.groups) if view.pg_epoch <= volume.pg_epoch else ():
+            if not volume.groups[number].changing and server in view.servers and server not in spared:
                 drops[server, number] = volume.pg_epoch
         self.orders.drop(drops, len(volume.groups))
 
@@ -323,10 +321,19 @@ class Healing:
         raise FsError(Code.INVALID, f"{action} is nothing that a chunk server can be asked for")
 
 
+def _given_up(record: ServerRecord) -> bool:
+    """Whether rows go on without having read from a store: it was silent for too long, or is taken for lost. So it may
+    have the only good copy of something, and drops nothing before it has been in those rows again."""
+    return record.state == OUT and record.note != "drained"
+
+
+def _servers_given_up(volume: Volume) -> set[int]:
+    return {record.server for record in volume.servers if _given_up(record)}
+
+
 def _returned(record: ServerRecord, volume: Volume, fleet: Fleet) -> bool:
-    """Whether a store that was taken for lost answers again, and no other one at its address. It is so where a disk was
-    not mounted for a while, or somebody gave it up too early."""
-    if record.note != "lost" or not fleet.alive(record.server):
+    """Whether a store that was given up answers again, and no other one at its address."""
+    if not _given_up(record) or not fleet.alive(record.server):
         return False
     others = {other.server for other in volume.servers if other.address == record.address} - {record.server}
     return all(fleet.heard_before(other, record.server) for other in others)

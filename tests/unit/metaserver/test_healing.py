@@ -375,6 +375,24 @@ def test_after_a_backup_who_is_there_is_found_at_once_and_who_falls_silent_is_wa
     world.check()
 
 
+@pytest.mark.parametrize("elected", [False, True])
+def test_a_server_that_was_given_up_brings_back_what_has_rotted_elsewhere(elected: bool) -> None:
+    world = World(3, 2)
+    world.write(200)
+    world.servers[1].up = False
+    world.servers[2].blocks -= set(sorted(world.servers[1].blocks & world.servers[2].blocks)[::2])
+    for _ in range(int((SILENT_S + NOOUT_S) / 2) + 2):
+        world.step()
+    world.settle()
+    assert all(1 not in row for row in world.table)
+    world.servers[1].up = True
+    if elected:
+        world.step(asking=False)
+        world.elect()
+    world.settle()
+    world.check()
+
+
 def test_a_wiped_server_fills_up_under_a_new_identity() -> None:
     world = World(3, 3)
     world.write(200)
