@@ -435,9 +435,9 @@ class MetadataMember:
                 known = self._pin(record.member, record.incarnation)
             if known and record.incarnation and known != record.incarnation:
                 log.error("a member's data is not what the log says", member=record.member, name=record.name)
-            for allowed in self._allowed:
-                if record.public_key:
-                    allowed.add(record.public_key.encode())
+        for member in self.members.values():
+            for allowed in self._allowed if member.public_key else ():
+                allowed.add(member.public_key.encode())
         if stable.directory.highest:
             self.peers.update(self.members, stable.directory.highest)
 

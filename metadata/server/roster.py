@@ -1,4 +1,4 @@
-"""Who the members are and where they answer: what changes of membership told, over what cluster.toml says.
+"""Who the members are and where they answer: what cluster.toml says, and what changes of membership told.
 
 The first members know each other from cluster.toml. A later one is introduced by the log: the change that adds it
 carries its name and addresses, the one that makes it a voter also its incarnation. So the running members connect to
@@ -71,9 +71,12 @@ def came_later(member: int, directory: Directory, conf: ConfState) -> bool:
 
 
 def roster(configured: Iterable[Member], directory: Directory, conf: ConfState) -> dict[int, Member]:
-    """All members by number. Those of cluster.toml where no membership is known yet (nobody is in ``conf``)."""
+    """All members by number. Those of cluster.toml where no membership is known yet (nobody is in ``conf``).
+    Where both know one, cluster.toml says where it is: an operator may have moved it, or given it another key."""
     found = {member.id: member for member in configured}
     for record in directory.members:
+        if record.member in found and found[record.member].name == record.name:
+            continue
         found[record.member] = Member(
             id=record.member,
             name=record.name,

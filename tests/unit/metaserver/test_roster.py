@@ -37,6 +37,14 @@ def test_a_change_introduces_a_member_and_a_later_one_its_incarnation() -> None:
     assert following(directory, promoted, added, ConfState((1, 2, 3, 4))) == Directory((voter,), 4)
 
 
+def test_a_member_that_came_later_can_be_moved_as_a_founder_can() -> None:
+    directory, conf = Directory((record(4),), 4), ConfState((1, 2, 3, 4))
+    moved = Member(id=4, name="metadata-4", address="ipc://elsewhere", peer_address="ipc://too")
+    assert roster((*CONFIGURED, moved), directory, conf)[4] == moved
+    another = Member(id=4, name="written by hand", address="ipc://elsewhere", peer_address="ipc://too")
+    assert roster((*CONFIGURED, another), directory, conf)[4].address == "ipc://m4"
+
+
 def test_who_is_removed_is_forgotten_but_the_number_is_not() -> None:
     before, after = ConfState((1, 2, 3, 4)), ConfState((1, 2, 3))
     directory = following(Directory((record(4),), 4), change(ConfChangeKind.REMOVE, 4), before, after)
