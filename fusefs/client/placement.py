@@ -73,11 +73,12 @@ class Placement:
         return row is not None and row.changed > pg_epoch
 
     def learn(self, difference: Optional[TableDifference]) -> None:
-        """Take what a chunk server says that changed. Where that names servers that are not known here, the whole map
-        is asked for before it is used again."""
+        """Take what a chunk server says that changed. Where that names servers that are not known here, or may be
+        back, the whole map is asked for before it is used again."""
         if difference is None or not difference.last:
             return
-        if all(server in self._records for row in difference.rows for server in row.servers):
+        named = {server for row in difference.rows for server in row.servers}
+        if named <= self._records.keys() and not named & self._replaced:
             self._learned += self._table.take(difference)
         self._session.take_epochs(0, difference.epoch)
 

@@ -158,14 +158,18 @@ class ZmqClientLink:
         return True
 
     async def _follow(self, name: Name) -> None:
-        """While nobody answers: see whether the name has moved, and try its other numbers."""
+        """While nobody answers: see whether the name has moved."""
         while not self._stands:
             name.refresh()
             await trio.sleep(NAME_AGAIN_S)
-            if not self._reached and name.hosts != (self._host,):
-                following = name.hosts.index(self._host) + 1 if self._host in name.hosts else 0
-                self._host = name.hosts[following % len(name.hosts)]
-                self.reset()
+
+    def _try_next_host(self) -> None:
+        """An attempt has failed. A server listens on one of the numbers of its name only."""
+        hosts = self._name.hosts if self._name is not None else ()
+        if hosts and hosts != (self._host,) and self._owned is not None and not self._stands:
+            self._host = hosts[(hosts.index(self._host) + 1) % len(hosts) if self._host in hosts else 0]
+            self._backoff_s = RECONNECT_MAX_S / 2
+            self.reset()
 
     def _open(self) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes]]:
         """Return a socket that connects, and its monitor."""
@@ -255,6 +259,8 @@ class ZmqClientLink:
             self._reached = True
         elif kind == zmq.EVENT_CLOSED:
             self._reached = False
+        elif kind == zmq.EVENT_CONNECT_RETRIED:
+            self._try_next_host()
         elif kind == zmq.EVENT_DISCONNECTED:
             if self._stands:
                 self._events.link_down("the connection broke")

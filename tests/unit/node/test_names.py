@@ -84,6 +84,13 @@ async def test_a_name_is_followed_to_the_number_that_answers(
         await connection.wait_connected()
 
 
+async def test_a_first_call_reaches_the_last_number_of_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with hosts(monkeypatch, alpha=("::1", "127.0.0.3", "127.0.0.2")) as made:
+        monkeypatch.setattr(zmqlink, "NAME_AGAIN_S", 60)
+        await made.serve("127.0.0.2")
+        await (await made.connect("alpha")).wait_connected()
+
+
 async def test_the_last_number_serves_while_the_name_server_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
     async with hosts(monkeypatch, alpha=("127.0.0.2",)) as made:
         connection = await made.connect("alpha")
