@@ -13,6 +13,7 @@ from metadata.server.recovery import memberships
 from metadata.server.roster import members_of
 from metadata.server.stable import Stable
 from metadata.state.command import CommandKind, Refound, encode_command
+from node.wire.limits import TERMS_SKIPPED
 
 
 def go_on_alone(stable: Stable, own: int, wall_ns: int) -> None:
@@ -26,6 +27,6 @@ def go_on_alone(stable: Stable, own: int, wall_ns: int) -> None:
     changes = [ConfChange()] * bool(conf.outgoing) + [ConfChange((step,)) for step in steps]
     contents = [(EntryKind.CONF, encode_change(change)) for change in changes]
     contents.append((EntryKind.NORMAL, encode_command(CommandKind.REFOUND, wall_ns, Refound(wall_ns))))
-    term = store.initial_state()[0].term + 1
+    term = store.initial_state()[0].term + TERMS_SKIPPED  # mounts believe no leader of a lower one than they know
     entries = [Entry(index, term, *content) for index, content in enumerate(contents, store.last_index() + 1)]
     stable.append(HardState(term, own, entries[-1].index), entries, must_sync=True)

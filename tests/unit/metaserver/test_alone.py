@@ -47,7 +47,10 @@ async def test_it_has_what_it_had_and_takes_new_members(
         if who == "behind":
             await trio.sleep(1)
             await made.running[number].stop()
+            for name in sorted(f"metadata-{other}" for other in {1, 2, 3} - {number}) * 3:
+                await made.ask(api.ChangeMembers("transfer", name))
             session = await Session.open(made)
+        known_term = (await made.ask(api.RenewSession(session.ident))).lease_term
         (last,) = await session.do(make(b"last"))
         await trio.sleep(5)
         if who == "behind":
@@ -56,7 +59,7 @@ async def test_it_has_what_it_had_and_takes_new_members(
             await made.start(number)
         await recover(made, number)
         node, new = made[number].node, await Session.open(made)
-        assert node is not None and node.stable.conf == ConfState((number,))
+        assert node is not None and node.stable.conf == ConfState((number,)) and node.core.term > known_term
         assert isinstance(await new.look(b"old"), api.AttrResult)
         assert isinstance(await new.look(b"last"), api.AttrResult) == (who != "behind")
         with pytest.raises(FsError) as ended:
