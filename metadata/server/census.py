@@ -88,6 +88,10 @@ class Census:
         """How many of a server's copies that files depend on are damaged."""
         return sum(self._damaged.get(server, {}).values())
 
+    def damaged_in(self, number: int, group: Group) -> int:
+        """The same of the members of a row."""
+        return sum([self._damaged.get(server, {}).get(number, 0) for server in group.servers])
+
     def _contents(self, server: int, group: int) -> Contents:
         held = self._held.get(server, {}).get(group)
         return (held.blocks, held.digest, held.touches) if held is not None else (0, b"", 0)
@@ -133,7 +137,7 @@ class Census:
         short = max(view.replicas - live_copies(group, view), 0) * blocks
         if number in self.differing:
             short += self._seen[number].busy or self._gaps(number, group, view)
-        return max(short, sum([self._damaged.get(server, {}).get(number, 0) for server in group.servers]))
+        return max(short, self.damaged_in(number, group))
 
     def _gaps(self, number: int, group: Group, view: View) -> int:
         """What the members lack, one compared with another."""

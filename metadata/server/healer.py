@@ -159,7 +159,7 @@ class Healer:
             volume = self.volume
         else:
             self._key = key
-        self.healing.plan_orders(volume, view)
+        self.healing.plan_orders(volume, view, self.losses.groups)
 
     async def _propose(self, change: SetTable) -> None:
         if change.beyond:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from metadata.api import HealingReply, ServerHealing, ServerRecord
 from metadata.balance import Move, slots
 from metadata.placement import Candidate
-from metadata.rows import DRAINING, OUT, View, joined, live_copies, readings, settled, vacancies
+from metadata.rows import DRAINING, OUT, Read, View, joined, live_copies, readings, settled, vacancies
 from metadata.server.census import Census
 from metadata.server.fleet import Fleet, candidate_of
 from metadata.server.orders import OrderBook
@@ -49,6 +49,7 @@ class Healing:
         self._noout_s = noout_s
         self._again_s = HEAL_AGAIN_ASKS * ask_s
         self._reconcile: dict[int, float] = {}  # groups whose members shall read from each other, since when
+        self._consulted: set[tuple[int, int]] = set()  # server and group: a former member that its row has read
         self._draws = Draws()
         self._since_s = now_s
         self.counts = {"suspect": 0, "out": 0, "back": 0, "substitutes": 0, "moves": 0}
@@ -62,11 +63,11 @@ class Healing:
         for record in volume.servers:
             state, note = self._state(record, fleet, now_s, rows.get(record.server, 0))
             if _returned(record, volume, fleet):
-                if not fleet.beats[record.server].status.blocks or self._welcomed(record.server, volume):
+                if self._welcomed(record.server, volume):
                     state, note = "serving", ""
             elif record.state == OUT and record.note != "lost" and fleet.pg_epoch() > volume.pg_epoch:
                 state, note = OUT, "lost"  # only in the backup, maybe: so it is welcomed whenever it answers
-            elif _given_up(record):
+            elif record.note == "lost":
                 self.census.outdated(record.server)
             if (state, note) != (record.state, record.note):
                 found.append(SetServerState(record.server, state, note=note))
@@ -76,7 +77,7 @@ class Healing:
         silent_s = fleet.silent_s(record.server, now_s)
         state = record.state
         if state == OUT:
-            return state, record.note
+            return ("serving", "") if not record.note and fleet.alive(record.server) else (state, record.note)
         if state == DRAINING and not rows:
             return OUT, "drained"
         if silent_s > fleet.silent_after_s + self._noout_s:
@@ -121,7 +122,7 @@ class Healing:
             after = settled(group, view, read, shares.preference(number), volume.pg_epoch + 1)
             if after is not None:
                 changed[number] = after
-        self._welcome(volume, view, changed, _servers_given_up(volume))
+        self._welcome(volume, view, changed, {server for server, known in view.servers.items() if known.note == "lost"})
         held_up = self._held_up(volume, view)
         moves = HEAL_MOVES_MAX - sum(g.changing for n, g in enumerate(volume.groups) if n not in held_up)
         self._substitute(volume, view, shares, changed, moves)
@@ -146,7 +147,7 @@ class Healing:
         return Shares(volume.groups, volume.servers, volume.strategy, view, candidates, sizes, self._draws, room)
 
     def _welcome(self, volume: Volume, view: View, changed: dict[int, Group], servers: Collection[int]) -> None:
-        """Let these stores, such as were given up and are back, join the rows of all that they hold: each may have the
+        """Let these stores, such as were not lost after all, join the rows of all that they hold: each may have the
         only copies, and leaves again, as others do, when somebody has read them."""
         for server, number in self.census.strangers(volume.groups):
             group = changed.get(number, volume.groups[number])
@@ -226,21 +227,39 @@ class Healing:
             if number not in self.census.differing and now_s - self._reconcile[number] > self._again_s:
                 del self._reconcile[number]
 
-    def plan_orders(self, volume: Volume, view: View) -> None:
-        """Set what every server is to read and to drop."""
+    def plan_orders(self, volume: Volume, view: View, lacking: Collection[int] = ()) -> None:
+        """Set what every server is to read and to drop. ``lacking``: groups whose rows have lost blocks."""
+        strangers = {(server, n) for server, n in self.census.strangers(volume.groups) if server in view.servers}
+        self._consulted &= strangers
+        unread: dict[int, set[int]] = {}
+        for server, number in strangers - self._consulted:
+            if number in lacking or self.census.damaged_in(number, volume.groups[number]):
+                unread.setdefault(number, set()).add(server)
         wanted = []
         for number, group in enumerate(volume.groups):
             read = self.orders.read_by(number, group.changed, group.servers)
-            copies = live_copies(group, view)
-            for server, sources in readings(group, view, read, number in self._reconcile).items():
-                wanted.append((copies, number, server, group.changed, frozenset(sources)))
+            copies, planned = live_copies(group, view), readings(group, view, read, number in self._reconcile)
+            if number in unread and not group.changing:
+                planned |= self._consult(number, group, view, read, unread[number])
+            wanted += [(copies, number, one, group.changed, frozenset(sources)) for one, sources in planned.items()]
         wanted.sort(key=lambda item: item[:3])
         self.orders.want([(server, number, epoch, sources) for _, number, server, epoch, sources in wanted])
-        drops, spared = {}, _servers_given_up(volume)
-        for server, number in self.census.strangers(volume.groups) if view.pg_epoch <= volume.pg_epoch else ():
-            if not volume.groups[number].changing and server in view.servers and server not in spared:
+        drops = {}
+        for server, number in sorted(strangers) if view.pg_epoch <= volume.pg_epoch else ():
+            needed = server in unread.get(number, ()) or view.servers[server].note == "lost"
+            if not volume.groups[number].changing and not needed:
                 drops[server, number] = volume.pg_epoch
         self.orders.drop(drops, len(volume.groups))
+
+    def _consult(
+        self, number: int, group: Group, view: View, read: Read, strangers: set[int]
+    ) -> dict[int, tuple[int, ...]]:
+        """Who reads from whom, so that a row that is not whole gets what former members have before they drop it. One
+        that was away when it left was not read, and may have the only good copy."""
+        self._consulted |= {(one, number) for sources in read.values() for one in strangers & sources}
+        there = [one for one in strangers if one not in view.silent and view.servers[one].note != "lost"]
+        members = [server for server in group.servers if view.living(server)] if there else []
+        return {server: (*there, *(other for other in members if other != server)) for server in members}
 
     # --- for people ------------------------------------------------------------------------------------------
 
@@ -321,19 +340,10 @@ class Healing:
         raise FsError(Code.INVALID, f"{action} is nothing that a chunk server can be asked for")
 
 
-def _given_up(record: ServerRecord) -> bool:
-    """Whether rows go on without having read from a store: it was silent for too long, or is taken for lost. So it may
-    have the only good copy of something, and drops nothing before it has been in those rows again."""
-    return record.state == OUT and record.note != "drained"
-
-
-def _servers_given_up(volume: Volume) -> set[int]:
-    return {record.server for record in volume.servers if _given_up(record)}
-
-
 def _returned(record: ServerRecord, volume: Volume, fleet: Fleet) -> bool:
-    """Whether a store that was given up answers again, and no other one at its address."""
-    if not _given_up(record) or not fleet.alive(record.server):
+    """Whether a store that was taken for lost answers again, and no other one at its address. It is so where a disk was
+    not mounted for a while, or somebody gave it up too early."""
+    if record.note != "lost" or not fleet.alive(record.server):
         return False
     others = {other.server for other in volume.servers if other.address == record.address} - {record.server}
     return all(fleet.heard_before(other, record.server) for other in others)

@@ -10,7 +10,8 @@ comes too late does no harm: the collector's next sweep lists the block.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
 
 from metadata.api import ServerRecord
 from metadata.placement import group_of
@@ -39,19 +40,25 @@ class Losses:
         self._term = -1
         self._servers: object = None  # as they were when the last pass began
         self._rests_until_s = 0.0
-        self._before = 0  # what the last whole pass has found
-        self._after, self._pages, self._found = b"", 0, 0  # of the pass under way
+        self._before: Counter[int] = Counter()  # what the last whole pass has found, by group
+        self._found: Counter[int] = Counter()  # and the one under way
+        self._after, self._pages = b"", 0
 
     @property
     def count(self) -> int:
         """How many blocks are known to be lost. Those of a row of which somebody is away are not: it may have them."""
-        return max(self._before, self._found) if self._term == self._group.term else 0
+        return (self._before | self._found).total() if self._term == self._group.term else 0
+
+    @property
+    def groups(self) -> Collection[int]:
+        """The groups of those."""
+        return self._before.keys() | self._found.keys()
 
     async def turn(self) -> None:
         """Look at the next page, unless it is time to rest. Raises FsError where a chunk server does not answer."""
         if self._term != self._group.term:
-            self._term, self._servers, self._before = self._group.term, None, 0
-            self._after, self._pages, self._found = b"", 0, 0
+            self._term, self._servers, self._before = self._group.term, None, Counter()
+            self._after, self._pages, self._found = b"", 0, Counter()
         if not self._pages:
             fleet = self._fleet()
             servers = [(record.server, record.note, fleet.alive(record.server)) for record in self._machine.servers()]
@@ -59,7 +66,8 @@ class Losses:
                 return
             self._servers, self._rests_until_s = servers, 0.0
         page = self._machine.blocks(self._after, LOSS_PAGE_BLOCKS)
-        self._found += await self._lost_among([block for block, references in page if references])
+        lost = await self._lost_among([block for block, references in page if references])
+        self._found.update([group_of(block, len(self._machine.table)) for block in lost])
         self._pages += 1
         if len(page) == LOSS_PAGE_BLOCKS:
             self._after = page[-1][0]
@@ -67,20 +75,20 @@ class Losses:
             self._end_pass()
 
     def _end_pass(self) -> None:
-        if self._found > self._before:
-            log.error("no chunk server has blocks that files need; `fusefs fsck` names them", blocks=self._found)
+        if self._found.total() > self._before.total():
+            log.error("files need blocks that no server has; `fusefs fsck` names them", blocks=self._found.total())
         if not self._found:
             self._rests_until_s = self._now_s() + min(self._pages * LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX)
         self._before = self._found
-        self._after, self._pages, self._found = b"", 0, 0
+        self._after, self._pages, self._found = b"", 0, Counter()
 
-    async def _lost_among(self, blocks: Sequence[bytes]) -> int:
+    async def _lost_among(self, blocks: Sequence[bytes]) -> set[bytes]:
         """A block that is referenced, and not in the log, is on its row from before it is asked for until after, unless
         the row changes or the last reference goes."""
         machine, pg_epoch = self._machine, self._machine.pg_epoch
         table, records = machine.table, [record for record in machine.servers() if record.note != "lost"]
         if not table:
-            return 0
+            return set()
         logged = set(machine.logged_among(blocks))
         rows = {block: table[group_of(block, len(table))] for block in blocks if block not in logged}
         deleted: list[tuple[ServerRecord, list[bytes]]] = []
@@ -95,7 +103,7 @@ class Losses:
             if wanted := tuple([block for block in theirs if block in lost]):
                 log.warning("files need blocks that are in quarantine", server=record.server, blocks=len(wanted))
                 await self._call(record, Touch(wanted, machine.gc_epoch, pg_epoch), timeout_s=HEAL_CALL_S)
-        return len(lost)
+        return lost
 
     async def _states(self, record: ServerRecord, blocks: Sequence[bytes]) -> dict[bytes, int]:
         """Of those that a server has. One that is away may have all."""

@@ -6,6 +6,7 @@ The leader's core and the replicated state are the production code; the servers 
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -13,6 +14,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from metadata.placement import STRATEGIES, WEIGHTED, Table, choose, crowding_of
 from metadata.rows import View
@@ -41,6 +43,7 @@ class FakeServer:
     up: bool = True
     room: int = 1 << 20
     unreadable: set[Block] = field(default_factory=set)
+    damaged: set[Block] = field(default_factory=set)  # and known to be, unless they are among ``blocks`` again
     pg_epoch: int = 0
 
     @property
@@ -68,6 +71,7 @@ class World:
         self.replicas = replicas
         self.servers: dict[int, FakeServer] = {}
         self.committed: set[Block] = set()
+        self.lacking: set[int] = set()  # groups, as the search for lost blocks tells
         self.log: list[tuple[CommandKind, msgspec.Struct]] = []
         self.apply(CommandKind.FORMAT, Format(b"c" * 16, replicas))
         self.fleet = Fleet(0.0, replicas=replicas, expected=servers, silent_after_s=SILENT_S)
@@ -170,7 +174,9 @@ class World:
                 held: list[list[Block]] = [[] for _ in volume.groups]
                 for block in server.blocks:
                     held[block[0]].append(block)
-                self.healing.census.asked(number, [self.digest(*group) for group in enumerate(held)])
+                damaged = Counter([group for group, _ in server.damaged - server.blocks])
+                digests = [self.digest(*group) for group in enumerate(held)]
+                self.healing.census.asked(number, [replace(one, damaged=damaged[one.group]) for one in digests])
         self.healing.compare(volume, self.view, self.now_s)
         for change in self.healing.transitions(volume, self.fleet, self.now_s):
             self.apply(CommandKind.SET_SERVER_STATE, change)
@@ -179,7 +185,7 @@ class World:
         )
         if rows is not None:
             self.apply(CommandKind.SET_TABLE, rows)
-        self.healing.plan_orders(self.volume, self.view)
+        self.healing.plan_orders(self.volume, self.view, self.lacking)
         for number in self.random.sample(list(self.servers), len(self.servers)):
             if self.servers[number].up and working and self.servers[number].pg_epoch <= self.machine.pg_epoch:
                 self.work(number)
@@ -375,22 +381,40 @@ def test_after_a_backup_who_is_there_is_found_at_once_and_who_falls_silent_is_wa
     world.check()
 
 
-@pytest.mark.parametrize("elected", [False, True])
-def test_a_server_that_was_given_up_brings_back_what_has_rotted_elsewhere(elected: bool) -> None:
+@pytest.mark.parametrize("how", ["given up", "drained while away", "another leader", "the rotten copy is gone"])
+def test_a_server_that_left_unread_brings_back_what_has_rotted_elsewhere(how: str) -> None:
     world = World(3, 2)
     world.write(200)
-    world.servers[1].up = False
-    world.servers[2].blocks -= set(sorted(world.servers[1].blocks & world.servers[2].blocks)[::2])
-    for _ in range(int((SILENT_S + NOOUT_S) / 2) + 2):
+    one, other = world.servers[1], world.servers[2]
+    one.up, rotten = False, set(sorted(one.blocks & other.blocks)[:5])
+    other.blocks -= rotten
+    if how == "the rotten copy is gone":
+        world.lacking = {group for group, _ in rotten}
+    else:
+        other.damaged = rotten
+    whole = max({group for group, _ in one.blocks})
+    one.blocks.add(garbage := (whole, 0))
+    if how == "drained while away":
+        world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "draining"))
+    while any(1 in row for row in world.table):
         world.step()
-    world.settle()
-    assert all(1 not in row for row in world.table)
-    world.servers[1].up = True
-    if elected:
-        world.step(asking=False)
+    one.up = True
+    if how == "another leader":
         world.elect()
+    world.rest()
     world.settle()
     world.check()
+    assert not any(garbage in server.blocks for server in world.servers.values()), "it is read only where needed"
+
+
+def test_what_is_lost_for_good_keeps_no_former_member_from_dropping() -> None:
+    world = World(3, 1)
+    world.write(200)
+    world.lacking = set(range(len(world.table)))
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "draining"))
+    world.settle()
+    world.rest()
+    assert not world.servers[1].blocks
 
 
 def test_a_wiped_server_fills_up_under_a_new_identity() -> None:

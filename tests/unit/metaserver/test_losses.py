@@ -71,7 +71,7 @@ async def test_what_nobody_has_counts_for_as_long_as_a_file_needs_it() -> None:
     del world.stores[1][BLOCKS[1]], world.stores[2][BLOCKS[2]]
     world.lose(BLOCKS[0], BLOCKS[LOSS_PAGE_BLOCKS], BLOCKS[-1], BLOCKS[5])
     world.logged.add(BLOCKS[5])
-    assert await world.count() == 3
+    assert await world.count() == 3 and world.losses.groups == {0}
     await world.losses.turn()
     assert world.losses.count == 3, "a pass that has only begun takes nothing back"
     world.counts = dict.fromkeys(BLOCKS, 0)
