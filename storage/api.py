@@ -314,6 +314,7 @@ class ServerStatus(msgspec.Struct, frozen=True, array_like=True):
     quarantined_bytes: int = 0  # deleted blocks that could still be brought back; not in used_bytes
     unconfirmed_bytes: int = 0  # as Unconfirmed.left_bytes
     pg_epoch: int = 0  # the highest that any leader has told it of; it takes no orders from one with a lower
+    public_key: str = ""
 
 
 # -- orders to a chunk server, in replies to its heartbeats, and its reports, in heartbeats

@@ -63,7 +63,7 @@ def add(
     output.line(f"{name} is member {number}, a learner")
     if all(known.id != number for known in config.members) and (layout.data(name) / "IDENTITY").exists():
         output.line(f"first stop what runs under this name, and remove {layout.data(name)}: that is another member's")
-    output.line(f"start it, on its host: {layout.start_command(name)}")
+    output.line(layout.start_hint(name, keyed=config.transport == "tcp"))
     word = shlex.quote(cluster)
     output.line(f"once `fusefs member list {word}` shows no lag: fusefs member promote {word} {name}")
     output.document({"name": name, "id": number, "role": "learner", "address": wanted.address})

@@ -83,7 +83,7 @@ def add(
     running = name in layout.living()
     output.line(f"{name} is {'back' if running else 'configured'}, {format_size(known[0].capacity_bytes)}")
     if not running:
-        output.line(f"start it, on its host: {layout.start_command(name)}")
+        output.line(layout.start_hint(name, keyed=config.transport == "tcp"))
     output.line(f"then watch its share come: fusefs rebalance {shlex.quote(cluster)}")
     output.document({"name": name, "address": known[0].address, "capacity_bytes": known[0].capacity_bytes,
                      "introduced": introduced})

@@ -57,6 +57,11 @@ class Layout:
         """What a person types to start this server."""
         return shlex.join(["fusefs", "up", str(self.directory), "--only", name, "--detach"])
 
+    def start_hint(self, name: str, *, keyed: bool) -> str:
+        """The same for one that is new, and may be for another host."""
+        needs = f", with this {CONFIG_NAME} and keys/{name}.key" if keyed else ""
+        return f"start it, on its host{needs}: {self.start_command(name)}"
+
     @property
     def down_command(self) -> str:
         return shlex.join(["fusefs", "down", str(self.directory)])

@@ -335,7 +335,7 @@ class Healing:
             return None
         if action == "lost":
             if fleet.alive(server):
-                raise FsError(Code.BUSY, f"{name} answers: stop it first, if its data are to be given up")
+                raise FsError(Code.BUSY, f"{name} answers, or did seconds ago: to give its data up, stop it first")
             return None if record.note == "lost" else SetServerState(server, OUT, note="lost")
         raise FsError(Code.INVALID, f"{action} is nothing that a chunk server can be asked for")
 

@@ -26,6 +26,7 @@ from metadata.state.command import (
     ExpireSession,
     FenceSession,
     Format,
+    IntroduceServer,
     Reclaim,
     RegisterServer,
     SetServerState,
@@ -256,12 +257,12 @@ class Leader:
                 self._propose(("register", other.uuid), CommandKind.REGISTER_SERVER, there)
 
     def _registration(self, status: ServerStatus, record: Optional[ServerRecord]) -> RegisterServer:
-        """Weight and failure domains are as the server says: this member may have read its cluster.toml long ago."""
+        """Key, weight and failure domains are as the server says: our cluster.toml may be an old one."""
         configured = [server for server in self._config.servers if server.name == status.name]
         configured += [server for server in self._config.servers if server.address == status.address]
-        name, public_key = status.name or status.address, ""
+        name, public_key = status.name or status.address, status.public_key
         if configured:
-            name, public_key = configured[0].name, configured[0].public_key
+            name, public_key = configured[0].name, public_key or configured[0].public_key
         state, note = "joining" if self._machine.table else "serving", ""  # of a new one
         if status.blocks:  # the state is of a backup from before it came: it returns, and brings what it has
             state, note = "out", "lost"
@@ -285,6 +286,9 @@ class Leader:
         self._counts["registered"] += 1
         log.info("chunk server registered", server=reply.server, name=reply.name, address=reply.address)
         self._retire_namesakes(reply.server, reply.address)
+        if any(one.name == reply.name and one.public_key != reply.public_key for one in self._machine.introduced):
+            anew = IntroduceServer(reply.name, reply.address, reply.public_key)  # its former key is let in no more
+            self._propose(("introduce", reply.name), CommandKind.INTRODUCE_SERVER, anew)
         self._note(call, reply.server, call.request)
 
     def _retire_namesakes(self, server: int, address: str) -> None:

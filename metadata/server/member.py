@@ -67,7 +67,7 @@ from node.host.keys import client_security, process_keys, server_security
 from node.host.logging import get_logger
 from node.rpc.client import Connection
 from node.rpc.link import AnyTransport
-from node.rpc.security import AllowList
+from node.rpc.security import AllowList, Guests
 from node.rpc.server import Call, Server
 from node.wire.errors import Code, FsError
 from node.wire.limits import LAST_ANSWERS_S, LOG_TRAILING_ENTRIES, READ_ROUNDS_MAX
@@ -125,7 +125,7 @@ class MetadataMember:
         self.mover: Optional[Mover] = None
         self.healer: Optional[Healer] = None
         self.members = {member.id: member for member in place.config.members}
-        self._allowed: list[AllowList] = []  # of the two servers, the public one first
+        self._guests: dict[bool, Guests] = {}  # of the two servers, by whether it is for members only
         self._introduced: tuple[Introduced, ...] = ()
         self._transport = transport
         self._disk = disk
@@ -164,9 +164,8 @@ class MetadataMember:
         place = self.place
         security = server_security(place.config, place.path, place.own.name, members_only=members_only)
         if security.allowed is not None:
-            allowed = AllowList(security.allowed)  # members that the log introduces are let in too
-            self._allowed.append(allowed)
-            security = replace(security, allowed=allowed)
+            allowed = AllowList(security.allowed)
+            security, self._guests[members_only] = replace(security, allowed=allowed), Guests(allowed)
         return Server(self._transport, address, cluster_id=place.config.cluster_id_bytes, security=security)
 
     def _connect(self, other: Member) -> Connection:
@@ -374,7 +373,6 @@ class MetadataMember:
         hooks.audited = audits.applied
         hooks.members = self._take_members
         self._take_members()
-        self._take_introduced()
         self.peers.attach(
             node,
             stable.store.first_conf,
@@ -435,9 +433,7 @@ class MetadataMember:
                 known = self._pin(record.member, record.incarnation)
             if known and record.incarnation and known != record.incarnation:
                 log.error("a member's data is not what the log says", member=record.member, name=record.name)
-        for member in self.members.values():
-            for allowed in self._allowed if member.public_key else ():
-                allowed.add(member.public_key.encode())
+        self._let_in()
         if stable.directory.highest:
             self.peers.update(self.members, stable.directory.highest)
 
@@ -451,18 +447,13 @@ class MetadataMember:
             log.error("disk full: a new member is not known here yet", member=member, reason=error.detail)
             return b""
 
-    def _take_introduced(self) -> None:
-        """The log has told of chunk servers that came after cluster.toml, or that are gone again."""
+    def _let_in(self) -> None:
+        """The log has told of members or chunk servers that came after cluster.toml, or that are gone again."""
         assert self.node is not None
-        before, self._introduced = self._introduced, self.node.machine.introduced
-        if not self._allowed:
-            return
-        configured = {entry.public_key for entry in self.place.config.processes}
-        now = {known.public_key for known in self._introduced}
-        for key in {known.public_key for known in before} - now - configured:
-            self._allowed[0].discard(key.encode())
-        for key in now:
-            self._allowed[0].add(key.encode())
+        self._introduced = self.node.machine.introduced
+        for members_only, guests in self._guests.items():
+            servers = () if members_only else self._introduced
+            guests.name([*(one.public_key for one in self.members.values()), *(one.public_key for one in servers)])
 
     # --- serving ---------------------------------------------------------------------------------------------
 
@@ -498,7 +489,7 @@ class MetadataMember:
         self._tick()
         self.peers.watch()
         if self.node is not None and self.node.machine.introduced is not self._introduced:
-            self._take_introduced()
+            self._let_in()
         if self.leasing is not None:
             self.leasing.look_after()
         if self.membership is not None:

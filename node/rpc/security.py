@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 
 import zmq
@@ -58,6 +58,25 @@ class AllowList(Collection[bytes]):
 
     def __len__(self) -> int:
         return len(self._keys)
+
+
+class Guests:
+    """Whom a server lets in beside those of cluster.toml: members and chunk servers that have come since."""
+
+    def __init__(self, allowed: AllowList | None) -> None:
+        self._allowed = allowed
+        self._configured = frozenset(allowed or ())
+        self._named: frozenset[bytes] = frozenset()
+
+    def name(self, keys: Iterable[str]) -> None:
+        """These are all of them now."""
+        if self._allowed is None:
+            return
+        before, self._named = self._named, frozenset(key.encode() for key in keys if key) - self._configured
+        for key in before - self._named:
+            self._allowed.discard(key)
+        for key in self._named:
+            self._allowed.add(key)
 
 
 @dataclass(frozen=True, slots=True)

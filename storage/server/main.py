@@ -8,7 +8,7 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Optional
@@ -28,7 +28,7 @@ from node.host.paths import data_directory
 from node.host.units import format_size
 from node.rpc.client import Connection
 from node.rpc.context import Transport
-from node.rpc.security import AllowList
+from node.rpc.security import AllowList, Guests
 from node.rpc.server import Server
 from node.threads import in_thread
 from node.wire.catalogue import Catalogue
@@ -91,7 +91,7 @@ class Registration:
             capacity_bytes=store.capacity_bytes, blocks=store.block_count, state="full" if store.full else "serving",
             host=entry.host, rack=entry.rack, corrupt_blocks=store.corrupt_count, name=entry.name, weight=entry.weight,
             quarantined_bytes=store.quarantined_bytes, unconfirmed_bytes=store.unconfirmed_bytes,
-            pg_epoch=store.pg_epoch,
+            pg_epoch=store.pg_epoch, public_key=entry.public_key,
         )
 
     def heartbeat(self) -> api.Heartbeat:
@@ -117,25 +117,6 @@ class Registration:
             self.orders.acknowledged(sent.reports)
             if self._store.current(reply.pg_epoch):  # not one who does not know that he was replaced
                 self.orders.take(reply.orders)
-
-
-class Guests:
-    """Whom this server lets in beside those of cluster.toml: members and chunk servers that the leader names."""
-
-    def __init__(self, allowed: Optional[AllowList]) -> None:
-        self._allowed = allowed
-        self._configured = frozenset(allowed or ())
-        self._named: frozenset[bytes] = frozenset()
-
-    def name(self, keys: Iterable[str]) -> None:
-        """These are all of them now."""
-        if self._allowed is None:
-            return
-        before, self._named = self._named, frozenset(key.encode() for key in keys if key) - self._configured
-        for key in before - self._named:
-            self._allowed.discard(key)
-        for key in self._named:
-            self._allowed.add(key)
 
 
 def open_store(place: Place) -> BlockStore:

@@ -175,6 +175,10 @@ def test_one_member_grows_over_tcp_and_its_founder_goes(cluster: Cluster, tmp_pa
     assert "is a voter already" in member(cluster, "add", "metadata-2", *arguments, code=1)
     assert rows(cluster)["metadata-2"]["address"] == f"tcp://{address}"
     assert (cluster.directory / "keys" / "metadata-2.key").stat().st_mode & 0o777 == 0o600
+    member(cluster, "add", "metadata-3", "--address", f"127.0.0.1:{free_port()}")
+    with_its_key = "member", "list", cluster.config, "--key", cluster.directory / "keys" / "metadata-3.key"
+    member(cluster, "remove", "metadata-3")
+    wait_for(lambda: cluster.command(*with_its_key).returncode == 5, 60, "its key to count no more")
     member(cluster, "transfer-leader", "metadata-2")
     # A host that has not got the new cluster.toml finds the leader through the member that it knows.
     wait_for(lambda: cluster.command("status", elsewhere).returncode == 0, 60, "health, seen from there")

@@ -463,3 +463,12 @@ async def test_a_new_leader_gives_up_no_server_that_it_could_not_have_heard(
         began_s = trio.current_time()
         assert (await made.ask(api.ChangeServer("lost", "storage-1"))).server == 1
         assert trio.current_time() - began_s > FIRST_HEARD_S - 1
+
+
+async def test_a_chunk_server_is_known_by_the_key_that_it_has_now(tmp_path: Path) -> None:
+    async with world(tmp_path) as made:
+        await made.ask(api.ChangeServer("introduce", "storage-1", "ipc://s1", "o" * 40))
+        await made.ask(Heartbeat(msgspec.structs.replace(beat(1).status, public_key="n" * 40)))
+        machine = made[1].node is not None and made[1].node.machine
+        assert machine and machine.servers()[0].public_key == "n" * 40
+        await made.until(lambda: [known.public_key for known in machine.introduced] == ["n" * 40])

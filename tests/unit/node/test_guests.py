@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from node.rpc.security import AllowList
-from storage.server.main import Guests
+from node.rpc.security import AllowList, Guests
 
 
 def test_keys_come_and_go_and_those_of_the_configuration_stay() -> None:
