@@ -4,10 +4,10 @@ One step at a time, each bounded, so that commits and reads go on in between. Wh
 a store that lacks nothing: a segment is removed only when all that lives in it is durable elsewhere and the catalog
 durably says so.
 
-Compaction copies blocks that live, and those in quarantine with a DELETE behind them. It copies no touches, deletions
-and purges. What that costs when the catalog is lost as well: deleted blocks come back, are listed as unconfirmed
-and so collected again; and no block counts as touched before the highest epoch of all, for which a TOUCH of the name
-of zeros is written, plus one.
+Compaction copies blocks that live, and unless space is short those in quarantine, with a DELETE behind them: the new
+segment could not be compacted before a sweep has been by. It copies no touches, deletions and purges. What that costs
+when the catalog is lost as well: deleted blocks come back, are listed as unconfirmed and so collected again; and no
+block counts as touched before the highest epoch of all, for which a TOUCH of the name of zeros is written, plus one.
 """
 
 from __future__ import annotations
@@ -243,10 +243,13 @@ class Cleaner:
         with journal.writing:
             group: list[tuple[Record, Buffer]] = []
             sequence = journal.at.sequence
-            moved = 0
+            moved, pressed = 0, self._pressed(self._segments.used_bytes)
             for old, entry, payload in batch:
                 now = journal.catalog.get(old.block)
                 if now is None or now[:2] != entry[:2] or now.state == State.DAMAGED:
+                    continue
+                if pressed and now.state == State.QUARANTINED:
+                    self._totals["purged"] += journal.forget(old.block, now)
                     continue
                 sequence += 1
                 flags = 0 if group else FIRST_OF_GROUP

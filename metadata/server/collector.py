@@ -183,9 +183,13 @@ class Collector:
         fleet = self._fleet()
         self._left_bytes = {}
         listed = adopted = 0
+        # What is deleted makes no room before it is confirmed, and a heartbeat may be older than its writing.
+        deleting = bool(self._machine.candidates(self._machine.gc_epoch, (0, b""), 1))
         for record in self._machine.servers():
             beat = fleet.beats.get(record.server)
-            if record.state in GONE or beat is None or not beat.alive or not beat.status.unconfirmed_bytes:
+            if record.state in GONE or beat is None or not beat.alive:
+                continue
+            if not deleting and not beat.status.unconfirmed_bytes:
                 continue
             try:
                 more_listed, more_adopted = await self._sweep_server(record)

@@ -17,13 +17,19 @@ class Cleaning:
     def __init__(self, cleaner: Cleaner, *, idle_s: float = _IDLE_S) -> None:
         self._cleaner = cleaner
         self._idle_s = idle_s
+        self._turn = trio.Lock()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Clean until cancelled; a step that has begun is finished. Raises FatalDiskError, OSError."""
         task_status.started()
         while True:
-            written = await in_thread(self._cleaner.step)
+            written = await self.step()
             await trio.sleep(written / COMPACTION_BYTES_PER_S if written else self._idle_s)
+
+    async def step(self) -> int:
+        """As ``Cleaner.step``; for who cannot wait for the next one, too."""
+        async with self._turn:
+            return await in_thread(self._cleaner.step)
 
     def statistics(self) -> dict[str, int]:
         """Return counters since the start."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Optional, TypeVar
@@ -13,7 +13,8 @@ from typing import Optional, TypeVar
 import trio
 
 from node.threads import in_thread
-from node.wire.limits import CATALOG_COMMIT_S, KIB, STORE_GROUP_BYTES_MAX, STORE_HUNG_S
+from node.wire.errors import Code
+from node.wire.limits import CATALOG_COMMIT_S, KIB, MAKE_ROOM_S, STORE_GROUP_BYTES_MAX, STORE_HUNG_S
 from storage.records import RECORD_HEADER_BYTES
 from storage.store import BlockStore, Operation
 
@@ -37,10 +38,13 @@ class Committer:
     receiving what will be the next one. A small group on a fast disk is written on the loop: handing it to a thread
     costs as much as the disk takes (measured: 1.3 to 1.9 times as many small puts a second). The catalog is committed
     in a thread of its own. When the disk fails, ``run`` raises and nothing of the group is acknowledged.
+
+    ``clean`` takes a step of the cleaner's, and returns 0 where there was none to take.
     """
 
-    def __init__(self, store: BlockStore) -> None:
+    def __init__(self, store: BlockStore, clean: Optional[Callable[[], Awaitable[int]]] = None) -> None:
         self._store = store
+        self._clean = clean
         self._waiting: deque[_Batch] = deque()
         self._arrived = trio.Event()
         self._idle = trio.Event()
@@ -111,6 +115,8 @@ class Committer:
             await self.watched(partial(self._store.commit, operations))
         if small:
             self._usual_s += _SMOOTHING * (time.perf_counter() - begun - self._usual_s)
+        if refused := [operation for operation in operations if operation.code == Code.NO_SPACE]:
+            await self._make_room(refused)
         self._counts["groups"] += 1
         self._counts["batches"] += len(group)
         self._counts["operations"] += len(operations)
@@ -119,6 +125,18 @@ class Committer:
         if self._store.checkpoint_due:
             self._checkpoint.set()
         await trio.lowlevel.checkpoint()
+
+    async def _make_room(self, refused: list[Operation]) -> None:
+        """What is deleted counts as free, so no writer is told of a full disk before the cleaner has done what it can.
+        Where that takes long he is to come again."""
+        until_s = trio.current_time() + MAKE_ROOM_S
+        while refused and self._clean is not None:
+            cleaned = await self._clean()
+            late = cleaned and trio.current_time() > until_s
+            for operation in refused:
+                operation.code = Code.OVERLOADED if late else 0
+            await self.watched(partial(self._store.commit, refused))
+            refused = [operation for operation in refused if operation.code == Code.NO_SPACE and cleaned]
 
     async def _keep_catalog(self) -> None:
         """Commit the catalog when much has collected, and at leisure when little has."""

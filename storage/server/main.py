@@ -182,8 +182,8 @@ async def _serve_store(place: Place, life: Lifecycle, store: BlockStore, transpo
     peers = Peers(reach)
     table = KnownTable()
     registration = Registration(place, store, peers, table)
-    committer = Committer(store)
     cleaning = Cleaning(Cleaner(store, clock=time.time), idle_s=min(1.0, config.storage.quarantine / 4))
+    committer = Committer(store, cleaning.step)
     files = str((place.data / "segments").resolve())
     service = Service(store, committer, registration.status, peers.forward, table, files)
     members = [(member.id, connect(member.address, api.METADATA_FOR_SERVERS)) for member in config.members]

@@ -169,3 +169,15 @@ def test_killing_the_server_while_it_compacts_loses_nothing(cluster: Cluster, tm
 
     wait_for(findings, 30, "fsck to miss what was wiped")
     cluster.audited = False
+
+
+def test_what_is_in_quarantine_is_free_for_who_writes_fast(tmp_path: Path) -> None:
+    """As df says."""
+    need_fuse()
+    with cluster(tmp_path / "small", capacity="100MiB") as made:
+        mount = made.mount(tmp_path / "mnt")
+        for _ in range(3):
+            write(mount / "large", os.urandom(85 * MIB))
+            (mount / "large").unlink()
+            run(FUSEFS, "sync", mount)
+            wait_for(lambda: made.command("gc", made.config) and stored(made) < MIB, 60, "the blocks to be deleted")
