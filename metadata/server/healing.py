@@ -233,7 +233,9 @@ class Healing:
         self._consulted &= strangers
         unread: dict[int, set[int]] = {}
         for server, number in strangers - self._consulted:
-            if number in lacking or self.census.damaged_in(number, volume.groups[number]):
+            group = volume.groups[number]
+            known = all(view.living(member) and self.census.current(member) for member in group.servers)
+            if not known or number in lacking or self.census.damaged_in(number, group):
                 unread.setdefault(number, set()).add(server)
         wanted = []
         for number, group in enumerate(volume.groups):

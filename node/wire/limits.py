@@ -68,6 +68,7 @@ COMPACTION_DEAD = 0.5  # of a segment: then it is compacted
 COMPACTION_DEAD_PRESSED = 0.05
 COMPACTION_AGAIN_S = 300.0  # until a segment is tried again in which not all records were found
 MAKE_ROOM_S = 2.0  # for so long a put that finds no room waits for the cleaner, before its sender has to try again
+MAKE_ROOM_AGAIN_S = 1.0  # and after the cleaner could do nothing for one, none does for so long
 COMPACTION_STEP_BYTES = 4 * MIB
 COMPACTION_BYTES_PER_S = 64 * MIB
 CATALOG_MAP_BYTES = 64 * GIB

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import deque
@@ -14,13 +15,14 @@ import trio
 
 from node.threads import in_thread
 from node.wire.errors import Code
-from node.wire.limits import CATALOG_COMMIT_S, KIB, MAKE_ROOM_S, STORE_GROUP_BYTES_MAX, STORE_HUNG_S
+from node.wire.limits import CATALOG_COMMIT_S, KIB, MAKE_ROOM_AGAIN_S, MAKE_ROOM_S, STORE_GROUP_BYTES_MAX, STORE_HUNG_S
 from storage.records import RECORD_HEADER_BYTES
 from storage.store import BlockStore, Operation
 
 INLINE_BYTES_MAX = 256 * KIB
 INLINE_S_MAX = 0.002
 _SMOOTHING = 0.2
+_CLEANER = 0  # no thread has this number
 _T = TypeVar("_T")
 
 
@@ -45,6 +47,7 @@ class Committer:
     def __init__(self, store: BlockStore, clean: Optional[Callable[[], Awaitable[int]]] = None) -> None:
         self._store = store
         self._clean = clean
+        self._in_vain_until_s = -math.inf
         self._waiting: deque[_Batch] = deque()
         self._arrived = trio.Event()
         self._idle = trio.Event()
@@ -130,13 +133,28 @@ class Committer:
         """What is deleted counts as free, so no writer is told of a full disk before the cleaner has done what it can.
         Where that takes long he is to come again."""
         until_s = trio.current_time() + MAKE_ROOM_S
-        while refused and self._clean is not None:
-            cleaned = await self._clean()
+        while refused and self._may_make_room(len(refused[0].payload)):
+            cleaned = await self._clean_a_step()
             late = cleaned and trio.current_time() > until_s
             for operation in refused:
                 operation.code = Code.OVERLOADED if late else 0
             await self.watched(partial(self._store.commit, refused))
-            refused = [operation for operation in refused if operation.code == Code.NO_SPACE and cleaned]
+            refused = [operation for operation in refused if operation.code == Code.NO_SPACE]
+            if refused and not cleaned:  # each try may write a record, of the last bytes that deletions need
+                self._in_vain_until_s = trio.current_time() + MAKE_ROOM_AGAIN_S
+
+    def _may_make_room(self, size_bytes: int) -> bool:
+        """Whether that would fit if only living blocks took space, and the cleaner has not just failed."""
+        store = self._store
+        fits = store.room_bytes + store.used_bytes - store.stored_bytes >= size_bytes
+        return fits and trio.current_time() >= self._in_vain_until_s
+
+    async def _clean_a_step(self) -> bool:
+        self._overdue_s[_CLEANER] = time.perf_counter() + STORE_HUNG_S  # all writers wait for it
+        try:
+            return self._clean is not None and await self._clean() > 0
+        finally:
+            del self._overdue_s[_CLEANER]
 
     async def _keep_catalog(self) -> None:
         """Commit the catalog when much has collected, and at leisure when little has."""

@@ -381,14 +381,14 @@ def test_after_a_backup_who_is_there_is_found_at_once_and_who_falls_silent_is_wa
     world.check()
 
 
-@pytest.mark.parametrize("how", ["given up", "drained while away", "another leader", "the rotten copy is gone"])
+@pytest.mark.parametrize("how", ["given up", "drained while away", "another leader", "both away", "copy gone"])
 def test_a_server_that_left_unread_brings_back_what_has_rotted_elsewhere(how: str) -> None:
     world = World(3, 2)
     world.write(200)
     one, other = world.servers[1], world.servers[2]
     one.up, rotten = False, set(sorted(one.blocks & other.blocks)[:5])
     other.blocks -= rotten
-    if how == "the rotten copy is gone":
+    if how == "copy gone":
         world.lacking = {group for group, _ in rotten}
     else:
         other.damaged = rotten
@@ -398,13 +398,17 @@ def test_a_server_that_left_unread_brings_back_what_has_rotted_elsewhere(how: st
         world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "draining"))
     while any(1 in row for row in world.table):
         world.step()
-    one.up = True
-    if how == "another leader":
+    one.up, other.up = True, how != "both away"
+    if how in ("another leader", "both away"):
         world.elect()
+    for _ in range(3):
+        world.step()
+    other.up = True
     world.rest()
     world.settle()
     world.check()
-    assert not any(garbage in server.blocks for server in world.servers.values()), "it is read only where needed"
+    spread = any(garbage in server.blocks for server in world.servers.values())
+    assert how == "both away" or not spread, "it is read only where that may be needed"
 
 
 def test_what_is_lost_for_good_keeps_no_former_member_from_dropping() -> None:

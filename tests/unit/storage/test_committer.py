@@ -10,7 +10,8 @@ import pytest
 import trio
 import trio.testing
 
-from node.wire.limits import STORE_GROUP_BYTES_MAX, STORE_HUNG_S
+from node.wire.errors import Code
+from node.wire.limits import MAKE_ROOM_S, STORE_GROUP_BYTES_MAX, STORE_HUNG_S
 from storage.api import Heartbeat
 from storage.records import Kind
 from storage.server.committer import Committer
@@ -127,3 +128,49 @@ async def test_the_catalog_is_committed(
     assert (trio.current_time() - begun < 1) is due
     await trio.sleep(60)
     assert store.checkpoints == 1
+
+
+class Full(Store):
+    """One without room, of whose garbage each step of the cleaner frees ``frees_bytes``."""
+
+    room_bytes, stored_bytes = 0, 1000
+
+    def __init__(self, garbage_bytes: int, frees_bytes: int, step_s: float, clock: trio.testing.MockClock) -> None:
+        super().__init__()
+        self.used_bytes, self.steps = self.stored_bytes + garbage_bytes, 0
+        self._frees_bytes, self._step_s, self._clock = frees_bytes, step_s, clock
+
+    def commit(self, operations: Sequence[Operation]) -> None:
+        for operation in operations:
+            operation.code = operation.code or (Code.NO_SPACE if len(operation.payload) > self.room_bytes else 0)
+
+    async def clean(self) -> int:
+        self._clock.jump(self._step_s)
+        self.steps += 1
+        self.room_bytes += self._frees_bytes
+        self.used_bytes -= self._frees_bytes
+        return self._frees_bytes
+
+
+@pytest.mark.parametrize(
+    ("garbage_bytes", "frees_bytes", "step_s", "codes", "steps"),
+    [
+        (500, 40, 0.0, [0, 0], 3),
+        (500, 40, MAKE_ROOM_S * 0.6, [Code.OVERLOADED, 0], 3),
+        (500, 0, 0.0, [Code.NO_SPACE] * 2, 1),  # and the cleaner is left alone for a while
+        (50, 1, 0.0, [Code.NO_SPACE] * 2, 0),  # all of it would not do
+    ],
+)
+async def test_a_put_without_room_waits_for_the_cleaner_where_that_helps(
+    nursery: trio.Nursery, mock_clock: trio.testing.MockClock, garbage_bytes: int, frees_bytes: int, step_s: float,
+    codes: list[int], steps: int,
+) -> None:
+    store = Full(garbage_bytes, frees_bytes, step_s, mock_clock)
+    committer = Committer(cast(BlockStore, store), store.clean)
+    await nursery.start(committer.run)
+    for code in codes:
+        operation, done = Operation(Kind.DATA, bytes(32), 1, payload=bytes(100)), trio.Event()
+        committer.submit([operation], done.set)
+        await done.wait()
+        assert operation.code == code
+    assert store.steps == steps
