@@ -122,6 +122,7 @@ def late_opens() -> None:
 
     async def enter(self: Holds, ino: int) -> Any:
         if next(opens) % 2:
+            await trio.sleep(0.02)  # for the other mount to replace the file: else that is left to chance
             await self._session.renew()
         return await real(self, ino)
 
