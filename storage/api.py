@@ -16,6 +16,7 @@ from storage.block import encode as encode_block
 from storage.block import name as name_block
 from storage.block import partial as partial_block
 from storage.block import verify as verify_block
+from storage.entry import State
 from storage.order import group_of
 from storage.order import key_of as order_key
 from storage.shortcircuit import SegmentReader
@@ -166,7 +167,7 @@ class ListDamaged(msgspec.Struct, frozen=True, array_like=True):
     limit: int
 
 
-LIVE, QUARANTINED = 1, 2  # as in ``storage.entry``
+LIVE, QUARANTINED = int(State.LIVE), int(State.QUARANTINED)
 
 
 class StoredBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -41,7 +41,10 @@ class Losses:
         self._servers: object = None  # as they were when the last pass began
         self._rests_until_s = 0.0
         self._before: Counter[int] = Counter()  # what the last whole pass has found, by group
-        self._found: Counter[int] = Counter()  # and the one under way
+        self._begin_pass()
+
+    def _begin_pass(self) -> None:
+        self._found: Counter[int] = Counter()  # as ``_before``, so far
         self._after, self._pages = b"", 0
 
     @property
@@ -58,7 +61,7 @@ class Losses:
         """Look at the next page, unless it is time to rest. Raises FsError where a chunk server does not answer."""
         if self._term != self._group.term:
             self._term, self._servers, self._before = self._group.term, None, Counter()
-            self._after, self._pages, self._found = b"", 0, Counter()
+            self._begin_pass()
         if not self._pages:
             fleet = self._fleet()
             servers = [(record.server, record.note, fleet.alive(record.server)) for record in self._machine.servers()]
@@ -80,7 +83,7 @@ class Losses:
         if not self._found:
             self._rests_until_s = self._now_s() + min(self._pages * LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX)
         self._before = self._found
-        self._after, self._pages, self._found = b"", 0, Counter()
+        self._begin_pass()
 
     async def _lost_among(self, blocks: Sequence[bytes]) -> set[bytes]:
         """A block that is referenced, and not in the log, is on its row from before it is asked for until after, unless

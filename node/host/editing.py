@@ -24,7 +24,7 @@ Entries = list[dict[str, Any]]
 def add_process(path: Path, entry: Member | ChunkServer) -> None:
     """Put an entry behind the others of its kind, unless one has its name; of a member, name and number. Durable on
     return."""
-    kind, new = "members" if isinstance(entry, Member) else "servers", msgspec.to_builtins(entry)
+    kind, new = _kind_of(entry), msgspec.to_builtins(entry)
 
     def in_tree(old: Entries) -> Entries:
         if any((one["name"], one.get("id")) == (entry.name, new.get("id")) for one in old):
@@ -41,13 +41,17 @@ def add_process(path: Path, entry: Member | ChunkServer) -> None:
 
 def remove_process(path: Path, entry: Member | ChunkServer) -> None:
     """Take the entry of this name out, unless it is the last member. Durable on return."""
-    kind = "members" if isinstance(entry, Member) else "servers"
+    kind = _kind_of(entry)
 
     def in_tree(old: Entries) -> Entries:
         left = [one for one in old if one["name"] != entry.name]
         return left if left or kind == "servers" else old
 
     _edit(path, kind, in_tree, lambda text: _without(text, kind, entry.name))
+
+
+def _kind_of(entry: Member | ChunkServer) -> str:
+    return "members" if isinstance(entry, Member) else "servers"
 
 
 def _without(text: str, kind: str, name: str) -> str:
