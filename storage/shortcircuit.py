@@ -37,7 +37,8 @@ class SegmentReader:
         self._lock = threading.Lock()
         self._files: OrderedDict[int, SystemFile] = OrderedDict()  # the least recently read first
         self._read: set[int] = set()  # since the last ``tidy``
-        self._tables: OrderedDict[tuple[int, int], PieceTable] = OrderedDict()  # of blocks that were read in part
+        # Of blocks that were read in part. By name too: a store that is put back from a backup writes its places anew
+        self._tables: OrderedDict[tuple[bytes, int, int], PieceTable] = OrderedDict()
 
     def read(self, place: Located, block: bytes, offset: int, length: int) -> Buffer:
         """Return verified plaintext of a block that lies there.
@@ -69,7 +70,7 @@ class SegmentReader:
         return file, self._steps(place, block, offset, length)
 
     def _steps(self, place: Located, block: bytes, offset: int, length: int) -> Steps[Buffer]:
-        key = place.segment, place.offset
+        key = block, place.segment, place.offset
         with self._lock:
             table = self._tables.pop(key, None)  # not put back where what follows fails
         pieces = yield from read_pieces(block, place.stored, place.length, offset, length, table)
@@ -92,12 +93,13 @@ class SegmentReader:
 
     def tidy(self) -> int:
         """Let go of files that were removed, so that their space comes back, and of those that nobody has read since
-        the last call. Return how many are left."""
+        the last call. Return how many are left. To close the last descriptor of a removed file takes long."""
         with self._lock:
-            idle = [number for number, file in self._files.items() if number not in self._read or file.removed()]
+            files, read, self._read = dict(self._files), self._read, set()
+        idle = [number for number, file in files.items() if number not in read or file.removed()]
+        with self._lock:  # ``files`` has them until this is free again; each closes when the last reader lets it go
             for number in idle:
-                del self._files[number]  # it closes when the last reader lets it go
-            self._read.clear()
+                self._files.pop(number, None)
             return len(self._files)
 
     def _file(self, number: int) -> SystemFile:
@@ -115,6 +117,6 @@ class SegmentReader:
         with self._lock:
             self._files[number] = file
             self._read.add(number)
-            while len(self._files) > SHORT_CIRCUIT_FILES_MAX:
-                self._files.popitem(last=False)
+            surplus = self._files.popitem(last=False) if len(self._files) > SHORT_CIRCUIT_FILES_MAX else None
+        del surplus  # closes it, which no other thread shall wait for
         return file

@@ -42,11 +42,12 @@ class ShortCircuit:
         self._suspect = suspect
         self._places: OrderedDict[bytes, tuple[int, Located]] = OrderedDict()
         self._stores: dict[int, SegmentReader] = {}
+        self._former: list[SegmentReader] = []  # that may have files open still
         self._avoided: dict[int, float] = {}  # server -> when it may be tried again
         self._asked: set[bytes] = set()
         self._threads: Optional[trio.CapacityLimiter] = None
         self._reads = DiskReads(nursery)
-        self._tidying = False
+        self._untidy = self._tidying = False
         self._reading = 0
         self.reads = 0
         self.failures = 0
@@ -102,6 +103,8 @@ class ShortCircuit:
             store = SegmentReader(reply.directory, reply.store)
             if not await self._readable(server, store, here[0][1]):
                 return False
+            if (known := self._stores.get(server)) is not None and known.store != store.store:
+                self._forget(server)
             self._stores[server] = store
         for block, place in here:
             self._places[block] = server, place
@@ -122,7 +125,12 @@ class ShortCircuit:
 
     def _avoid(self, server: int, pause_s: float) -> None:
         self._avoided[server] = trio.current_time() + pause_s
-        self._stores.pop(server, None)
+        self._forget(server)
+
+    def _forget(self, server: int) -> None:
+        if server in self._stores:
+            self._former.append(self._stores.pop(server))
+            self._keep_tidy()
         for block in [block for block, (where, _) in self._places.items() if where == server]:
             del self._places[block]
 
@@ -188,6 +196,7 @@ class ShortCircuit:
             return plain
 
     def _keep_tidy(self) -> None:
+        self._untidy = True
         if not self._tidying:
             self._tidying = True
             self._nursery.start_soon(self._tidy)
@@ -195,10 +204,11 @@ class ShortCircuit:
     async def _tidy(self) -> None:
         """Let go of what is not read any more; ends when no file is open."""
         try:
-            left = 1
-            while left or self._reading:
+            while self._untidy:
                 await trio.sleep(SHORT_CIRCUIT_IDLE_S)
-                left = sum([store.tidy() for store in self._stores.values()])
+                former, self._former, self._untidy = self._former, [], bool(self._reading)
+                if await in_thread(_tidy, list(self._stores.values()), former, abandon_on_cancel=True):
+                    self._untidy = True
         finally:
             self._tidying = False
 
@@ -214,3 +224,9 @@ class ShortCircuit:
             "places_bytes": len(self._places) * PLACE_BYTES
             + sum(store.tables for store in self._stores.values()) * PIECE_TABLE_BYTES,
         }
+
+
+def _tidy(stores: Sequence[SegmentReader], former: list[SegmentReader]) -> int:
+    """Close files, which may wait for the disk; return how many are left."""
+    former.clear()
+    return sum([store.tidy() for store in stores])

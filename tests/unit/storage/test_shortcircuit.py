@@ -151,6 +151,17 @@ def test_what_was_removed_is_readable_while_it_is_open_and_then_let_go(
         reader.read(where, NAMES[1], 0, 1000)
 
 
+def test_a_place_that_has_another_block_by_now(tmp_path: Path) -> None:
+    """A store that was put back from a backup writes the same places again."""
+    store, before, now = open_store(tmp_path), api.name_block(plain(1, 1 << 19)), put(plain(2, 1 << 19))
+    commit(store, now)
+    reader, where = SegmentReader(str(tmp_path / "segments"), store.identity), place(store, now.block)
+    reader.read(where, now.block, 0, 10)
+    with pytest.raises(FsError) as caught:
+        reader.read(where, before, PIECE_BYTES, 10)
+    assert caught.value.code is Code.CORRUPT_BLOCK
+
+
 def test_what_nobody_reads_is_closed(store: BlockStore, reader: SegmentReader) -> None:
     where = place(store, NAMES[1])
     reader.check(where)
