@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
 
 import msgspec
 
@@ -23,6 +24,7 @@ from node.wire.limits import LOCK_CYCLE_STEPS_MAX
 
 END = (1 << 63) - 1  # the last byte that a lock can cover, included
 NUMBER_MAX = (1 << 64) - 1
+_ARRANGE_AFTER = 64  # grants at once: then that is cheaper than looking through them
 
 Owner = tuple[int, int]  # session, number
 
@@ -128,23 +130,58 @@ def put(held: Sequence[Held], want: Held) -> list[Held]:
     return left
 
 
+class _Reach:
+    """Held locks, arranged to tell in a few steps whether any is in somebody's way."""
+
+    def __init__(self, held: Iterable[Held]) -> None:
+        # By kind and strength, in the order of their first bytes: of those up to each one, the one that reaches
+        # farthest, and the one of the other owners that does
+        self._lows: dict[tuple[bool, bool], list[int]] = {}
+        self._farthest: dict[tuple[bool, bool], list[tuple[Held, Held]]] = {}
+        for one in sorted(held, key=attrgetter("low")):
+            key = one.flock, one.exclusive
+            known = self._farthest.setdefault(key, [])
+            first, second = known[-1] if known else (one, one)
+            if one.high > first.high:
+                first, second = one, second if same_owner(one, first) else first
+            elif not same_owner(one, first) and (one.high > second.high or same_owner(first, second)):
+                second = one
+            self._lows.setdefault(key, []).append(one.low)
+            known.append((first, second))
+
+    def blocks(self, want: Held) -> bool:
+        for key, lows in self._lows.items():
+            before = bisect_right(lows, want.high)
+            if before and any(conflict(one, want) for one in self._farthest[key][before - 1]):
+                return True
+        return False
+
+
 def admit(held: Sequence[Held], waiting: Sequence[Waiter]) -> tuple[list[Held], list[Waiter], list[Waiter]]:
     """Grant whoever need not wait any more, the longest waiting first; return held, waiting and granted.
 
-    Granting may weaken what its owner held and so let others in that came before, hence the rounds.
+    Granting may weaken what its owner held and so let others in that came before, hence the rounds. Thousands may wait
+    behind thousands, and all else waits for this: so not each is compared with each.
     """
     now, left, granted = list(held), list(waiting), []
-    moved = True
-    while moved:
-        moved = False
+    reach = _Reach(now)
+    since: list[Held] = []  # granted, and not in ``reach``
+    weakened = True
+    while weakened:
+        weakened = False
         still: list[Waiter] = []
         for waiter in left:
-            if blockers(now, waiter.want):
+            want = waiter.want
+            if reach.blocks(want) or any(conflict(one, want) for one in since):
                 still.append(waiter)
-            else:
-                now = put(now, waiter.want)
-                granted.append(waiter)
-                moved = True
+                continue
+            weakens = not want.exclusive and any(one.exclusive for one in now[_own(now, want, want.low, want.high)])
+            weakened |= weakens
+            now = put(now, want)
+            granted.append(waiter)
+            since.append(want)
+            if weakens or len(since) > _ARRANGE_AFTER:
+                reach, since = _Reach(now), []
         left = still
     return now, left, granted
 

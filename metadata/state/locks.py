@@ -64,7 +64,10 @@ class Locks:
     def unlock(self, op: Unlock, turn: Turn) -> Done:
         row = self._rows.get(op.ino)
         if row is not None:
-            self._save(op.ino, LockRow(tuple(take_out(row.held, wanted(turn.session, op))), row.waiting), turn)
+            held = take_out(row.held, wanted(turn.session, op))
+            if len(held) > len(row.held):  # it splits one
+                self._check_room(op.ino, row, turn.session)
+            self._save(op.ino, LockRow(tuple(held), row.waiting), turn)
         return Done()
 
     def cancel(self, op: CancelLock, turn: Turn) -> Locked:

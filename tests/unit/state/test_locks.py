@@ -5,13 +5,14 @@ from __future__ import annotations
 import random
 import sys
 from collections import defaultdict
+from unittest import mock
 
 import pytest
 
-from metadata import api
+from metadata import api, lockset
 from metadata.state import locks as locks_module
 from metadata.state.command import CommandKind, ExpireSession, FenceSession
-from metadata.lockset import END
+from metadata.lockset import END, Held, Waiter
 from metadata.store.engine_memory import MemoryEngine
 from node.wire.errors import Code
 from tests.harness import LONG, seed
@@ -122,6 +123,41 @@ def test_a_lock_costs_as_much_beside_a_thousand_of_its_owner(world: World) -> No
         costs.append(calls[0])
     assert costs[-1] - costs[2] < 2 * costs[2]
     world.sound()
+
+
+def test_waiters_are_not_compared_with_each_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Any user can make thousands of both, and the service does nothing else meanwhile."""
+    held = [Held(False, 1, 1, 2 * at, 2 * at, True, 0) for at in range(2000)]
+    waiting = [Waiter(Held(False, 1, 2 + at, 3998 + at % 2, END, False, 0), at + 1) for at in range(2000)]
+    monkeypatch.setattr(lockset, "conflict", conflict := mock.Mock(wraps=lockset.conflict))
+    assert [len(part) for part in lockset.admit(held, waiting)] == [3000, 1000, 1000]
+    assert conflict.call_count < 50 * len(waiting)
+
+
+def admitted_one_by_one(held: list[Held], waiting: list[Waiter]) -> tuple[list[Held], list[Waiter], list[Waiter]]:
+    left, granted = list(waiting), list[Waiter]()
+    for _ in waiting:
+        for waiter in list(left):
+            if not lockset.blockers(held, waiter.want):
+                held = lockset.put(held, waiter.want)
+                left.remove(waiter)
+                granted.append(waiter)
+    return held, left, granted
+
+
+def test_who_is_admitted_is_as_if_each_were_compared_with_each() -> None:
+    rng = random.Random(seed("admit"))
+
+    def any_lock() -> Held:
+        low, high = sorted([rng.randrange(BYTES), rng.randrange(BYTES)])
+        return Held(rng.random() < 0.1, rng.randrange(2), rng.randrange(2), low, high, rng.random() < 0.4, 0)
+
+    for _ in range(3000):
+        held: list[Held] = []
+        for want in [any_lock() for _ in range(rng.randrange(8))]:
+            held = held if lockset.blockers(held, want) else lockset.put(held, want)
+        waiting = [Waiter(any_lock(), ticket) for ticket in range(1, 6)]
+        assert lockset.admit(held, waiting) == admitted_one_by_one(held, waiting)
 
 
 def test_kinds_do_not_see_each_other_and_owners_of_sessions_differ(world: World) -> None:
@@ -248,7 +284,8 @@ def test_bounds_and_nonsense_are_refused(world: World, monkeypatch: pytest.Monke
     monkeypatch.setattr(locks_module, "LOCKS_PER_INODE_MAX", 3)
     monkeypatch.setattr(locks_module, "LOCKS_PER_SESSION_MAX", 1)
     for low in (0, 10, 20):
-        world.do(lock(ino, 1, low, low))
+        world.do(lock(ino, 1, low, low + 2))
+    assert world.fail(unlock(ino, 1, 11, 11)) is Code.NO_LOCKS
     assert world.fail(lock(ino, 1, 30, 30)) is Code.NO_LOCKS
     assert world.fail(lock(other, 1)) is Code.NO_LOCKS
     assert world.do(lock(other, 1), 2).granted
