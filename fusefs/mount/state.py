@@ -17,10 +17,11 @@ from pathlib import Path
 import msgspec
 
 from node.host.lock import LivenessLock, lock_holder
-from node.host.paths import private_directory, replace_file
+from node.host.paths import open_plain, private_directory, replace_file
 from node.wire.limits import SOCKET_PATH_BYTES_MAX
 
 LABEL_MAX = 150
+FILE_BYTES_MAX = 65_536
 _PLAIN = frozenset(string.ascii_letters + string.digits + "_.")
 
 
@@ -41,17 +42,34 @@ def label_of(mount: str) -> str:
     return f"mount-{plain[:LABEL_MAX]}-{digest}"
 
 
-def runtime_directory() -> Path:
-    """Return where state goes when there is no writable ``run`` beside cluster.toml; made private to this user."""
+def runtime_directories() -> list[Path]:
+    """Return where state may go when there is no writable ``run`` beside cluster.toml, the best first. They may not
+    exist yet. XDG_RUNTIME_DIR may have gone with a logout, or be another user's after su(1)."""
     if os.geteuid() == 0:
-        return private_directory(Path("/run/fusefs"))
+        return [Path("/run/fusefs")]
     base = os.environ.get("XDG_RUNTIME_DIR")
-    return private_directory(Path(base, "fusefs") if base else Path(f"/tmp/fusefs-{os.geteuid()}"))
+    return [*([Path(base, "fusefs")] if base and _ours(Path(base)) else []), Path(f"/tmp/fusefs-{os.geteuid()}")]
+
+
+def _ours(directory: Path) -> bool:
+    try:
+        return directory.lstat().st_uid == os.geteuid()
+    except OSError:
+        return False
 
 
 def state_directories(cluster_path: Path) -> list[Path]:
-    """Return where mounts of this cluster.toml may have left their state, the first writable one being the place."""
-    return [cluster_path.parent / "run", runtime_directory()]
+    """Return where mounts of this cluster.toml may have left their state."""
+    return [cluster_path.parent / "run", *filter(_ours, runtime_directories())]
+
+
+def _read(path: Path) -> bytes | None:
+    """The mount may be any user's, who decides what is in its directory."""
+    with contextlib.suppress(OSError):
+        if (descriptor := open_plain(path)) is not None:
+            with open(descriptor, "rb") as file:
+                return file.read(FILE_BYTES_MAX)
+    return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +98,7 @@ class MountState:
         if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
             return path
         digest = hashlib.sha256(os.fsencode(path)).hexdigest()[:16]
-        return runtime_directory() / f"{digest}.sock"
+        return runtime_directories()[0] / f"{digest}.sock"
 
     @property
     def failure_path(self) -> Path:
@@ -92,8 +110,8 @@ class MountState:
 
     def info(self) -> MountInfo | None:
         try:
-            return msgspec.json.decode(self.info_path.read_bytes(), type=MountInfo)
-        except (OSError, msgspec.MsgspecError):
+            return msgspec.json.decode(_read(self.info_path) or b"", type=MountInfo)
+        except msgspec.MsgspecError:
             return None
 
     def leave_failure(self, text: str) -> None:
@@ -103,12 +121,14 @@ class MountState:
 
     def take_failure(self) -> str | None:
         """Return and remove what ``leave_failure`` wrote; None where it was not called."""
+        text = _read(self.failure_path)
+        if text is None:
+            return None
         try:
-            text = self.failure_path.read_text(errors="replace").strip()
             self.failure_path.unlink()
         except OSError:
             return None
-        return text or "there was no room to write down why"
+        return text.decode(errors="replace").strip() or "there was no room to write down why"
 
     def clear(self) -> None:
         """Remove what told about the mount. The lock file stays: removing it would let two processes hold it."""
@@ -120,8 +140,10 @@ def claim(cluster_path: Path, mount: str, log: str) -> tuple[MountState, Livenes
     """Register this process as the one that serves ``mount``; the lock is held. BUSY when another process does."""
     directory = cluster_path.parent / "run"
     if not (directory.is_dir() and os.access(directory, os.W_OK)):
-        directory = runtime_directory()
+        directory = private_directory(runtime_directories()[0])
     state = MountState(directory, label_of(mount))
+    if state.socket_path.parent != directory:
+        private_directory(state.socket_path.parent)
     lock = LivenessLock(state.lock_path, f"mount point {mount}")
     lock.acquire()
     state.failure_path.unlink(missing_ok=True)

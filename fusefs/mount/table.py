@@ -57,7 +57,7 @@ def source_of(cluster_path: Path) -> str:
 
 def cluster_of(source: str) -> Path:
     """Return the cluster.toml that ``source_of`` was given."""
-    return Path(os.fsdecode(urllib.parse.unquote_to_bytes(source)))
+    return Path(os.fsdecode(urllib.parse.unquote_to_bytes(source.replace("%00", "%2500"))))  # any user may name any
 
 
 def read_table(text: str | None = None, *, process: str = "self") -> list[Mount]:

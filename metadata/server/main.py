@@ -23,7 +23,7 @@ from node.host.exitcodes import Exit
 from node.host.lmdbrows import deaths_noted
 from node.host.lock import LivenessLock
 from node.host.logging import get_logger, setup_logging
-from node.host.paths import data_directory
+from node.host.paths import data_directory, restore_socket_directory
 from node.rpc.context import Transport
 from node.wire.errors import FatalDiskError, FsError
 
@@ -35,6 +35,7 @@ log = get_logger(__name__)
 async def serve(place: Place, life: Lifecycle) -> None:
     """Recover, serve until asked to stop, make everything durable."""
     data_directory(place.data)
+    restore_socket_directory(place.own.address)
     with (
         LivenessLock(place.data / "lock", f"metadata member {place.own.name}"),
         deaths_noted(place.data, partial(note_damage, RealDisk(), state_path(str(place.data)))),

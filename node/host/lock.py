@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 import time
 from pathlib import Path
 from types import TracebackType
 
+from node.host.paths import open_plain
 from node.wire.errors import Code, FsError
 
 _ATTEMPTS = 10  # somebody may be looking (lock_holder) at the same moment
@@ -57,19 +59,36 @@ class LivenessLock:
 def lock_holder(path: Path) -> int | None:
     """The pid of the living holder (0 when it cannot be told), None when nobody holds the lock.
 
-    Looks with a shared lock for an instant, which acquire() is patient enough to outlast.
+    Looks with a shared lock for an instant, which acquire() is patient enough to outlast. The file may be any user's.
     """
-    try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except FileNotFoundError:
+    descriptor = open_plain(path)
+    if descriptor is None:
         return None
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
-        return _read_pid(descriptor)
+        pid = _read_pid(descriptor)
+        return pid if _holds(pid, os.fstat(descriptor)) else 0
     finally:
         os.close(descriptor)
     return None
+
+
+def _holds(pid: int, lock: os.stat_result) -> bool:
+    """Whether the kernel confirms what the file says. Else root would signal whomever a user writes there, or who has
+    the number here that the holder has in its container."""
+    process = Path(f"/proc/{pid}")
+    try:
+        for info in (process / "fdinfo").iterdir():
+            with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+                if b"FLOCK" in info.read_bytes() and os.path.samestat((process / "fd" / info.name).stat(), lock):
+                    return True
+    except PermissionError:  # it does not tell us: then only who could signal that process himself is believed
+        with contextlib.suppress(OSError):
+            return lock.st_uid in (0, process.stat().st_uid)
+    except OSError:
+        pass
+    return False
 
 
 def _try_lock(descriptor: int) -> bool:

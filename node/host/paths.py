@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import os
 import stat
@@ -50,6 +51,21 @@ def replace_file(
     fsync_directory(path.parent)
 
 
+def open_plain(path: Path) -> int | None:
+    """Open a file for reading that any user may have made. None where there is none, or something else in its place: a
+    symbolic link could lead to a secret, and a FIFO would keep the caller waiting."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ELOOP, errno.ENXIO):
+            return None
+        raise
+    if stat.S_ISREG(os.fstat(descriptor).st_mode):
+        return descriptor
+    os.close(descriptor)
+    return None
+
+
 def private_directory(path: Path) -> Path:
     """Create a directory that only its owner enters (0700), parents included; durable. An existing one is closed to
     others, one of another user is refused with FsError PERMISSION."""
@@ -88,6 +104,14 @@ def ipc_address(directory: Path, name: str) -> str:
         return f"ipc://run/{name}.sock"
     digest = hashlib.blake2b(os.fsencode(directory.resolve()), digest_size=8).hexdigest()
     return f"ipc://{private_directory(_runtime_base() / f'fusefs-{os.geteuid()}-{digest}') / name}.sock"
+
+
+def restore_socket_directory(address: str) -> None:
+    """Make again what ``ipc_address`` has made in a runtime directory, which a reboot empties. FsError PERMISSION where
+    another user has been faster."""
+    directory = Path(address.removeprefix("ipc://")).parent
+    if address.startswith("ipc://") and directory.name.startswith(f"fusefs-{os.geteuid()}-"):
+        private_directory(directory)
 
 
 def _runtime_base() -> Path:

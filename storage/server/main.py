@@ -24,7 +24,7 @@ from node.host.lmdbrows import deaths_noted
 from node.host.lock import LivenessLock
 from node.host.logging import setup_logging
 from node.host.memory import keep_freed_buffers
-from node.host.paths import data_directory
+from node.host.paths import data_directory, restore_socket_directory
 from node.host.units import format_size
 from node.rpc.client import Connection
 from node.rpc.context import Transport
@@ -146,6 +146,7 @@ def open_store(place: Place) -> BlockStore:
 async def serve(place: Place, life: Lifecycle) -> None:
     """Recover, serve until asked to stop, then finish what was begun."""
     data_directory(place.data)
+    restore_socket_directory(place.entry.address)
     with (
         LivenessLock(place.data / "lock", f"chunk server {place.entry.name}"),
         deaths_noted(place.data, lambda _: discard(place.data / "catalog")),

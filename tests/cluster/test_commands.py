@@ -6,6 +6,7 @@ import json
 import os
 import pty
 import re
+import shutil
 import signal
 import socket
 import stat
@@ -20,6 +21,7 @@ import pytest
 
 from fusefs.mount import table
 from fusefs.mount.state import label_of, states_of
+from node.host.cluster import load_cluster
 from node.host.lock import lock_holder
 from tests.harness import FUSEFS, Cluster, free_port, need_fuse, run, wait_for, write_synced
 
@@ -875,3 +877,16 @@ def test_a_port_in_use(tmp_path: Path) -> None:
             assert made.pids() == []
         finally:
             made.clean()
+
+
+def test_sockets_that_lie_in_a_runtime_directory_are_made_again_after_a_reboot(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path / ("deep" * 25))
+    try:
+        run(FUSEFS, "up", cluster.directory, "--no-start")
+        sockets = Path(load_cluster(cluster.config).members[0].address.removeprefix("ipc://")).parent
+        assert not sockets.is_relative_to(tmp_path)
+        sockets.rmdir()
+        cluster.up()
+    finally:
+        cluster.clean()
+    shutil.rmtree(sockets)

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fusefs.mount import table
-from fusefs.mount.state import claim, find_state, label_of, states_of
+from fusefs.mount.state import MountState, claim, find_state, label_of, states_of
 from node.wire.errors import Code, FsError
 
 TEXT = r"""22 1 254:0 / / rw,relatime - ext4 /dev/vda rw
@@ -180,7 +180,7 @@ def test_a_claimed_mount_is_found_while_it_lives(tmp_path: Path) -> None:
 
 def test_state_of_others_is_not_looked_at(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A user mounts a cluster of root's: what root's mounts leave beside cluster.toml is closed to him."""
-    monkeypatch.setattr("fusefs.mount.state.runtime_directory", lambda: Path("/nonexistent"))
+    monkeypatch.setenv("XDG_RUNTIME_DIR", "/run/user/gone")  # as after a logout
     (tmp_path / "run").mkdir(mode=0)
     user = os.geteuid()
     os.seteuid(user or 65534)
@@ -199,3 +199,12 @@ def test_the_last_word_of_a_mount_is_told_once(tmp_path: Path) -> None:
     assert state.take_failure() is None
     state.failure_path.touch()  # all that a disk without room takes
     assert state.take_failure(), "not everything was flushed, also where nobody could write down why"
+
+
+def test_what_any_user_may_mount_or_leave_behind_does_no_harm(tmp_path: Path) -> None:
+    assert os.path.realpath(table.cluster_of("/x%00")) == "/x%00"
+    state = MountState(tmp_path, "mount-m")
+    (tmp_path / "secret").write_text("secret")
+    state.failure_path.symlink_to("secret")
+    os.mkfifo(state.info_path)
+    assert state.take_failure() is None and state.info() is None

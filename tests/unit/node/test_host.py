@@ -365,6 +365,16 @@ def test_a_lock_is_held_once_and_names_its_holder(tmp_path: Path) -> None:
         assert lock_holder(path) == os.getpid()
 
 
+def test_a_lock_does_not_name_whomever_its_file_names(tmp_path: Path) -> None:
+    """Root signals that process, and the file may be any user's."""
+    with LivenessLock(tmp_path / "lock"):
+        (tmp_path / "lock").write_text(f"{os.getppid()}\n")
+        assert lock_holder(tmp_path / "lock") == 0
+        (tmp_path / "link").symlink_to("lock")
+        os.mkfifo(tmp_path / "fifo")
+        assert lock_holder(tmp_path / "link") is None and lock_holder(tmp_path / "fifo") is None
+
+
 def test_a_lock_ends_with_its_process(tmp_path: Path) -> None:
     path = tmp_path / "lock"
     hold = (
