@@ -28,7 +28,10 @@ class Losses:
     def __init__(self) -> None:
         self._losses: dict[int, _Loss] = {}
         self._silent: set[int] = set()  # those of them since which no program has been told of any
-        self._unsynced: set[int] = set()  # those that neither their writer nor who syncs everything has been told of
+        # Those that neither their writer nor the master of the mount has been told of, numbered as they came
+        self._unsynced: dict[int, int] = {}
+        self._count = 0
+        self._heard_by: dict[int, int] = {}  # other users, up to which number
         self.on_unheard: Callable[[int], None] = lambda ino: None  # lost with the session, or refused by the service
 
     def __bool__(self) -> bool:
@@ -49,7 +52,8 @@ class Losses:
         self._losses[ino] = loss
         if not loss.heard:
             self._silent.add(ino)
-            self._unsynced.add(ino)
+            self._count += 1
+            self._unsynced[ino] = self._count
             if loss.error.code is Code.IO:
                 self.on_unheard(ino)
         if len(self._losses) > LOSSES_MAX:
@@ -59,7 +63,7 @@ class Losses:
         """Somebody has been told since, or the file was emptied or removed."""
         self._losses.pop(ino, None)
         self._silent.discard(ino)
-        self._unsynced.discard(ino)
+        self._unsynced.pop(ino, None)
 
     def told(self) -> None:
         """A program is told that something was not written."""
@@ -69,13 +73,17 @@ class Losses:
         """For who unmounts: what was lost since a program was last told of anything; empty where nothing was."""
         return self._line(self._silent) if self._silent else ""
 
-    def tell_all(self, *, heard: bool) -> None:
+    def tell_all(self, *, heard: bool, user: int | None = None) -> None:
         """Everything is synced: raise IO for the losses that nobody has heard of, whatever else was told since. Once,
-        where that is ``heard`` for certain."""
-        if self._unsynced:
-            line = self._line(self._unsynced)
-            if heard:
+        where that is ``heard`` for certain. ``user``: who is not the master of the mount hears only for himself."""
+        known = 0 if user is None else self._heard_by.get(user, 0)
+        if news := {ino for ino, number in self._unsynced.items() if number > known}:
+            line = self._line(news)
+            if heard and user is not None:
+                self._heard_by[user] = self._count
+            elif heard:
                 self._unsynced.clear()
+                self._heard_by.clear()
                 self.told()
             raise FsError(Code.IO, line if heard else f"{line}; syncfs(2) fails until `fusefs sync` has told of it")
 

@@ -307,7 +307,7 @@ class KernelRequests:
 
         request.on_interrupt(partial(self._nursery.start_soon, watch))  # told once, of the first signal
         await self._flush(waiting)
-        self._volume.losses.tell_all(heard=False)
+        self._volume.losses.tell_all(heard=False, user=_guest(request))
 
     async def _ioctl(self, request: Request, command: int) -> None:
         if command not in (FLUSH, SYNC):
@@ -315,7 +315,7 @@ class KernelRequests:
             return
         await self._flush(_until_interrupted(request))
         if command == SYNC:
-            self._volume.losses.tell_all(heard=True)
+            self._volume.losses.tell_all(heard=True, user=_guest(request))
         request.controlled()
 
     async def _flush(self, waiting: trio.CancelScope) -> None:
@@ -324,6 +324,11 @@ class KernelRequests:
             await self._volume.flush_all()
         if waiting.cancel_called:  # who is interrupted may not listen any more, and so is told of no loss
             raise FsError(Code.INTERRUPTED, "not everything is durable yet")
+
+
+def _guest(request: Request) -> int | None:
+    """Who asks, unless that is root or has mounted."""
+    return None if request.uid in (0, os.geteuid()) else request.uid
 
 
 def _until_interrupted(request: Request) -> trio.CancelScope:

@@ -111,6 +111,16 @@ async def test_who_syncs_everything_hears_of_it_whatever_else_was_told(autojump_
         assert await attempt(volume, ino, os.O_RDONLY, sync=True) is Code.NO_SPACE, "the file's own users hear it too"
 
 
+async def test_another_user_who_syncs_everything_hears_of_it_only_for_himself(autojump_clock: object) -> None:
+    async with lost() as (volume, ino):
+        for user in (1000, 1001, None):
+            assert volume.untold()
+            with pytest.raises(FsError, match=f"inode {ino} has lost"):
+                volume.losses.tell_all(heard=True, user=user)
+            volume.losses.tell_all(heard=True, user=user)
+        volume.losses.tell_all(heard=True, user=1002)
+
+
 async def test_who_syncs_everything_is_not_told_what_who_synced_the_file_was(autojump_clock: object) -> None:
     async with lost() as (volume, ino):
         await attempt(volume, ino, os.O_RDONLY, sync=True)
