@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 import time
 from pathlib import Path
 
@@ -53,11 +54,12 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
 def _prepare(source: str, target: str) -> tuple[Path, int, int, str]:
     """All that asks the mounts. Return their cluster.toml, the inodes of the source and of the target's directory, and
     the target's name."""
-    mounts = [mount_of(source, source), mount_of(os.path.dirname(os.path.abspath(target)), target)]
+    parent, name = os.path.split(target.rstrip("/"))
+    parent = os.path.realpath(parent or ".")  # a link may lead to another filesystem, whose numbers mean nothing here
+    mounts = [mount_of(source, source), mount_of(parent, target)]
     paths = [os.path.realpath(table.cluster_of(mount.source)) for mount in mounts]
     if paths[0] != paths[1]:
         raise Failure(f"{source} is on {paths[0]}, {target} on {paths[1]}: a clone stays in one cluster")
-    parent, name = os.path.split(os.path.abspath(target))
     _check(source, parent, target, name)
     for mount in {mount.path: mount for mount in mounts}.values():
         _flush(mount.path)
@@ -79,14 +81,19 @@ def _check(source: str, parent: str, target: str, name: str) -> None:
         raise Failure(f"{target}: not a new name")
     if os.path.lexists(target):
         raise Failure(f"{target} exists")
-    real = os.path.realpath(source)
-    inside = os.path.realpath(parent) + "/"
-    if os.path.isdir(source) and not os.path.islink(source) and inside.startswith(real.rstrip("/") + "/"):
+    found = os.lstat(source)
+    if stat.S_ISDIR(found.st_mode) and found.st_ino in _above(parent):  # by number: there may be two mounts
         raise Failure(f"{target} is inside {source}: a tree cannot be cloned into itself")
     if not os.access(parent, os.W_OK | os.X_OK, effective_ids=True):
         raise Failure(f"{parent}: permission denied")
     if os.geteuid():
         _check_readable(source)
+
+
+def _above(directory: str) -> set[int]:
+    """The inodes of a directory, named without links, and of those above it on its filesystem."""
+    found = [os.stat(one) for one in (Path(directory), *Path(directory).parents)]
+    return {one.st_ino for one in found if one.st_dev == found[0].st_dev}
 
 
 def _check_readable(source: str) -> None:

@@ -81,6 +81,8 @@ class Cloner:
         """
         attr = (await self._session.query(api.GetAttr(source), api.AttrResult)).attr
         (entry,) = await self._details([api.DirEntry(name, source, attr.mode, attr)])
+        if entry.gone:
+            raise FsError(Code.STALE, "it was removed while it was cloned")
         if (await self._session.query(api.GetAttr(parent), api.AttrResult)).attr.flags & api.ATTR_DEFAULT_ACL:
             self._handing.add(parent)
         self._cloned.ino = await self._make(parent, entry)
@@ -100,12 +102,25 @@ class Cloner:
             while not end:
                 page = await self._session.query(api.ReadDir(source, after, PAGE_ENTRIES, True), api.Entries)
                 end = page.end or not page.entries
-                for entry in await self._details(page.entries):
+                for entry in await self._present(source, page.entries):
+                    if entry.attr.ino == self._cloned.ino:
+                        raise FsError(Code.INVALID, "the clone is inside its source: it would never be finished")
                     ino = await self._make(target, entry)
                     if stat.S_ISDIR(entry.attr.mode):
                         waiting.append((entry.attr.ino, ino))
                 if page.entries:
                     after = page.entries[-1].name
+
+    async def _present(self, parent: int, entries: Sequence[api.DirEntry]) -> list[_Entry]:
+        """What the names of a page mean. One whose inode has gone may have been replaced, and never missing."""
+        found: list[_Entry] = []
+        while entries:
+            detailed = await self._details(entries)
+            found += [entry for entry in detailed if not entry.gone]
+            names = [entry.name for entry in detailed if entry.gone]
+            now = [_attr_of(result) for result in await self._read([api.Lookup(parent, name) for name in names])]
+            entries = [api.DirEntry(name, attr.ino, attr.mode, attr) for name, attr in zip(names, now) if attr]
+        return found
 
     async def _details(self, entries: Sequence[api.DirEntry]) -> list[_Entry]:
         """Targets and extended attributes of a page, in two questions."""
@@ -120,7 +135,7 @@ class Cloner:
         for entry in found:
             names = results.popleft()
             target = results.popleft() if stat.S_ISLNK(entry.attr.mode) else None
-            if isinstance(names, api.Failed) or isinstance(target, api.Failed):
+            if _removed(names) or _removed(target):
                 entry.gone = True  # removed since the page was read
                 continue
             entry.target = expect(target, api.Target).target if target is not None else b""
@@ -129,7 +144,7 @@ class Cloner:
         for (entry, name), answer in zip(values, answers):
             if isinstance(answer, api.Value):
                 entry.xattrs.append((name, answer.value))
-        return [entry for entry in found if not entry.gone]
+        return found
 
     async def _read(self, queries: Sequence[api.Query]) -> list[api.Result]:
         results: list[api.Result] = []
@@ -251,6 +266,15 @@ def _halves(op: api.CloneRange) -> tuple[api.CloneRange, api.CloneRange]:
         op.source, op.source_offset + length, op.target, op.target_offset + length, op.length - length
     )
     return msgspec.structs.replace(op, length=length), rest
+
+
+def _removed(result: Optional[api.Result]) -> bool:
+    return isinstance(result, api.Failed) and result.code in (Code.STALE, Code.NOT_FOUND)
+
+
+def _attr_of(result: api.Result) -> Optional[api.Attr]:
+    """Of what a look-up has found."""
+    return None if _removed(result) else expect(result, api.AttrResult).attr
 
 
 def _overloaded(result: api.Result) -> bool:

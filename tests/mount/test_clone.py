@@ -50,6 +50,7 @@ def test_what_no_lease_would_have_brought_is_part_of_it(volume: Cluster, work: P
         pages[-3:] = b"map"
         file.write(b"new")
         run(FUSEFS, "clone", file.name, mount / work.name / "g")
+    assert "inside" in refused(1, work, mount / work.name / "h")
     volume.umount(mount)
     assert (work / "g").read_bytes() == b"new" + b"old" * 4094 + b"map"
 
@@ -62,5 +63,8 @@ def test_what_cannot_be_cloned(volume: Cluster, work: Path, tmp_path: Path) -> N
     assert "no such file" in refused(6, work / "f", work / "nowhere" / "g")
     assert "not on a fusefs mount" in refused(1, work / "f", tmp_path / "g")
     assert "inside" in refused(1, work / "d", work / "d" / "e")
+    (work / "out").symlink_to("/dev/shm")  # whose inode has the number of our root
+    assert "not on a fusefs mount" in refused(1, work / "f", work / "out" / "g")
+    (work / "out").unlink()
     refused(2, work / "f")
     assert sorted(os.listdir(work)) == ["d", "f"] and not os.listdir(work / "d")

@@ -7,6 +7,7 @@ import stat
 
 import msgspec
 import pytest
+import trio
 
 from fusefs.client import cloning
 from fusefs.client.volume import Volume
@@ -127,6 +128,33 @@ async def test_large_attributes_of_many_files_are_cloned_in_requests_that_can_be
     submits = [request for request in world.member.requests if isinstance(request, api.Submit)]
     assert max(len(msgspec.msgpack.encode(request)) for request in submits) < BODY_BYTES_MAX
     world.check()
+
+
+async def test_a_name_that_is_replaced_meanwhile_is_not_left_out() -> None:
+    world = World()
+    async with world.mount() as volume:
+        source = (await volume.mkdir(ROOT_INO, b"d", 0o755, 0, 0)).ino
+        old = [await write(volume, source, name, (0, b"old")) for name in (b"replaced", b"removed")]
+        await write(volume, ROOT_INO, b"new", (0, b"new"))
+
+        async def meanwhile(request: object) -> None:
+            if isinstance(request, api.Read) and api.ListXattr(old[0]) in request.queries:
+                world.member.before.clear()
+                await volume.rename(ROOT_INO, b"new", source, b"replaced", 0)
+                await volume.unlink(source, b"removed")
+                while not isinstance(world.machine.query([api.GetAttr(old[1])])[0], api.Failed):  # noqa: ASYNC110
+                    await trio.sleep(0.01)
+
+        world.member.before.append(meanwhile)
+        cloned = await volume.clone(source, ROOT_INO, b"e")
+        assert not world.member.before and cloned.files == 1
+        assert await contents(volume, (await volume.lookup(cloned.ino, b"replaced")).ino) == b"new"
+
+
+async def test_a_clone_inside_its_source_ends() -> None:
+    async with World().mount() as volume:
+        with pytest.raises(FsError, match="inside its source"):
+            await volume.clone(ROOT_INO, ROOT_INO, b"snapshot")
 
 
 async def test_a_lone_symlink_and_an_empty_file() -> None:
