@@ -64,11 +64,12 @@ class ForwardResult(Protocol):
 
 class Service:
     """The handlers. ``run`` must be running; ``status`` makes the reply to GetServerStatus, ``table`` is the placement
-    table as far as it is known."""
+    table as far as it is known, ``in_thread`` runs what takes long."""
 
     def __init__(
         self, store: BlockStore, committer: Committer, status: Callable[[], api.ServerStatus],
         forward: Optional[Forward] = None, table: Optional[KnownTable] = None, directory: str = "",
+        in_thread: Callable[..., Awaitable[Any]] = in_thread,
     ) -> None:
         self._store = store
         self._committer = committer
@@ -76,6 +77,7 @@ class Service:
         self._forward = forward
         self._table = table or KnownTable()
         self._directory = directory
+        self._in_thread = in_thread
         self._tasks = Tasks()
         self._verifying = trio.CapacityLimiter(_VERIFY_THREADS)
         self._fetching = trio.CapacityLimiter(_FETCH_THREADS)
@@ -244,7 +246,7 @@ class Service:
             return *store.unconfirmed(request.epoch, request.limit), store.unconfirmed_bytes
 
         try:
-            blocks, place, more, left_bytes = await in_thread(look, limiter=self._fetching)
+            blocks, place, more, left_bytes = await self._in_thread(look, limiter=self._fetching)
         except OSError as error:
             if error.errno not in PASSING:
                 raise
@@ -266,7 +268,7 @@ class Service:
         self._tasks.start_soon(self._task, self._list_blocks, call)
 
     async def _list_blocks(self, call: Call) -> None:
-        call.reply(await in_thread(list_of, self._store, call.request, limiter=self._fetching))
+        call.reply(await self._in_thread(list_of, self._store, call.request, limiter=self._fetching))
 
     def find_blocks(self, call: Call) -> None:
         """Say which of some blocks are here."""
@@ -275,7 +277,7 @@ class Service:
         self._tasks.start_soon(self._task, self._find_blocks, call)
 
     async def _find_blocks(self, call: Call) -> None:
-        call.reply(await in_thread(found_in, self._store, call.request, limiter=self._fetching))
+        call.reply(await self._in_thread(found_in, self._store, call.request, limiter=self._fetching))
 
     def group_digests(self, call: Call) -> None:
         """Say what groups add up to."""
@@ -305,7 +307,7 @@ class Service:
             found = self._store.group_listed(request.group, request.groups, request.after, request.limit + 1)
             return [api.GroupBlock(block, entry.epoch, entry.plain, entry.stored) for block, entry in found]
 
-        found = await in_thread(look, limiter=self._fetching)
+        found = await self._in_thread(look, limiter=self._fetching)
         call.reply(api.GroupBlocks(tuple(found[: request.limit]), len(found) > request.limit))
 
     def suspect(self, call: Call) -> None:
@@ -321,7 +323,7 @@ class Service:
         def look() -> int:
             return sum(not self._store.intact(block) for block in ours)
 
-        call.reply(api.SuspectReply(bad=await in_thread(look, limiter=self._fetching)))
+        call.reply(api.SuspectReply(bad=await self._in_thread(look, limiter=self._fetching)))
 
     # -- get
 
@@ -385,7 +387,7 @@ class Service:
         def look() -> tuple[api.Located, ...]:
             return tuple(map(self._place_of, request.blocks))
 
-        places = await in_thread(look, limiter=self._fetching)
+        places = await self._in_thread(look, limiter=self._fetching)
         call.reply(api.LocateReply(self._directory, self._store.identity, places))
 
     def _place_of(self, block: bytes) -> api.Located:

@@ -119,7 +119,7 @@ class RealStore(Store):
     def status(self) -> storage.ServerStatus:
         real = self.real
         return storage.ServerStatus(
-            server=self.ident, uuid=bytes([self.ident]) * 16, address=f"mem:{self.ident}", used_bytes=real.stored_bytes,
+            server=self.ident, uuid=real.identity, address=f"mem:{self.ident}", used_bytes=real.stored_bytes,
             capacity_bytes=1 << 40, blocks=real.block_count, unconfirmed_bytes=real.unconfirmed_bytes,
         )
 
@@ -185,10 +185,12 @@ class GcWorld(World):
         return outcome.reply
 
     def add_server(self, ident: int) -> None:
-        uuid = bytes([ident]) * 16
-        body = RegisterServer(uuid, f"storage-{ident}", f"mem:{ident}", f"host{ident}", "", 1.0, 1 << 40)
+        self.stores[ident] = store = self.new_store(ident)
+        body = RegisterServer(store.real.identity, f"storage-{ident}", f"mem:{ident}", f"host{ident}", "", 1.0, 1 << 40)
         assert self.apply(CommandKind.REGISTER_SERVER, body).server == ident
-        self.stores[ident] = RealStore(ident, self.quarantine_s)
+
+    def new_store(self, ident: int) -> RealStore:
+        return RealStore(ident, self.quarantine_s)
 
     @property
     def reals(self) -> list[RealStore]:

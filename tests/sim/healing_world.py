@@ -1,15 +1,15 @@
 """The collector's world, in which chunk servers also come, go, lose their disks and heal.
 
-Four places for chunk servers, three copies. The leader's healer, the servers' healing and everything of ``gc_world``
-are production code; what is made up here is what carries heartbeats, orders and requests, and who is cut off from whom.
-Time is trio's.
+Four places for chunk servers, three copies. The leader's healer, the servers (``chunk_server``) and everything of
+``gc_world`` are production code; what is made up here is what carries heartbeats and orders, and who is cut off from
+whom. Time is trio's.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,114 +22,18 @@ from metadata.server.fleet import Fleet
 from metadata.server.healer import Healer
 from metadata.server.tables import Tables
 from metadata.state.command import CommandKind, RegisterServer, SetServerState
-from node.wire.errors import Code, FsError
+from node.wire.errors import FsError
 from node.wire.limits import REPORTS_MAX
 from storage import api as storage
-from storage.entry import State
-from storage.server.healing import Healing
-from storage.server.service import digest_of, found_in, list_of
-from storage.server.tables import KnownTable
-from storage.store import Operation
-from tests.sim.gc_world import GcWorld, RealStore
-from tests.unit.client.world import GROUPS, Reply
+from tests.sim.chunk_server import FULL, Chunk, Line, Process
+from tests.sim.gc_world import GcWorld
+from tests.unit.client.world import GROUPS
 
 PLACES = 4
 SILENT_S, NOOUT_S, ASK_S = 40.0, 400.0, 60.0
-EPOCH_S = 1.7e9  # when the simulated world begins
 LATE_S = 15.0  # an answer that takes longer is taken for none
-FULL = "all"
+SCRUB_SHARE = 0.05  # of looks at what is damaged: all is read, about every ten minutes
 LOST_SHARE = {"mounts": 0.3, "peers": 0.03, "leader": 0.03}
-
-
-class Chunk(RealStore):
-    """A chunk server: a disk with the process that serves it now. ``cut``: who does not reach it: "mounts", "peers",
-    "leader", all of them, or (empty) nobody."""
-
-    def __init__(self, world: HealingWorld, ident: int, place: int) -> None:
-        self.world = world
-        self.place = place
-        self.up = self.exists = True
-        self.cut = ""
-        self.life = trio.CancelScope()
-        self.healing: Healing | None = None
-        self.known = KnownTable()
-        super().__init__(ident, world.quarantine_s, lambda: EPOCH_S + trio.current_time())
-
-    async def call(self, request: Any, data: Sequence[Any] = (), *, timeout_s: float) -> Any:
-        """Asked by a mount."""
-        return await self.asked_by("mounts", request, data, timeout_s)
-
-    async def asked_by(self, who: str, request: Any, data: Sequence[Any], timeout_s: float) -> Reply:
-        """Requests and answers take their time, and get lost; so many blocks are only where a commit needed them."""
-        await self.world.pause()
-        self._reached(who)
-        reply: Reply = await super().call(request, data, timeout_s=timeout_s)
-        await self.world.pause()
-        self._reached(who)
-        return reply
-
-    def _reached(self, who: str) -> None:
-        if not self.up or self.cut in (FULL, who) or self.world.loses(who):
-            raise FsError(Code.UNREACHABLE, f"server {self.ident}")
-
-    def get(self, request: Any) -> tuple[Any, list[memoryview]]:
-        groups = isinstance(request, (storage.GroupDigests, storage.ListGroup))
-        if groups and request.server and request.server != self.ident:
-            raise FsError(Code.STALE, f"this is {self.ident}")
-        if isinstance(request, storage.GroupDigests):
-            found = [digest_of(self.real, group, request.groups) for group in request.wanted]
-            return storage.GroupDigestsReply(tuple(found)), []
-        if isinstance(request, storage.ListDamaged):
-            return list_of(self.real, request), []
-        if isinstance(request, storage.FindBlocks):
-            return found_in(self.real, request), []
-        if isinstance(request, storage.ListGroup):
-            listed = self.real.group_listed(request.group, request.groups, request.after, request.limit + 1)
-            blocks = [storage.GroupBlock(block, entry.epoch, entry.plain, entry.stored) for block, entry in listed]
-            return storage.GroupBlocks(tuple(blocks[: request.limit]), len(blocks) > request.limit), []
-        return super().get(request)
-
-    def stop(self) -> None:
-        """The process is no more; another life of the place begins with whatever store it has then."""
-        self.up = False
-        self.lives += 1
-        self.life.cancel()
-
-    def lose_disk(self) -> None:
-        self.exists = False
-        self.stop()
-
-
-class _Committer:
-    """One life's way to its store: what a process had under way when it ended does not come to be."""
-
-    def __init__(self, store: Chunk) -> None:
-        self._store, self._life = store, store.lives
-
-    def submit(self, operations: Sequence[Operation], done: Callable[[], None]) -> None:
-        if self._store.up and self._store.lives == self._life:
-            self._store.real.commit(operations)
-            done()
-
-
-class _Peer:
-    """What one chunk server asks of another."""
-
-    def __init__(self, world: HealingWorld, origin: Chunk, server: int) -> None:
-        self._world, self._origin, self._server = world, origin, server
-
-    async def call(self, request: Any, data: Sequence[Any] = (), *, timeout_s: float = 5.0) -> Any:
-        await self._world.pause()
-        if self._origin.cut in (FULL, "peers"):
-            raise FsError(Code.UNREACHABLE, "cut off")
-        target = self._world.stores[self._server]
-        assert isinstance(target, Chunk)
-        return await target.asked_by("peers", request, data, timeout_s)
-
-
-async def _here(work: Callable[[], Any], *, limiter: Any = None) -> Any:
-    await trio.lowlevel.checkpoint()
-    return work()
 
 
 @dataclass
@@ -140,11 +44,12 @@ class HealingWorld(GcWorld):
     quarantine_s: float = 600.0
     stormy: bool = True
     chunks: dict[int, Chunk] = field(default_factory=dict)  # by place: who is there now
-    stale: deque[tuple[float, Chunk, int, tuple[storage.Order, ...]]] = field(default_factory=deque)
+    stale: deque[tuple[float, Chunk, Process, int, tuple[storage.Order, ...]]] = field(default_factory=deque)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.names: set[bytes] = set()  # of blocks that were ever put
+        self.rotted: set[bytes] = set()  # blocks of which a copy has, and that were not whole again since
+        self.bare: set[int] = set()  # groups in which only a former member had a good copy of some block, once
         self.tables = Tables(self.machine)
         self.watch = self._new_fleet()
         self.healer = Healer(
@@ -160,17 +65,16 @@ class HealingWorld(GcWorld):
     def fleet(self) -> Fleet:
         return self.watch
 
-    def add_server(self, ident: int) -> None:
-        super().add_server(ident)
-        self._put_in(ident, ident)
+    def new_store(self, ident: int) -> Chunk:
+        return self._put_in(ident, ident)
 
     def _put_in(self, ident: int, place: int) -> Chunk:
-        self.stores[ident] = self.chunks[place] = chunk = Chunk(self, ident, place)
+        self.stores[ident] = self.chunks[place] = chunk = Chunk(ident, place, self.quarantine_s)
         return chunk
 
     async def dial(self, record: api.ServerRecord) -> Any:
         await trio.lowlevel.checkpoint()
-        return self.stores[record.server]
+        return Line(self, record.address, "mounts")
 
     def serve(self, request: Any) -> Any:
         answer = super().serve(request)
@@ -189,9 +93,7 @@ class HealingWorld(GcWorld):
         await self.pause()
         if isinstance(request, storage.Delete) and self.random is not None and self.random.random() < 0.3:
             self.late.append((record.server, request))
-        store = self.stores[record.server]
-        assert isinstance(store, Chunk)
-        return (await store.asked_by("leader", request, (), timeout_s)).body
+        return (await Line(self, record.address, "leader").call(request, data, timeout_s=timeout_s)).body
 
     # --- what runs --------------------------------------------------------------------------------------------
 
@@ -208,66 +110,67 @@ class HealingWorld(GcWorld):
         """The lives of one place's processes, one after the other."""
         while True:
             store = self.chunks[place]
-            with trio.CancelScope() as store.life:
+            process = Process(self, store)
+            with process.life:
                 async with trio.open_nursery() as nursery:
-                    committer: Any = _Committer(store)
-                    store.known = KnownTable()
-                    connect: Any = self._connect(store)
-                    store.healing = Healing(
-                        store.real, committer, connect, own=lambda: store.ident,  # noqa: B023  of this life
-                        finished=lambda: None, table=store.known, in_thread=_here,
-                    )  # fmt: skip
-                    store.up = True
-                    await nursery.start(store.healing.run)
-                    await self._beats(store, store.healing)
+                    await process.start(nursery)
+                    store.process = process
+                    nursery.start_soon(self._scrub, process)
+                    await self._beats(store, process)
             await trio.sleep(self._chance(1, 20) if store.exists else self._chance(10, 60))
             if not store.exists:
-                await self._register(self._put_in(len(self.machine.servers()) + 1, place))
+                self._put_in(len(self.stores) + 1, place)
 
-    def _connect(self, store: Chunk) -> Callable[[int], Any]:
-        async def connect(server: int) -> _Peer | None:
-            await trio.lowlevel.checkpoint()
-            return _Peer(self, store, server) if server in self.stores else None
+    async def _scrub(self, process: Process) -> None:
+        while True:
+            await trio.sleep(self._chance(1, 60))
+            if self._chance(0, 1) < SCRUB_SHARE:
+                process.scrubber.restart()
+            while process.scrubber.step() and process.scrubber.state.place != (0, 0):
+                pass
 
-        return connect
-
-    async def _register(self, store: Chunk) -> None:
+    def _register(self, store: Chunk) -> None:
         """A new store says who it is; what was at its place before is lost."""
         address = f"mem:{store.place}"
-        uuid, name, host = bytes([store.ident]) * 16, f"storage-{store.place}", f"host{store.place}"
+        uuid, name, host = store.real.identity, f"storage-{store.place}", f"host{store.place}"
         body = RegisterServer(uuid, name, address, host, "", 1.0, 1 << 40, "joining")
-        assert self.apply(CommandKind.REGISTER_SERVER, body).server == store.ident
+        assert self.apply(CommandKind.REGISTER_SERVER, body).server == store.ident  # one disk is lost at a time
         for other in self.machine.servers():
             if other.server != store.ident and other.address == address and other.note != "lost":
                 self.apply(CommandKind.SET_SERVER_STATE, SetServerState(other.server, "out", note="lost"))
-        await trio.lowlevel.checkpoint()
 
-    async def _beats(self, store: Chunk, healing: Healing) -> None:
+    async def _beats(self, store: Chunk, process: Process) -> None:
+        healing, known = process.healing, process.known
         while True:
             if store.cut not in (FULL, "leader"):
                 reports = tuple(healing.reports(REPORTS_MAX))
                 await self.pause()
+                if self.machine.server_of(store.real.identity) is None:
+                    self._register(store)
                 self.watch.heard(store.ident, store.status(), trio.current_time())
                 self.healer.reported(store.ident, reports)
                 orders, pg_epoch = self.healer.orders_for(store.ident), self.machine.pg_epoch
+                known_ones = [record for record in self.machine.servers() if record.note != "lost"]
+                others = [storage.ServerAddress(record.server, record.address) for record in known_ones]
                 await self.pause()
                 if self.random is None or self.random.random() > 0.05:
                     for report in reports:
                         healing.acknowledged(report)
-                    store.known.server = store.ident
-                    while store.known.take(self.tables.behind(store.known.table.reached)):
+                    known.server = store.ident
+                    while known.take(self.tables.behind(known.table.reached)):
                         pass
-                    self.obey(store, pg_epoch, orders)
-                self.stale.append((trio.current_time(), store, pg_epoch, orders))
+                    process.peers.update(others)
+                    self.obey(store, process, pg_epoch, orders)
+                self.stale.append((trio.current_time(), store, process, pg_epoch, orders))
             await trio.sleep(self._chance(6, 14))
 
     @staticmethod
-    def obey(store: Chunk, pg_epoch: int, orders: Sequence[storage.Order]) -> None:
-        """What a heartbeat's answer does."""
-        if store.up and store.healing is not None and store.real.current(pg_epoch):
+    def obey(store: Chunk, process: Process, pg_epoch: int, orders: Sequence[storage.Order]) -> None:
+        """What a heartbeat's answer does, if who has sent that lives."""
+        if store.process is process and process.known.server and store.real.current(pg_epoch):
             for order in orders:
                 assert not isinstance(order, storage.Scrub)
-                store.healing.take(order)
+                process.healing.take(order)
 
     async def _lead(self) -> None:
         while True:
@@ -279,12 +182,13 @@ class HealingWorld(GcWorld):
                 continue
 
     async def _look_for_losses(self) -> None:
-        """No schedule loses all copies of anything, so whatever is found is a false alarm."""
+        """No schedule loses all copies of anything, so whatever is found is a false alarm, or on a former member."""
         while True:
             await trio.sleep(self._chance(1, 10))
             with contextlib.suppress(FsError):
                 await self.healer.losses.turn()
-            assert not self.healer.losses.count, "blocks are said to be lost"
+            self.check_nothing_lost()
+            assert self.bare >= set(self.healer.losses.groups), "blocks are said to be lost"
 
     def elect(self) -> None:
         """Another one leads, and knows only what is in the log."""
@@ -326,25 +230,27 @@ class HealingWorld(GcWorld):
         return all(copies >= self.replicas for _, copies in self.copies())
 
     def copies(self) -> list[tuple[bytes, int]]:
-        """How many members of its row have each referenced block alive."""
+        """How many members of its row have a good copy of each referenced block."""
         found = []
         table = self.machine.table
         for block, references in self.machine.blocks(b"", 1 << 20):
             if references:
                 row = table[group_of(block, GROUPS)]
-                found.append((block, sum(self._has(server, block) for server in row)))
+                found.append((block, sum(self.chunk(server).has(block) for server in row)))
         return found
-
-    def _has(self, server: int, block: bytes) -> bool:
-        store = self.chunk(server)
-        entry = store.catalog.get(block) if store.exists else None
-        return entry is not None and entry.state == State.LIVE
 
     def check_nothing_lost(self) -> None:
         """Every referenced block lives on a member of its row, and where none lost its disk, on as many as a commit
-        asked for."""
+        asked for. One that has rotted is good somewhere."""
         for block, copies in self.copies():
             group = self.machine.groups[group_of(block, GROUPS)]
+            if block in self.rotted:
+                assert any(store.has(block) for store in self.chunks.values()), f"{block.hex()} is nowhere: {group}"
+                if not copies:
+                    self.bare.add(group_of(block, GROUPS))
+                elif all(self.chunk(server).has(block) for server in group.servers) and not group.changing:
+                    self.rotted.remove(block)
+                continue
             least = 1 if self.lost(group.servers) else self.replicas // 2 + 1
             assert copies >= least, f"block {block.hex()} has {copies} copies on {group}"
 

@@ -1,8 +1,9 @@
-"""Hours of writers against the garbage collector while rows change, disks are lost, catalogs are forgotten, servers
-are cut off and leaders change; see ``healing_world``.
+"""Hours of writers against the garbage collector while rows change, disks are lost, copies rot, catalogs are
+forgotten, servers are cut off and leaders change; see ``healing_world``.
 
-At every moment a referenced block has a copy on its row, and as many as a commit asked for where no disk was lost; in
-the end everything has all its copies and nothing else is left. With an ingredient taken out, that must be found out.
+At every moment a referenced block has a good copy, and as many on its row as a commit asked for where no disk was lost
+and none has rotted; in the end everything has all its copies and nothing else is left. With an ingredient taken out,
+that must be found out.
 """
 
 from __future__ import annotations
@@ -10,8 +11,9 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
+from unittest import mock
 
 import pytest
 import structlog
@@ -19,15 +21,20 @@ import trio
 
 import metadata.rows as rows
 import storage.recover as recover
+from metadata.placement import group_of
 from metadata.server.healing import Healing
 from metadata.state.command import CommandKind, SetServerState
 from node.wire.errors import FsError
 from storage.records import Kind
+from storage.server.service import Service
+from storage.server.tables import KnownTable
 from tests.harness import LONG, seed
 from tests.noticing import search
 from tests.seeded import run_seeded
-from tests.sim.healing_world import FULL, LATE_S, NOOUT_S, SILENT_S, Chunk, HealingWorld
+from tests.sim.chunk_server import FULL, Chunk, Line
+from tests.sim.healing_world import LATE_S, NOOUT_S, SILENT_S, HealingWorld
 from tests.sim.test_gc_sim import EXPECTED, Lost, Schedule, any_epoch
+from tests.unit.client.world import GROUPS
 
 SCHEDULES = 40 if LONG else 1
 HOURS = 3 if LONG else 1
@@ -53,7 +60,8 @@ class Hours(Schedule):
             async with trio.open_nursery() as noise:
                 for writer in range(2):
                     noise.start_soon(self._writer, writer)
-                for task in (self._collect, self._repeat, self._deposed, self._power, self._fate, self._weather_report):
+                noise.start_soon(self._weather_report)
+                for task in (self._collect, self._repeat, self._deposed, self._power, self._fate, self._rot):
                     noise.start_soon(task)
                 await trio.sleep(3600 * self.hours)
                 self.ended = True
@@ -109,9 +117,8 @@ class Hours(Schedule):
             for _ in range(self.random.randrange(0, min(20, len(late)) + 1)):
                 late.rotate(self.random.randrange(5))
                 server, request = late.popleft()
-                store = self.world.chunk(server)
-                if store.up:
-                    store.delete(request)
+                with suppress(FsError):
+                    await Line(self.world, f"mem:{self.world.chunk(server).place}", "leader").call(request)
                 if self.random.random() < 0.5:
                     late.append((server, request))
             self._check()
@@ -119,8 +126,7 @@ class Hours(Schedule):
             while stale and stale[0][0] < trio.current_time() - LATE_S:
                 stale.popleft()
             if stale:
-                _, store, pg_epoch, orders = self.random.choice(stale)
-                self.world.obey(store, pg_epoch, orders)
+                self.world.obey(*self.random.choice(stale)[1:])
 
     async def _deposed(self) -> None:
         while True:
@@ -141,7 +147,7 @@ class Hours(Schedule):
             if self.random.random() < 0.6:
                 for one in self.world.chunks.values():
                     one.clean()
-            elif store.up:
+            elif store.process is not None:
                 forgotten = self.random.random() < 0.4
                 self._note("catalogs forgotten" if forgotten else "crashes")
                 store.stop()
@@ -155,9 +161,9 @@ class Hours(Schedule):
             await trio.sleep(rng.uniform(10, 150))
             store = rng.choice(list(world.chunks.values()))
             what = rng.choice(("lose", "lose", "drain", "serve", "elect", "cut", "cut", "cut", "long cut"))
-            record = world.machine.server_of(bytes([store.ident]) * 16)
+            record = world.machine.server_of(store.real.identity)
             rest = [c for c in world.chunks.values() if c is not store]
-            if what == "lose" and not any(world.lost(row) for row in world.machine.table) and record is not None:
+            if what == "lose" and record is not None and self._dispensable(store):
                 self._note("disks lost")
                 store.lose_disk()
             elif what == "drain" and record is not None and record.state == "serving":
@@ -176,6 +182,29 @@ class Hours(Schedule):
                 longest_s = SILENT_S * 2 if what == "cut" else 1.5 * NOOUT_S
                 await trio.sleep(rng.uniform(1, longest_s))
                 store.cut = ""
+
+    def _dispensable(self, store: Chunk) -> bool:
+        """Whether the loss of this disk is one that the cluster promises to outlive."""
+        world = self.world
+        others = [other for other in world.chunks.values() if other is not store]
+        needed = world.rotted & world.referenced()
+        only_here = any(not any(other.has(block) for other in others) for block in needed)
+        return not only_here and not any(world.lost(row) for row in world.machine.table)
+
+    async def _rot(self) -> None:
+        """Of some blocks one copy does, or all but one where the row is as it should be."""
+        world, rng = self.world, self.random
+        while True:
+            await trio.sleep(rng.uniform(10, 200))
+            for block, copies in world.copies():
+                group = world.machine.groups[group_of(block, GROUPS)]
+                if copies > 1 and block not in world.rotted and not world.lost(group.servers) and rng.random() < 0.2:
+                    holders = [world.chunk(server) for server in group.servers if world.chunk(server).has(block)]
+                    whole = copies == len(group.servers) and not group.changing
+                    for store in rng.sample(holders, rng.randrange(1, copies) if whole else 1):
+                        self._note("copies rotted")
+                        store.rot(block, rng)
+                    world.rotted.add(block)
 
     def _serve_again(self) -> None:
         for record in self.world.machine.servers():
@@ -231,7 +260,8 @@ class Hours(Schedule):
 def simulate(number: int, hours: float = HOURS) -> Hours:
     """Run one schedule."""
     schedule = Hours(number, hours)
-    run_seeded(number, schedule.run)
+    with mock.patch("storage.server.service._INLINE_GET_BYTES", 0):  # else the real clock would have a say
+        run_seeded(number, schedule.run)
     return schedule
 
 
@@ -274,10 +304,17 @@ def weakened(what: str, patch: pytest.MonkeyPatch) -> Iterator[None]:
         patch.setattr(Healing, "plan_orders", lambda healing, *args: _no_drops(healing, orders, args))
     elif what == "differences are not looked for":
         patch.setattr(Healing, "compare", lambda healing, volume, view, now_s: None)
+    elif what == "any store takes a put":
+        patch.setattr(KnownTable, "check_put", lambda table, server, pg_epoch: None)
     elif what == "unconditional":
-        real = Chunk.delete
-        patch.setattr(Chunk, "delete", lambda store, request: real(store, any_epoch(request)))
+        real = Service.delete
+        patch.setattr(Service, "delete", lambda service, call: real(service, _asking(call, any_epoch(call.request))))
     yield
+
+
+def _asking(call: Any, request: Any) -> Any:
+    call.request = request
+    return call
 
 
 def _forgetful(transition: Any, entry: Any, record: Any, place: Any) -> Any:
@@ -295,7 +332,7 @@ def _no_drops(healing: Any, plan: Any, args: Any) -> None:
 @pytest.mark.parametrize(
     "what",
     [
-        "unconditional", "nobody reads", "touches not in segments",
+        "unconditional", "nobody reads", "touches not in segments", "any store takes a put",
         *(["nothing is dropped", "differences are not looked for"] if LONG else []),
     ],
 )  # fmt: skip
