@@ -47,7 +47,7 @@ class Census:
         self._current.add(server)
 
     def outdated(self, server: int) -> None:
-        """A server is gone, and may have taken more since it was asked. What it said still tells what is missing."""
+        """A server is gone or does not tell, and may have changed since. What it said still tells what is missing."""
         self._current.discard(server)
 
     def current(self, server: int) -> bool:

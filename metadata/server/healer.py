@@ -61,6 +61,7 @@ class Healer:
         self._key: object = None  # what the last decision was made of
         self._rounds = 0
         self._reports = 0
+        self._damaged: dict[int, tuple[list[GroupDigest], list[bytes]]] = {}  # by server: of groups; blocks
         self._tasks = Tasks()
         self.healing = Healing(0, 0.0, noout_s=noout_s)
         self.losses = Losses(group, machine, fleet, call, now_s)
@@ -108,6 +109,8 @@ class Healer:
             for record in self._machine.servers():
                 if fleet.alive(record.server):
                     nursery.start_soon(self._ask_one, record, count)
+                else:
+                    self.healing.census.outdated(record.server)
         self._rounds += 1
         volume = self.volume
         self.healing.compare(volume, self.healing.view(volume, self._fleet(), self._now_s()), self._now_s())
@@ -120,16 +123,29 @@ class Healer:
                 question = GroupDigests(count, wanted, record.server)
                 reply: Any = await self._call(record, question, timeout_s=HEAL_CALL_S)
                 digests += reply.digests
-            needless = await self._needless(record, count) if any(digest.damaged for digest in digests) else None
         except FsError as error:
             log.info("a chunk server does not say what it holds", server=record.server, reason=str(error))
+            self.healing.census.outdated(record.server)
             return
-        self.healing.census.asked(record.server, digests, needless)
+        damaged = await self._damaged_on(record, [digest for digest in digests if digest.damaged])
+        self.healing.census.asked(record.server, digests, self._needless(damaged, count))
 
-    async def _needless(self, record: ServerRecord, count: int) -> Counter[int]:
-        """How many of a server's damaged copies no file depends on, by group."""
-        listed: ListBlocksReply = await self._call(record, ListDamaged(HEAL_DAMAGED_MAX), timeout_s=HEAL_CALL_S)
-        blocks = [found.block for found in listed.blocks]
+    async def _damaged_on(self, record: ServerRecord, digests: list[GroupDigest]) -> list[bytes]:
+        """Damaged copies of a server, as far as it names them. A large store has to look for long, so it is asked only
+        when their groups have changed."""
+        known, blocks = self._damaged.pop(record.server, ([], []))
+        if digests and digests != known:
+            try:
+                listed: ListBlocksReply = await self._call(record, ListDamaged(HEAL_DAMAGED_MAX), timeout_s=HEAL_CALL_S)
+            except FsError as error:
+                log.info("a chunk server does not say what is damaged", server=record.server, reason=str(error))
+                return []
+            blocks = [found.block for found in listed.blocks]
+        self._damaged[record.server] = digests, blocks if digests else []
+        return self._damaged[record.server][1]
+
+    def _needless(self, blocks: Sequence[bytes], count: int) -> Counter[int]:
+        """How many of these no file depends on, by group."""
         unused = [block for block in blocks if not self._machine.references(block)]
         return Counter([group_of(block, count) for block in (*unused, *self._machine.logged_among(blocks))])
 

@@ -221,8 +221,8 @@ class Healing:
             since_s = self._reconcile.get(number)
             if since_s is None or now_s - since_s > self._again_s:
                 self._reconcile[number] = now_s
-                for server in volume.groups[number].servers:
-                    self.orders.again(server, number)
+                group = volume.groups[number]
+                self.orders.again(number, group.servers, together=group.changing)
         for number in list(self._reconcile):
             if number not in self.census.differing and now_s - self._reconcile[number] > self._again_s:
                 del self._reconcile[number]

@@ -77,9 +77,13 @@ class OrderBook:
                 busy[server] = busy.get(server, 0) + 1
         self.tasks = tasks
 
-    def again(self, server: int, group: int) -> None:
-        """What a server has read of a group is too old: have it read anew."""
-        self.tasks.pop((server, group), None)
+    def again(self, group: int, members: Iterable[int], *, together: bool) -> None:
+        """What servers have read of a group is too old: have it read anew. Who is still at it is not disturbed, as a
+        large group takes long. ``together``: nor are those who wait for him, because several have to have read."""
+        tasks = {key: self.tasks[key] for server in members if (key := (server, group)) in self.tasks}
+        if not together or all(task.done or task.stuck for task in tasks.values()):
+            for key in [key for key, task in tasks.items() if task.done]:
+                del self.tasks[key]
 
     def drop(self, wanted: Mapping[Key, int], groups: int) -> None:
         """Set what servers are to give up: (server, group) -> the table's epoch."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from metadata.server.orders import OrderBook
 from storage.api import DropGroup, DropReport, GroupReport, SyncGroup
 
@@ -32,3 +34,24 @@ def test_a_report_that_comes_twice_counts_once() -> None:
     for complete, pulled in ((False, 3), (False, 9), (True, 10), (True, 10)):
         book.reported(7, [GroupReport(order.order, 5, 64, 20, complete, 0, 0, pulled, 10, 0, b"", 0)])
     assert book.pulled == 10
+
+
+@pytest.mark.parametrize("together", [False, True])
+def test_who_is_still_reading_a_large_group_does_not_begin_again(together: bool) -> None:
+    book, wanted = OrderBook(3), [(7, 5, 20, frozenset({8})), (8, 5, 20, frozenset({7}))]
+
+    def finish(server: int) -> None:
+        (order,) = book.orders_for(server, 64)
+        book.reported(server, [GroupReport(order.order, 5, 64, 20, True, 0, 0, 0, 10, 0, b"", 0)])
+
+    def again() -> set[int]:
+        book.again(5, (7, 8), together=together)
+        book.want(wanted)
+        return set(book.read_by(5, 20, (7, 8)))
+
+    book.want(wanted)
+    slow = book.orders_for(8, 64)
+    finish(7)
+    assert again() == ({7} if together else set()) and book.orders_for(8, 64) == slow
+    finish(8)
+    assert not again() and book.orders_for(8, 64) not in ((), slow)

@@ -1,0 +1,67 @@
+"""What the healer makes of chunk servers that answer some of its questions only."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import trio
+
+from metadata.placement import group_of
+from metadata.server.healer import Healer
+from node.wire.errors import Code, FsError
+from storage.api import GroupDigest, GroupDigests, GroupDigestsReply, ListBlocksReply, ListDamaged, StoredBlock
+from storage.entry import State
+from tests.unit.client.world import GROUPS, Moving, World
+
+UNUSED = bytes(32)
+
+
+class Asked:
+    """A healer whose only server has one damaged copy, which no file needs."""
+
+    def __init__(self) -> None:
+        world = World()
+        moving: Any = Moving(world)
+        self.healer = Healer(
+            moving, world.machine, moving.fleet, self.call, now_s=lambda: 0.0, noout_s=600, ask_s=0
+        )  # fmt: skip
+        self.failing: set[type] = set()
+        self.blocks = self.listed = 0
+
+    async def call(self, record: Any, request: Any, data: Any = (), *, timeout_s: float) -> Any:
+        await trio.lowlevel.checkpoint()
+        if type(request) in self.failing:
+            raise FsError(Code.TIMEOUT)
+        if isinstance(request, GroupDigests):
+            return GroupDigestsReply((GroupDigest(group_of(UNUSED, GROUPS), self.blocks, 0, b"", 0, 0, 1),))
+        self.listed += 1
+        return ListBlocksReply((StoredBlock(UNUSED, 1, State.DAMAGED),), False)
+
+    async def damaged(self) -> int:
+        await self.healer.turn()
+        return self.healer.healing.census.damaged(1)
+
+
+async def test_damage_that_is_not_named_counts_as_needed() -> None:
+    asked = Asked()
+    asked.failing = {ListDamaged}
+    assert await asked.damaged() == 1
+    asked.failing = set()
+    assert await asked.damaged() == 0
+
+
+async def test_damage_is_listed_again_only_when_its_group_has_changed() -> None:
+    asked = Asked()
+    assert [await asked.damaged() for _ in range(3)] == [0, 0, 0] and asked.listed == 1
+    asked.blocks += 1
+    assert await asked.damaged() == 0 and asked.listed == 2
+
+
+async def test_an_old_answer_is_not_taken_for_the_present() -> None:
+    """Else former members would drop what has rotted here since."""
+    asked = Asked()
+    await asked.healer.turn()
+    assert asked.healer.healing.census.current(1)
+    asked.failing = {GroupDigests}
+    await asked.healer.turn()
+    assert not asked.healer.healing.census.current(1)
