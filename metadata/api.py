@@ -258,6 +258,8 @@ class RenewSessionReply(msgspec.Struct, frozen=True, array_like=True):
     lease_term: int = 0  # the leader's term; where the request named it too, its leases are prolonged, from sending
     room_bytes: int = 0  # what this session may acknowledge before it is durable (rule 13)
     log_room_bytes: int = -1  # what commits may bring along at the moment (Commit.data); -1: a service that cannot
+    sessions: int = 1  # how many there are: an inode that is removed is kept for each
+    standing: bytes = b""  # to be said in the hello of later connections (metadata.server.lineage)
 
 
 class Recall(msgspec.Struct, frozen=True, array_like=True):

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from metadata import api
 from node.wire.errors import Code
-from node.wire.limits import LOG_DATA_ENTRY_BYTES, SUBMIT_EXTENTS_MAX
+from node.wire.limits import BATCH_ORPHANS_MAX, LOG_DATA_ENTRY_BYTES, SUBMIT_EXTENTS_MAX
 
 if TYPE_CHECKING:
     from fusefs.client.files import File
@@ -111,10 +111,11 @@ def _prepare(entries: Sequence[Entry], data: Data) -> None:
 
 
 async def gather(
-    entries: Sequence[Entry], units: Iterator[Unit], data: Data, awaited: Callable[[], bool]
+    entries: Sequence[Entry], units: Iterator[Unit], data: Data, awaited: Callable[[], bool], sessions: int
 ) -> list[Entry]:
     """Of the entries at the head, those that can be sent now; waits for the first one. None of them: that one has to be
-    brought by itself. ``awaited``: whether somebody waits for the journal.
+    brought by itself. ``awaited``: whether somebody waits for the journal. ``sessions``: each removal costs the
+    service a row for each of them, and nothing else is done meanwhile, not even what keeps its leader in office.
 
     A file that is new in this batch waits for its data: after a crash it is there with them or not at all.
     """
@@ -124,8 +125,9 @@ async def gather(
     whole = 0  # of these a batch may consist
     made: set[int] = set()
     room_bytes, room_extents = LOG_DATA_ENTRY_BYTES, SUBMIT_EXTENTS_MAX
+    orphans = 0
     for entry in entries:
-        if whole and len(batch) >= BATCH_OPS:
+        if whole and (len(batch) >= BATCH_OPS or orphans >= BATCH_ORPHANS_MAX):
             break
         file, put = entry.file, entry.group
         if file is not None:
@@ -146,6 +148,8 @@ async def gather(
                 break
         elif isinstance(entry.op, api.Make):
             made.add(entry.op.ino)
+        elif isinstance(entry.op, (api.Remove, api.Rename)):
+            orphans += sessions
         batch.append(entry)
         if entry.number > unit.last:
             unit = next(units)

@@ -40,9 +40,9 @@ class Dialer:
         self._keys = keys
         codec_of(storage_api.CATALOGUE)  # now, and not while the first read waits
 
-    async def member(self, peer: Peer, on_notify: Callable[[Any], None]) -> Connection:
+    async def member(self, peer: Peer, on_notify: Callable[[Any], None], known: Callable[[], bytes]) -> Connection:
         """Connect to a metadata member, which may push messages."""
-        return await self._dial(peer, metadata_api.CATALOGUE, on_notify)
+        return await self._dial(peer, metadata_api.CATALOGUE, on_notify, known)
 
     async def server(self, record: ServerRecord) -> Connection:
         """Connect to a chunk server of the cluster map."""
@@ -50,7 +50,8 @@ class Dialer:
         return await self._dial(Peer(record.address, public_key), storage_api.CATALOGUE)
 
     async def _dial(
-        self, peer: Peer, catalogue: Catalogue, on_notify: Optional[Callable[[Any], None]] = None
+        self, peer: Peer, catalogue: Catalogue, on_notify: Optional[Callable[[Any], None]] = None,
+        known: Callable[[], bytes] = bytes,
     ) -> Connection:
         security = Security.plain()
         if self._keys is not None and peer.public_key:
@@ -62,6 +63,7 @@ class Dialer:
             cluster_id=self._cluster.cluster_id,
             security=security,
             on_notify=on_notify,
+            known=known,
         )
         await self._nursery.start(connection.run)
         return connection
@@ -100,7 +102,7 @@ async def open_volume(
                     opened.pushed(ident, message)
 
             async def dial(ident: int, peer: Peer) -> Caller:
-                return await dialer.member(peer, partial(pushed, ident))
+                return await dialer.member(peer, partial(pushed, ident), lambda: volumes[0].known() if volumes else b"")
 
             members = {ident: await dial(ident, peer) for ident, peer in cluster.members.items()}
             volume = Volume(

@@ -74,6 +74,7 @@ class Journal:
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
         self.data: Data
+        self.sessions = 1  # of the volume, as last told
         self.moves: Callable[[], bool] = lambda: False  # whether data that wait here are on their way, and get further
         self.on_settled: Callable[[int], None] = lambda ino: None  # nothing of this inode is left in here
         self.seal_open: Callable[[bool, Optional[File]], None] = lambda carry, but: None  # adds what open files have
@@ -382,7 +383,7 @@ class Journal:
 
     async def _send_some(self) -> None:
         head = list(islice(self._entries, SUBMIT_OPS_MAX))
-        batch = await gather(head, iter(list(self._units)), self.data, lambda: self._waiting > 0)
+        batch = await gather(head, iter(list(self._units)), self.data, lambda: self._waiting > 0, self.sessions)
         if not self._first(head[0]):
             return
         if not batch:

@@ -31,6 +31,8 @@ class Leader:
         self._current = min(members)
         self.calls = 0
         self.retries = 0
+        self.known = b""  # RenewSessionReply.standing
+        self.parted = ""  # why the service is not to be asked ever again
         self._term = 0  # of the newest leader that has told us of its election
         self.on_lost: Callable[[], None] = lambda: None  # whom we asked does not lead, or is gone
         self.on_elected: Callable[[], None] = lambda: None
@@ -46,6 +48,8 @@ class Leader:
         tried: set[int] = set()
         self.calls += 1
         while True:
+            if self.parted:
+                raise FsError(Code.UNKNOWN_SESSION, self.parted)
             asked = self._current = self._askable()
             timeout_s = min(TRY_TIMEOUT_S, deadline - trio.current_time())
             if timeout_s <= 0:
@@ -53,6 +57,9 @@ class Leader:
             try:
                 return await self._members[asked].call(request, timeout_s=timeout_s)
             except FsError as error:
+                if error.code is Code.STATE_DIFFERS:  # it will catch up, and not be what it was
+                    self.parted = error.detail
+                    continue
                 if error.code not in _AGAIN:
                     raise
                 self.retries += 1
@@ -71,7 +78,7 @@ class Leader:
 
     def tell(self, message: msgspec.Struct) -> None:
         """Send a one-way message to whom we believe to lead, once. It may be lost."""
-        if self.connected:
+        if self.connected and not self.parted:
             self._members[self._current].send(message)
 
     def elected(self, ident: int, term: int) -> None:

@@ -113,7 +113,7 @@ class Registration(ABC):
         task_status.started()
         while True:
             await self._pause()
-            if self._closed:
+            if self._closed or (self._leader.parted and not self._opened.is_set()):
                 return
             try:
                 if not self._opened.is_set():
@@ -158,6 +158,7 @@ class Registration(ABC):
         if asked != self.id:
             return
         self.room_bytes, self.log_room_bytes = reply.room_bytes, reply.log_room_bytes
+        self.journal.sessions, self._leader.known = reply.sessions, reply.standing
         self.leases.prolonged(tickets[-1], reply.lease_term, self.now_s())
         self.leases.adopt(reply.lease_term)
         self.take_epochs(reply.gc_epoch, reply.pg_epoch)
@@ -201,6 +202,8 @@ class Registration(ABC):
         if session != self.id or not self._opened.is_set():
             return
         log.error("session %d of %s has expired; its open files and unwritten data are lost", session, self._mount)
+        if self._leader.parted:
+            log.error("%s serves no more: %s", self._mount, self._leader.parted)
         self._opened = trio.Event()
         self._wake.set()
         relied = not self.exclusive.broken() or self.holds_locks()
@@ -222,6 +225,10 @@ class Registration(ABC):
         self.leases.drop_all()
         self._fence = error.hint
         return True
+
+    def known(self) -> bytes:
+        """What a new connection to a member has to say of the service as it was."""
+        return self._leader.known
 
     @property
     def standing(self) -> int:
@@ -281,6 +288,8 @@ class Registration(ABC):
     async def ready(self, deadline: float, *, changing: bool = False) -> None:
         """Wait for a session, and to change something also for room in its window of results."""
         while not self._opened.is_set() or (changing and self._window.full):
+            if self._leader.parted:
+                raise FsError(Code.IO, self._leader.parted)
             with killable(), trio.move_on_at(deadline) as scope:
                 if not self._opened.is_set():
                     await self._opened.wait()

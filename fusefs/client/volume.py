@@ -162,6 +162,7 @@ class Volume:
         self._session.on_data = self._blocks.came
         self._session.on_again = self._blocks.again
         self._session.on_lost = self._lost
+        self.known = self._session.known
         self._session.on_orphans = self._holds.orphans
         unwritten.on_lost = self._given_up
         self.losses = unwritten.losses

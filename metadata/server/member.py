@@ -43,6 +43,7 @@ from metadata.server.healer import Healer
 from metadata.server.leader import Leader
 from metadata.server.leasing import Leasing
 from metadata.server.locking import LockNotices
+from metadata.server.lineage import admit
 from metadata.server.membership import Membership
 from metadata.server.mover import Mover
 from metadata.server.node import Hooks, Node
@@ -460,7 +461,8 @@ class MetadataMember:
     def _not_yet(self, call: Call) -> None:
         """Every method, until there is a service."""
         if self.service is not None:
-            self.service.handle(call)
+            if not call.known or admit(call, self.service.node, self.service.machine):
+                self.service.handle(call)
         elif isinstance(call.request, GetStatus):
             own = self.place.own
             call.reply(StatusReply(MemberStatus(own.id, own.name, own.address, "candidate", 0, 0, 0, 0, 0)))

@@ -17,6 +17,7 @@ from metadata import api
 from metadata.raft.core import Role
 from metadata.server.leader import Leader
 from metadata.server.leasing import Leasing, Then, concerned, spoken_of
+from metadata.server.lineage import standing
 from metadata.server.node import Node
 from metadata.server.status import Reporter
 from metadata.state.command import CommandKind, encode_command
@@ -280,9 +281,10 @@ class Service:
         self.leader.heard_session(request.session)
         orphans = machine.orphans_of(request.session, request.orphans_after)
         term = self.leasing.renewed(request.session, request.lease_term)
-        room_bytes, log_room_bytes = self.leader.room_bytes(), self.leader.log_room_bytes()
+        rooms = self.leader.room_bytes(), self.leader.log_room_bytes()
         epochs = machine.gc_epoch, machine.pg_epoch
-        call.reply(api.RenewSessionReply(SESSION_LEASE_S, *epochs, orphans, term, room_bytes, log_room_bytes))
+        volume = machine.session_count, standing(machine)
+        call.reply(api.RenewSessionReply(SESSION_LEASE_S, *epochs, orphans, term, *rooms, *volume))
 
     def _answer_map(self, call: Call) -> None:
         request: api.GetClusterMap = call.request

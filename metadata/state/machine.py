@@ -268,6 +268,10 @@ class Machine:
         """The group that owns an inode number, by the slot table."""
         return self._root.group_of_slot(slot_of(ino))
 
+    @property
+    def session_count(self) -> int:
+        return len(self._sessions.live)
+
     def sessions(self) -> tuple[Session, ...]:
         """All registered sessions."""
         return tuple(self._sessions.by_id.values())

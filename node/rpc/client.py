@@ -86,6 +86,7 @@ class Connection:
 
     ``on_notify`` is called on the owner task with each message the server pushes; it must not block.
     ``credit_bytes`` bounds the bytes of requests in flight; one larger than that travels alone.
+    ``known`` is asked for each hello; the server finds it in ``Call.known``.
     Any number of tasks may call at the same time; answers come in any order.
     """
 
@@ -99,6 +100,7 @@ class Connection:
         security: Security | None = None,
         on_notify: Callable[[Any], None] | None = None,
         credit_bytes: int = CREDIT_BYTES,
+        known: Callable[[], bytes] = bytes,
     ) -> None:
         assert len(cluster_id) == frames.CLUSTER_ID_BYTES, cluster_id
         self.address = address
@@ -107,6 +109,7 @@ class Connection:
         self._codec = codec_of(catalogue)
         self._cluster = cluster_id
         self._on_notify = on_notify
+        self._known = known
         self._link = transport.client_link(address, security or Security.plain(), self)
         self._credit = credit_bytes
         self._running = False
@@ -375,7 +378,7 @@ class Connection:
     def link_up(self) -> None:
         self._hello = next(self._numbers)
         self._version = frames.VERSION_MAX
-        self._put(Kind.HELLO, hello.encode_hello(INCARNATION), request=self._hello)
+        self._put(Kind.HELLO, hello.encode_hello(INCARNATION, known=self._known()), request=self._hello)
 
     def link_down(self, reason: str) -> None:
         self._down(reason)

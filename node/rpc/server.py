@@ -34,10 +34,11 @@ Handler = Callable[["Call"], "Awaitable[None] | None"]
 class _Peer:
     """One client's connection. ``gone`` is set when it is forgotten; its calls then answer into the void."""
 
-    __slots__ = ("id", "calls", "seen", "gone", "version", "consumed", "told", "pushed", "push_consumed")
+    __slots__ = ("id", "calls", "seen", "gone", "version", "consumed", "told", "pushed", "push_consumed", "known")
 
-    def __init__(self, identity: bytes, version: int, now: float) -> None:
+    def __init__(self, identity: bytes, version: int, now: float, known: bytes) -> None:
         self.id = identity
+        self.known = known
         self.calls: dict[int, Call] = {}
         self.seen = now
         self.gone = False
@@ -77,6 +78,14 @@ class Call:
     def peer(self) -> bytes:
         """Names the connection that the request came on: where Server.notify reaches this client."""
         return self._peer.id
+
+    @property
+    def known(self) -> bytes:
+        """What the client's hello said that it has known of this service; empty once that is ``believed``."""
+        return self._peer.known
+
+    def believed(self) -> None:
+        self._peer.known = b""
 
     @property
     def expired(self) -> bool:
@@ -231,7 +240,7 @@ class Server:
         known = self._peers.get(identity)
         if known is not None:
             self._forget(known)
-        self._peers[identity] = _Peer(identity, version, trio.current_time())
+        self._peers[identity] = _Peer(identity, version, trio.current_time(), theirs.known)
         self._send(identity, Kind.WELCOME, hello.encode_hello(INCARNATION), request=header.request)
 
     def _on_request(self, identity: bytes, header: Header, head: bytes, data: list[memoryview]) -> None:

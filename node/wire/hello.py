@@ -15,12 +15,14 @@ _DETAIL_CHARS_MAX = 2048
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """What each end says of itself. ``incarnation`` is new in each process: a peer that restarted is another peer."""
+    """What each end says of itself. ``incarnation`` is new in each process: a peer that restarted is another peer.
+    ``known``: what a client has known of the service before, for that to judge."""
 
     version_min: int
     version_max: int
     incarnation: bytes
     software: str = ""
+    known: bytes = b""
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True):
@@ -36,9 +38,9 @@ _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _refusal_decoder = msgspec.msgpack.Decoder(Refusal)
 
 
-def encode_hello(incarnation: bytes, software: str = "") -> bytes:
+def encode_hello(incarnation: bytes, software: str = "", known: bytes = b"") -> bytes:
     """This process's side of the hello."""
-    return _encoder.encode(Hello(VERSION_MIN, VERSION_MAX, incarnation, software))
+    return _encoder.encode(Hello(VERSION_MIN, VERSION_MAX, incarnation, software, known))
 
 
 def decode_hello(body: memoryview | bytes) -> Hello:

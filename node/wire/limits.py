@@ -56,6 +56,7 @@ SYNC_BYTES_PER_S = 128 * MIB  # that a chunk server pulls from others
 SYNC_CALL_S = 15.0
 SYNC_PAUSE_S_MIN = 0.5  # between two rounds, doubled up to
 SYNC_PAUSE_S_MAX = 30.0
+SYNC_UNASKED_ROUNDS_MAX = 16  # that fail while the leader does not repeat the order: then it is given up
 SCRUB_BYTES_PER_S = 8 * MIB  # a terabyte in a day and a half
 SCRUB_INTERVAL_S = 86_400.0  # from the beginning of a pass to that of the next, where it takes less
 RECHECK_S_MIN = 5.0  # until damaged blocks are read again; twice as long each time, up to SCRUB_INTERVAL_S
@@ -147,6 +148,7 @@ SESSION_TEXT_BYTES_MAX = 4096  # host, mount, version; name, address of a chunk 
 RELEASE_INOS_MAX = 4096
 NOT_HELD_MAX = 4096
 ORPHANS_PAGE_MAX = 4096
+BATCH_ORPHANS_MAX = 8192  # soft: removals of one batch times sessions, 35 ms of the service
 
 # Locks of files
 LOCKS_PER_INODE_MAX = 4096  # held and waited for
@@ -293,7 +295,7 @@ SHORT_CIRCUIT_FILES_MAX = 64  # open segments of one server
 SHORT_CIRCUIT_IDLE_S = 1.0  # an open segment is let go when it was removed, or not read for so long
 DISK_READS_MAX = 64  # reads that are under way without a thread
 DISK_READ_PATIENCE_S = 0.0002  # that a loop waits for one; another turn of it takes about as long
-DISK_READ_SLOW_S = 0.02  # while one takes longer, no other one is begun where it might keep the caller waiting
+DISK_READ_SLOW_S = 0.02  # while one takes longer, a loop waits for no other one
 LEASE_CACHE_BYTES = 64 * MIB  # what a mount remembers of inodes under its leases
 TRAILS_SHARE = 4  # this part of that comes on top, for the order of inodes in large directories
 STORED_BYTES_MAX = 64 * KIB  # of a file that is put into the kernel's pages when it is opened

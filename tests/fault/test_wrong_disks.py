@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import os
 import shutil
+import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
+import pytest
+
+from node.wire.limits import SESSION_RENEW_S
 from tests.harness import Cluster, cluster, need_fuse, wait_for, write_synced
 
 DATA = os.urandom(12 << 20)  # blocks for each of two servers
@@ -40,6 +44,55 @@ def test_a_volume_that_was_made_by_mistake_drops_nothing_of_the_true_one(tmp_pat
             (tmp_path / name).rename(made.directory / name)
         made.up()
         assert made.command("fsck", made.config).returncode == 0
+
+
+def swap_member(made: Cluster, away: Path, back: Path | None) -> None:
+    """Kill the only member, and start it with another directory, or an empty one."""
+    made.kill(made.server_pids()["metadata-1"])
+    (made.directory / "metadata-1").rename(away)
+    if back is not None:
+        back.rename(made.directory / "metadata-1")
+    made.start("metadata-1")
+
+
+def test_a_mount_waits_for_its_own_volume(tmp_path: Path) -> None:
+    """In another one its programs would get inode numbers that are those of other files when the disk is back."""
+    need_fuse()
+    with cluster(tmp_path / "data") as made:
+        mount = made.mount(tmp_path / "mnt", "-o", "timeout=2")
+        write_synced(mount / "payroll", "January")
+        with open(mount / "payroll") as opened:
+            swap_member(made, tmp_path / "disk", None)
+            with pytest.raises(TimeoutError):
+                write_synced(mount / "scratch", "")
+            assert not made.status()["sessions"]
+            swap_member(made, tmp_path / "mistake", tmp_path / "disk")
+            assert opened.read() == "January"
+        write_synced(mount / "more", "February")
+
+
+def test_a_mount_does_not_go_on_with_a_state_that_was_put_back(tmp_path: Path) -> None:
+    need_fuse()
+    with cluster(tmp_path / "data") as made:
+        made.down()
+        shutil.copytree(made.directory / "metadata-1", tmp_path / "backup")
+        made.up()
+        old = made.mount(tmp_path / "old")
+        for number in range(20):
+            write_synced(old / str(number), "")
+        time.sleep(SESSION_RENEW_S + 1)
+        swap_member(made, tmp_path / "lost", tmp_path / "backup")
+        for _ in range(2):  # not even when it has come as far again
+            with pytest.raises(OSError, match="Input/output"):
+                os.listdir(old)
+            new = made.mount(tmp_path / "new")
+            for number in range(40):
+                write_synced(new / str(number), "")
+            made.umount(new)
+            made.kill(made.server_pids()["metadata-1"])
+            made.start("metadata-1")
+        made.command("umount", old)
+        assert not os.path.ismount(old)
 
 
 def test_a_cluster_is_not_healthy_while_the_only_copies_are_gone(tmp_path: Path) -> None:

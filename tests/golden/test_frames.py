@@ -52,7 +52,7 @@ def test_kinds_keep_their_numbers() -> None:
 
 
 def test_a_hello_has_these_bytes() -> None:
-    assert hello.encode_hello(b"\x11" * 16, "x").hex() == "94" "01" "01" "c410" + "11" * 16 + "a178"
+    assert hello.encode_hello(b"\x11" * 16, "x", b"k").hex() == "95" "01" "01" "c410" + "11" * 16 + "a178" "c4016b"
     assert hello.decode_hello(bytes.fromhex("930509c400")) == hello.Hello(5, 9, b"")
 
 

@@ -20,7 +20,7 @@ from fusefs.client.volume import Volume
 from metadata import api
 from metadata.state import logged, shard
 from node.wire.errors import Code, FsError
-from node.wire.limits import MIB
+from node.wire.limits import BATCH_ORPHANS_MAX, MIB
 from node.wire.types import ROOT_INO
 
 from .test_leases import Truth, with_two_mounts
@@ -278,3 +278,17 @@ def failing_once(ask: Callable[..., Awaitable[object]]) -> Callable[..., Awaitab
         return await ask(*arguments)
 
     return asked
+
+
+@pytest.mark.parametrize(("sessions", "largest"), [(3, BATCH_OPS), (512, BATCH_ORPHANS_MAX // 512)])
+async def test_removals_go_in_smaller_batches_where_mounts_are_many(
+    autojump_clock: object, sessions: int, largest: int
+) -> None:
+    channel = Channel()
+    journal = journal_of(channel)
+    journal.sessions = sessions
+    for number in range(2 * BATCH_OPS):
+        journal.add(api.Remove(ROOT_INO, b"%d" % number), 1, (ROOT_INO,))
+    with trio.move_on_after(60):
+        await journal.run()
+    assert (max(channel.batches), sum(channel.batches)) == (largest, 2 * BATCH_OPS)

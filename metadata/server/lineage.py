@@ -1,0 +1,54 @@
+"""A mount goes on only with the state that it has known, or with what has become of that.
+
+Its kernel and its programs keep inode numbers, and it has a session by number. A volume that was founded by mistake,
+because the only member's disk was not mounted, gives the same numbers out again; so does a state that was put back from
+a copy. The mount would read and remove other files than its programs mean. So it is told with each renewal where the
+service stands, and says that in the hello of each connection: either can only come about with a restart, which ends
+connections.
+"""
+
+from __future__ import annotations
+
+import struct
+
+from metadata.raft.core import Role
+from metadata.server.node import Node
+from metadata.state.machine import Machine
+from node.rpc.server import Call
+from node.wire.errors import Code, FsError
+
+_STANDING = struct.Struct("<QQ")  # the last founding, the entry that was applied last
+
+
+def standing(machine: Machine) -> bytes:
+    """What a mount is to remember."""
+    return _STANDING.pack(machine.foundings[-1], machine.applied)
+
+
+def admit(call: Call, node: Node, machine: Machine) -> bool:
+    """Whether a request may be served whose connection has not been judged yet; else it is answered, now or soon.
+
+    RETRY where it is of another volume, whose disk may come back. STATE_DIFFERS where this state is older.
+    """
+    if node.role is not Role.LEADER:
+        return True  # it is told who leads
+    founded_ns, index = _STANDING.unpack(call.known.ljust(_STANDING.size, b"\0")[: _STANDING.size])
+
+    def continues() -> bool:
+        """Who goes on alone has lost entries, and leaves out the numbers that they may have given."""
+        *former, last = machine.foundings
+        return founded_ns in former or (founded_ns == last and index <= node.core.log.last)
+
+    def refusal() -> FsError:
+        if continues() or not machine.formatted:
+            return FsError(Code.RETRY, "the leader has only just begun")
+        if founded_ns != machine.foundings[-1]:
+            return FsError(Code.RETRY, "it has another volume than this mount has known: is its disk not mounted?")
+        return FsError(Code.STATE_DIFFERS, "the metadata are older than this mount has known them: mount anew")
+
+    if machine.formatted and continues():
+        call.believed()
+        return True
+    if not call.answered:  # a leader that was replaced is behind, too, and a new one may not have applied all
+        node.read(lambda error: call.fail(error or refusal()))
+    return False
