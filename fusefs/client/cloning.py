@@ -23,9 +23,10 @@ from node.wire.limits import BLOCK_BYTES_MAX, FILE_BYTES_MAX, MIB
 
 PAGE_ENTRIES = 256
 BATCH_OPS_MAX = 512
-BATCH_BYTES_MAX = 2048 * MIB  # of cloned ranges, about a chunk for each MiB
-VALUE_COST = 1024  # a byte of an extended attribute counts as so many: 2 MiB of them fill a batch
-RANGE_BYTES = 1024 * MIB  # stored in one CloneRange; a file with many extents is taken in smaller parts
+BATCH_BYTES_MAX = 256 * MIB  # of cloned ranges, with one extent for each MiB or with dozens: all wait for the entry
+VALUE_COST = 128  # a byte of an extended attribute counts as so many: 2 MiB of them fill a batch
+RANGE_BYTES = BATCH_BYTES_MAX  # stored in one CloneRange; a file with many extents is taken in smaller parts
+SPARSE_COST = 16  # a byte of a file with holes counts as so many, for it may be in small pieces
 INOS_AT_ONCE = 1024
 STEP_TIMEOUT_S = 30.0
 PAUSE_S = 0.05
@@ -177,10 +178,11 @@ class Cloner:
             self._handing.add(ino)
         if stat.S_ISREG(attr.mode):
             parts = max(-(-attr.stored // RANGE_BYTES), 1)  # holes cost nothing, however large
+            cost_bytes = min(attr.size, SPARSE_COST * attr.stored)
             step = -(-attr.size // (parts * RANGE_BYTES)) * RANGE_BYTES
             for offset in range(0, attr.size, step or 1):
                 length = min(step, FILE_BYTES_MAX - offset)
-                await self._add(api.CloneRange(attr.ino, offset, ino, offset, length), attr.stored // parts)
+                await self._add(api.CloneRange(attr.ino, offset, ino, offset, length), cost_bytes // parts)
         for name, value in entry.xattrs:
             if user is None or not name.startswith(_PRIVILEGED):
                 await self._add(api.SetXattr(ino, name, value), VALUE_COST * len(value))
@@ -224,14 +226,19 @@ class Cloner:
         ops, self._ops, self._ops_bytes = self._ops, [], 0
         incarnation = self._session.incarnation
         deadline = trio.current_time() + STEP_TIMEOUT_S
+        singly = False  # each part of a range that was cut may be as much as one entry should do
         while ops:
-            results = await self._session.submit(*ops, stop_on_error=True, incarnation=incarnation)
+            singly = singly and isinstance(ops[0], api.CloneRange)
+            now = ops[:1] if singly else ops
+            results = await self._session.submit(*now, stop_on_error=True, incarnation=incarnation)
             done = next((at for at, result in enumerate(results) if isinstance(result, api.Failed)), len(results))
             ops = ops[done:]
             if done:
                 deadline = trio.current_time() + STEP_TIMEOUT_S
-            if ops:
-                ops = await self._again(ops, expect(results[done], api.Failed), deadline)
+            if done < len(results):
+                failed = expect(results[done], api.Failed)
+                ops = await self._again(ops, failed, deadline)
+                singly |= failed.code == Code.TOO_BIG
         self._told(self._cloned)
 
     async def _again(self, ops: list[api.Op], failed: api.Failed, deadline: float) -> list[api.Op]:

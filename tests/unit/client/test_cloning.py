@@ -98,6 +98,8 @@ async def test_a_file_with_more_extents_than_one_entry_takes(monkeypatch: pytest
         cloned = await volume.clone(source, ROOT_INO, b"copy")
         assert await contents(volume, cloned.ino) == await contents(volume, source)
         assert len(world.ops(api.CloneRange)) > 3
+    submits = [request for request in world.member.requests if isinstance(request, api.Submit)]
+    assert max(sum(isinstance(op, api.CloneRange) for op in submit.ops) for submit in submits) == 1
     world.check()
 
 
