@@ -14,6 +14,7 @@ caller verifies what it stores. Memory is bounded: one page a source, and ``SYNC
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Optional, Union
@@ -114,7 +115,8 @@ class GroupSync:
         self._load: dict[int, int] = dict.fromkeys(self._order, 0)  # pulls out, by server
         self._stale: list[Wanted] = []  # here, with a lower touch epoch
         self._raising = 0
-        self._given_up: list[Wanted] = []  # no holder gave it in this round, or it could not be stored
+        self._given_up = self._given_up_bytes = 0  # no holder gave them in this round, or they could not be stored
+        self._refused_bytes = math.inf  # the smallest block that there was no room for in this round
 
     # -- what to do
 
@@ -234,7 +236,9 @@ class GroupSync:
     def _compare(self, seen: Iterable[Wanted], local: Local) -> None:
         for each in seen:
             epoch = local(each.block)
-            if epoch is None:
+            if epoch is None and each.stored >= self._refused_bytes:
+                self._give_up(each)
+            elif epoch is None:
                 self._wanted.append(each)
             elif epoch < each.epoch:
                 self._stale.append(each)
@@ -249,14 +253,30 @@ class GroupSync:
                 self._pulled += 1
                 self._pause_s = SYNC_PAUSE_S_MIN
                 continue
-            left = [one for one in each.holders if one != pull.server and not self._sources[one].failed]
-            each.holders = [] if each.block in refused else left
-            (self._wanted if each.holders else self._given_up).append(each)
+            each.holders = [one for one in each.holders if one != pull.server and not self._sources[one].failed]
+            if each.block in refused:
+                self._refused_bytes = min(self._refused_bytes, each.stored)
+            self._wanted.append(each)
+        if len(stored) < len(pull.blocks):
+            self._sift()
+
+    def _sift(self) -> None:
+        """Give up what nobody is left to ask for, or there is no room for."""
+        wanted, self._wanted = self._wanted, []
+        for each in wanted:
+            if each.holders and each.stored < self._refused_bytes:
+                self._wanted.append(each)
+            else:
+                self._give_up(each)
+
+    def _give_up(self, each: Wanted) -> None:
+        self._given_up += 1
+        self._given_up_bytes += each.stored
 
     def raised(self, action: Raise, missing: Collection[bytes]) -> None:
         """Touch epochs were raised, but for blocks that are not here any more: the next round pulls those."""
         self._raising -= 1
-        self._given_up += [Wanted(block, epoch, 0, 0, []) for block, epoch in action.touches if block in missing]
+        self._given_up += sum(block in missing for block, _ in action.touches)
 
     def failed(self, action: Action, local: Local) -> None:
         """A source did not answer, or refused: it is left alone for the rest of the round."""
@@ -279,14 +299,17 @@ class GroupSync:
         source.failed, source.page = True, []
         for each in self._wanted:
             each.holders = [one for one in each.holders if one != server]
-        self._given_up += [each for each in self._wanted if not each.holders]
-        self._wanted = [each for each in self._wanted if each.holders]
+        self._sift()
         # a source that failed in mid-list may have shown a higher touch epoch: the next round asks it again
+
+    @property
+    def complete(self) -> bool:
+        return self._complete
 
     @property
     def progress(self) -> Progress:
         """Where it stands."""
-        lacking = [*self._wanted, *self._pulling.values(), *self._given_up]
+        lacking = [*self._wanted, *self._pulling.values()]
         failed = tuple([server for server, source in self._sources.items() if source.failed])
-        lacking_bytes = sum(each.stored for each in lacking)
-        return Progress(self._complete, len(lacking), lacking_bytes, self._pulled, failed, self._stuck)
+        lacking_bytes = sum(each.stored for each in lacking) + self._given_up_bytes
+        return Progress(self._complete, len(lacking) + self._given_up, lacking_bytes, self._pulled, failed, self._stuck)

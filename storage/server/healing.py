@@ -18,7 +18,7 @@ from node.threads import in_thread
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
     DROP_BATCH_BLOCKS, DROP_PAUSE_S, SYNC_BYTES_PER_S, SYNC_CALL_S, SYNC_GROUPS_MAX, SYNC_PAGE_BLOCKS,
-    SYNC_SOURCES_MAX,
+    SYNC_SOURCES_MAX, SYNC_UNASKED_ROUNDS_MAX,
 )
 from node.wire.types import BLOCK_ID_BYTES
 from storage import api
@@ -50,6 +50,7 @@ class _Sync:
     core: GroupSync
     changed: trio.Event
     again: bool = False  # blocks of the group were found damaged meanwhile
+    unasked: int = 0  # rounds that have failed since the order last came
 
 
 @dataclass(slots=True)
@@ -102,6 +103,8 @@ class Healing:
         job = self._jobs.get(key)
         if job is not None:
             if job.order == order:
+                if isinstance(job, _Sync):
+                    job.unasked = 0
                 self._told.pop(key, None)  # the leader has not heard, or is another one
                 return
             if order.pg_epoch < job.order.pg_epoch:
@@ -131,7 +134,7 @@ class Healing:
         for length in {groups for groups, _ in self._jobs}:
             key = length, group_of(block, length)
             job = self._jobs.get(key)
-            if isinstance(job, _Sync) and job.core.progress.complete and not job.again:
+            if isinstance(job, _Sync) and job.core.complete and not job.again:
                 self._jobs[key] = self._sync(job.order)
                 self._enqueue(key)
             elif isinstance(job, _Sync):
@@ -150,7 +153,7 @@ class Healing:
         return found
 
     def _complete(self, job: Union[_Sync, _Drop]) -> bool:
-        return isinstance(job, _Sync) and job.core.progress.complete and not job.again
+        return isinstance(job, _Sync) and job.core.complete and not job.again
 
     def _report(self, job: Union[_Sync, _Drop]) -> Union[api.GroupReport, api.DropReport]:
         order = job.order
@@ -193,12 +196,16 @@ class Healing:
             if isinstance(job, _Drop):
                 await self._drop(key, job)
             elif self._table.withdrawn(job.order.group, job.order.groups, job.order.pg_epoch):
-                del self._jobs[key]  # nobody takes an order back, and this one may have waited for room
-                self._told.pop(key, None)
+                self._abandon(key)  # it may have waited for room
             else:
                 await self._make_complete(key, job)
         finally:
             free.release()
+
+    def _abandon(self, key: Key) -> None:
+        """Nobody takes an order back; one that is still wanted comes again."""
+        del self._jobs[key]
+        self._told.pop(key, None)
 
     async def _make_complete(self, key: Key, job: _Sync) -> None:
         """Work until the group is complete, the order is replaced, or a pause is due: then others have their turn."""
@@ -208,7 +215,7 @@ class Healing:
                 actions = job.core.actions(trio.current_time())
                 for action in actions:
                     nursery.start_soon(self._do, job, action)
-                if job.core.progress.complete or job.core.resume_s() is not None:
+                if job.core.complete or job.core.resume_s() is not None:
                     break
                 if not actions:
                     await job.changed.wait()
@@ -216,7 +223,10 @@ class Healing:
         if self._jobs.get(key) is not job:
             return
         resume_s = job.core.resume_s()
-        if resume_s is not None:
+        if resume_s is not None and job.unasked >= SYNC_UNASKED_ROUNDS_MAX:
+            self._abandon(key)  # a source may be gone for good
+        elif resume_s is not None:
+            job.unasked += 1
             assert self._nursery is not None
             self._nursery.start_soon(self._go_on, key, job, resume_s)
         elif job.again:

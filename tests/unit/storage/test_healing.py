@@ -11,7 +11,7 @@ import trio
 import trio.testing
 
 from node.wire.errors import Code, FsError
-from node.wire.limits import SYNC_PAUSE_S_MIN
+from node.wire.limits import SYNC_PAUSE_S_MAX, SYNC_PAUSE_S_MIN, SYNC_UNASKED_ROUNDS_MAX
 from storage import api
 from storage.entry import Entry, State
 from storage.order import group_of
@@ -227,6 +227,16 @@ async def test_a_source_that_is_down_is_named_and_waited_for() -> None:
         await until(lambda: three.store.block_count == 1)
         three.peers.update([api.ServerAddress(1, one.address), api.ServerAddress(2, two.address)])
         await until(lambda: three.finished == 1)
+
+
+async def test_an_order_that_fails_is_given_up_when_nobody_repeats_it(autojump_clock: object) -> None:
+    async with chunk_servers(1) as (one,):
+        for _ in range(2 * SYNC_UNASKED_ROUNDS_MAX):
+            one.healing.take(order(0, (9,)))
+            await trio.sleep(2 * SYNC_PAUSE_S_MAX)
+            assert one.healing.statistics()["orders"] == 1
+        await trio.sleep(SYNC_UNASKED_ROUNDS_MAX * SYNC_PAUSE_S_MAX)
+        assert one.healing.statistics()["orders"] == 0
 
 
 async def test_damage_found_later_is_mended_from_the_sources() -> None:

@@ -251,6 +251,19 @@ def test_the_backlog_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(world.own) == 500
 
 
+def test_a_full_server_only_counts_what_it_lacks() -> None:
+    world = World(Random(1), {}, {2: {name(n): 1 for n in range(500)}}, page=10)
+    pulls = 0
+    while world.core.resume_s() is None:
+        for action in world.core.actions(0):
+            if isinstance(action, Pull):
+                pulls += 1
+                world.core.pulled(action, (), {each.block for each in action.blocks})
+            else:
+                world.finish(action)
+    assert pulls == 1 and world.core.progress == (False, 500, 50_000, 0, (), True)
+
+
 def test_wanted_is_what_pulls_carry() -> None:
     core = GroupSync([5])
     core.actions(0)
