@@ -98,7 +98,8 @@ class Compactor:
         """Put one chunk together; return how much was read."""
         deadline = trio.current_time() + STEP_TIMEOUT_S
         start = chunk * BLOCK_BYTES_MAX
-        attr, extents = await self._reader.extents(ino, start, start + BLOCK_BYTES_MAX, deadline)
+        # Not by a lease: a version that is foretold may be ahead, and be just that of a write that comes meanwhile
+        attr, extents = await self._reader.committed(ino, start, start + BLOCK_BYTES_MAX, deadline)
         extents = [extent for extent in extents if chunking.chunk_of(extent.offset) == chunk]
         if not worthwhile(extents):
             self._leave(ino, chunk)

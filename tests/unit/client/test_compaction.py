@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 
+import pytest
 import trio
 
 from fusefs.client.compaction import worthwhile
@@ -12,10 +13,12 @@ from fusefs.client.handles import Handle
 from fusefs.client.volume import Volume
 from metadata import api
 from metadata.api import Extent
+from node.wire.errors import FsError
 from node.wire.limits import BLOCK_BYTES_MAX, COMPACT_EXTENTS_MIN, COMPACT_FOUND_S, COMPACT_QUIET_S, KIB
 from node.wire.types import ROOT_INO
+from storage.api import Put
 
-from .world import Gate, World, contents, submits
+from .world import Gate, World, contents, own_directory, submits
 
 QUIET_S = COMPACT_QUIET_S + 2.0
 
@@ -178,3 +181,41 @@ async def test_readers_tell_once_of_what_cannot_be_better(autojump_clock: object
             await trio.sleep(COMPACT_FOUND_S + QUIET_S)
         statistics = reader.statistics()["compaction"]
         assert statistics["found"] == 0 and statistics["chunks"] == 0 and not merges(world)
+
+
+async def test_a_version_that_was_foretold_wrongly_lets_no_merge_undo_a_write(autojump_clock: object) -> None:
+    """A refused write and the next are two changes to the mount and one to the service; a chmod that is still on its
+    way keeps the mount from noticing."""
+    world = World(alone=True)
+    async with world.mount(write_through=True) as volume:
+        handle, attr = await volume.create(await own_directory(volume), b"f", 0o644, os.O_RDWR, 0, 0)
+        await scatter(volume, handle, 20, 700, 700)
+        await trio.sleep(COMPACT_QUIET_S - 2)
+        world.store.full = True
+        await volume.write(handle, 2 << 20, b"refused")
+        with pytest.raises(FsError):
+            await volume.fsync(handle)
+        world.store.full = False
+        commit = Gate(submits(api.Commit))
+        chmod = Gate(lambda request: submits(api.SetAttr)(request) and not submits(api.Commit)(request))
+        merging = Gate(lambda request: isinstance(request, Put) and request.blocks[0].length == 20 * 700)
+        world.member.before += [commit, chmod]
+        world.store.before.append(merging)
+        await volume.write(handle, (2 << 20) + 7, b"taken")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(volume.fsync, handle)
+            await commit.reached.wait()
+            await volume.setattr(attr.ino, mode=0o600)
+            commit.opened.set()
+        await trio.sleep(3)
+        chmod.opened.set()
+        with trio.fail_after(1):
+            await merging.reached.wait()
+        await trio.sleep(0.05)
+        await volume.write(handle, 700, b"SYNCED")
+        merging.opened.set()
+        await trio.sleep(0.01)
+        await volume.fsync(handle)
+        await trio.sleep(1)
+        assert merges(world) and bytes(await volume.read(handle, 700, 6)) == b"SYNCED"
+        await volume.release(handle)
