@@ -226,7 +226,7 @@ class Cleaner:
             payload_at = at + RECORD_HEADER_BYTES
             entry = self._journal.catalog.get(record.block) if record.stored else None
             if entry is not None and entry.state != State.DAMAGED and entry[:2] == (number, payload_at):
-                payload = self._segments.payload(number, entry.stored, payload_at)
+                payload = self._segments.payload(record.block, number, entry.stored, payload_at)
                 if payload is None:
                     self._store.condemn(record.block, entry, "found by compaction")
                 else:

@@ -182,7 +182,7 @@ def _verify(segments: Segments, hit: list[bytes], catalog: Catalog, at: Position
         entry = catalog.get(block)
         if entry is None or entry.state != State.LIVE:
             continue
-        if segments.payload(entry.segment, entry.stored, entry.offset) is None:
+        if segments.payload(block, entry.segment, entry.stored, entry.offset) is None:
             at.change(catalog, block, entry, entry._replace(state=int(State.DAMAGED)))
             yield
 

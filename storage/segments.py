@@ -62,6 +62,7 @@ class Segments:
         self._random = random
         self._files: OrderedDict[int, DiskFile] = OrderedDict()  # the least recently read first
         self._files_lock = threading.Lock()
+        self._removals = 0
         self._lengths: dict[int, int] = {}
         self._counting = threading.Lock()
         self._asked = 0  # the disk was asked to set space aside in the active segment up to here
@@ -281,9 +282,9 @@ class Segments:
         """Return bytes of a segment, fewer where it ends. Raises OSError; FileNotFoundError for a removed segment."""
         return self._file(number).pread(length, offset)
 
-    def payload(self, number: int, length: int, offset: int) -> Optional[memoryview]:
-        """As ``read``, of the payload of one record: None unless the disk reads all of that record, and it is good.
-        Raises only what is PASSING."""
+    def payload(self, block: bytes, number: int, length: int, offset: int) -> Optional[memoryview]:
+        """As ``read``, of the payload of a block's record: None unless the disk reads all of that record, and it is
+        good. Raises only what is PASSING."""
         salt, at = self.salts.get(number), offset - RECORD_HEADER_BYTES
         try:
             data = memoryview(self.read(number, RECORD_HEADER_BYTES + length, at))
@@ -292,7 +293,8 @@ class Segments:
                 raise
             return None
         record, payload = None if salt is None else unpack_record(data, salt, at), data[RECORD_HEADER_BYTES:]
-        return payload if record is not None and record.checksum == payload_checksum(payload) else None
+        good = record is not None and record.block == block and record.checksum == payload_checksum(payload)
+        return payload if good else None
 
     def read_round(self, number: int, length: int, offset: int) -> bytes:
         """As ``read``, for whoever looks for records: sectors that the disk cannot read are zeros, which are none.
@@ -334,6 +336,7 @@ class Segments:
         self._disk.remove(segment_name(number))
         with self._files_lock:  # only now: who reads may open it until its name is gone, and would keep its space
             self._files.pop(number, None)
+            self._removals += 1
         with self._counting:
             self.used_bytes -= self._lengths.pop(number)
             del self.salts[number]
@@ -382,8 +385,12 @@ class Segments:
             if file is not None:
                 self._files.move_to_end(number)
                 return file
+            removals = self._removals
         file = self._disk.open(segment_name(number))
         self._keep(number, file)
+        with self._files_lock:
+            if removals != self._removals and number != self.active:  # it may have been this one
+                self._files.pop(number, None)
         return file
 
     def _keep(self, number: int, file: DiskFile) -> None:

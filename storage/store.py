@@ -158,7 +158,7 @@ class BlockStore:
             if operation.kind == Kind.TOUCH and entry.state == State.LIVE:
                 continue
             try:
-                if self._segments.payload(entry.segment, entry.stored, entry.offset) is not None:
+                if self._segments.payload(operation.block, entry.segment, entry.stored, entry.offset) is not None:
                     continue
             except OSError:
                 operation.code = Code.OVERLOADED
