@@ -24,7 +24,7 @@ from node.wire.limits import LOCK_CYCLE_STEPS_MAX
 
 END = (1 << 63) - 1  # the last byte that a lock can cover, included
 NUMBER_MAX = (1 << 64) - 1
-_ARRANGE_AFTER = 64  # grants at once: then that is cheaper than looking through them
+_ARRANGE_FOR, _ARRANGE_AFTER = 8, 64  # more waiters, more grants at once: then that is cheaper than looking through
 
 Owner = tuple[int, int]  # session, number
 
@@ -164,8 +164,12 @@ def admit(held: Sequence[Held], waiting: Sequence[Waiter]) -> tuple[list[Held], 
     behind thousands, and all else waits for this: so not each is compared with each.
     """
     now, left, granted = list(held), list(waiting), []
-    reach = _Reach(now)
-    since: list[Held] = []  # granted, and not in ``reach``
+
+    def arranged() -> tuple[_Reach, list[Held]]:
+        """What is held: arranged, and to be looked through."""
+        return (_Reach(now), []) if len(waiting) > _ARRANGE_FOR else (_Reach(()), list(now))
+
+    reach, since = arranged()
     weakened = True
     while weakened:
         weakened = False
@@ -181,9 +185,18 @@ def admit(held: Sequence[Held], waiting: Sequence[Waiter]) -> tuple[list[Held], 
             granted.append(waiter)
             since.append(want)
             if weakens or len(since) > _ARRANGE_AFTER:
-                reach, since = _Reach(now), []
+                reach, since = arranged()
         left = still
     return now, left, granted
+
+
+def weakening(row: LockRow) -> int:
+    """How many wait whose grant may weaken a lock of their owner's: each may cost ``admit`` a round."""
+    wants = [one.want for one in row.waiting if not one.want.flock]
+    if all(want.exclusive for want in wants):
+        return 0
+    strong = {(one.session, one.owner) for one in (*row.held, *wants) if one.exclusive and not one.flock}
+    return sum(not want.exclusive and (want.session, want.owner) in strong for want in wants)
 
 
 def settled(row: LockRow) -> tuple[LockRow, list[Waiter]]:

@@ -28,6 +28,7 @@ class Task:
     missing: int = 0  # blocks, as last reported
     pulled: int = 0  # likewise
     stuck: bool = False  # likewise
+    turn: int = 0  # when it was given last
 
 
 Key = tuple[int, int]  # server, group
@@ -38,6 +39,7 @@ class OrderBook:
 
     def __init__(self, term: int) -> None:
         self._last = term << TERM_SHIFT
+        self._turns = 0
         self.tasks: dict[Key, Task] = {}
         self._drops: dict[Key, DropGroup] = {}
         self._scrub: Scrub | None = None
@@ -54,7 +56,8 @@ class OrderBook:
         """Set what is to be read now: (server, group, the group's epoch, sources), the most urgent first.
 
         So many are given at once as the bounds allow; who was given stays so until it is done. But those that are stuck
-        keep no other one waiting: they come last, each time anew."""
+        keep no other one waiting: they come last, each time anew, and in turns."""
+        self._turns += 1
         tasks: dict[Key, Task] = {}
         busy: dict[int, int] = {}
         waiting: list[tuple[int, Task]] = []
@@ -70,9 +73,9 @@ class OrderBook:
                 busy[server] = busy.get(server, 0) + 1
             elif not task.given:
                 waiting.append((server, task))
-        for server, task in sorted(waiting, key=lambda item: item[1].stuck):
+        for server, task in sorted(waiting, key=lambda item: item[1].turn if item[1].stuck else -1):
             if under_way < HEAL_GROUPS_MAX and busy.get(server, 0) < HEAL_GROUPS_PER_SERVER_MAX:
-                task.given = True
+                task.given, task.turn = True, self._turns
                 under_way += 1
                 busy[server] = busy.get(server, 0) + 1
         self.tasks = tasks

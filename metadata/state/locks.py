@@ -21,7 +21,7 @@ from metadata.state.records import encode
 from metadata.state.tables import Tables
 from metadata.state.turn import Turn
 from node.wire.errors import Code, FsError
-from node.wire.limits import LOCAL_LOCKS_MAX, LOCKS_PER_INODE_MAX, LOCKS_PER_SESSION_MAX
+from node.wire.limits import LOCAL_LOCKS_MAX, LOCKS_PER_INODE_MAX, LOCKS_PER_SESSION_MAX, LOCKS_WEAKENING_MAX
 
 K = TypeVar("K")
 
@@ -56,6 +56,8 @@ class Locks:
         if asked is row:
             return Locked(True)
         self._check_room(op.ino, row, turn.session)
+        if lockset.weakening(asked) > max(LOCKS_WEAKENING_MAX, lockset.weakening(row)):
+            raise FsError(Code.NO_LOCKS, f"{LOCKS_WEAKENING_MAX} writers wait for shared locks on inode {op.ino}")
         self._save(op.ino, asked, turn)
         if not op.ticket:
             return Locked(lockset.covers(asked.held, want))

@@ -79,16 +79,25 @@ def _holds(pid: int, lock: os.stat_result) -> bool:
     the number here that the holder has in its container."""
     process = Path(f"/proc/{pid}")
     try:
-        for info in (process / "fdinfo").iterdir():
-            with contextlib.suppress(FileNotFoundError):  # closed meanwhile
-                if b"FLOCK" in info.read_bytes() and os.path.samestat((process / "fd" / info.name).stat(), lock):
-                    return True
+        for thread in (process / "task").iterdir():  # the first may have ended, and shows no descriptors then
+            for name in _names_in(thread / "fdinfo"):
+                with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # closed meanwhile
+                    locked = b"FLOCK" in (thread / "fdinfo" / name).read_bytes()
+                    if locked and os.path.samestat((thread / "fd" / name).stat(), lock):
+                        return True
     except PermissionError:  # it does not tell us: then only who could signal that process himself is believed
         with contextlib.suppress(OSError):
             return lock.st_uid in (0, process.stat().st_uid)
     except OSError:
         pass
     return False
+
+
+def _names_in(directory: Path) -> list[str]:
+    try:
+        return os.listdir(directory)
+    except (FileNotFoundError, ProcessLookupError):
+        return []
 
 
 def _try_lock(descriptor: int) -> bool:

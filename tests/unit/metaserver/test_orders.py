@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from metadata.server.orders import OrderBook
+from node.wire.limits import HEAL_GROUPS_PER_SERVER_MAX
 from storage.api import DropGroup, DropReport, GroupReport, SyncGroup
 
 
@@ -55,3 +56,19 @@ def test_who_is_still_reading_a_large_group_does_not_begin_again(together: bool)
     assert again() == ({7} if together else set()) and book.orders_for(8, 64) == slow
     finish(8)
     assert not again() and book.orders_for(8, 64) not in ((), slow)
+
+
+def test_orders_that_are_stuck_are_repeated_in_turns() -> None:
+    """A server gives up what is not, and may get room long after that."""
+    book = OrderBook(3)
+    wanted = [(7, group, 20, frozenset({8})) for group in range(3 * HEAL_GROUPS_PER_SERVER_MAX)]
+    for _ in range(2):
+        given = set()
+        for _ in range(3):
+            book.want(wanted)
+            for order in book.orders_for(7, 64):
+                assert isinstance(order, SyncGroup)
+                given.add(order.group)
+                stuck = GroupReport(order.order, order.group, 64, 20, False, 1, 1, 0, 0, 0, b"", 0, stuck=True)
+                book.reported(7, [stuck])
+        assert len(given) == len(wanted)

@@ -25,6 +25,7 @@ from node.host.tomlwriter import dumps
 from node.rpc.security import CurveKeys, Security
 from node.wire.errors import Code, FsError, ProtocolError
 from node.wire.limits import DIRTY_BYTES_MAX, MIB, SOCKET_PATH_BYTES_MAX
+from tests.harness import wait_for
 
 # --- units ----------------------------------------------------------------------------------------------------
 
@@ -373,6 +374,21 @@ def test_a_lock_does_not_name_whomever_its_file_names(tmp_path: Path) -> None:
         (tmp_path / "link").symlink_to("lock")
         os.mkfifo(tmp_path / "fifo")
         assert lock_holder(tmp_path / "link") is None and lock_holder(tmp_path / "fifo") is None
+
+
+def test_a_lock_names_a_process_whose_first_thread_has_ended(tmp_path: Path) -> None:
+    """So is a mount that was killed while another thread waits in the kernel; it has to be found and freed."""
+    hold = (
+        "import ctypes, sys, threading, time; from pathlib import Path; from node.host.lock import LivenessLock\n"
+        "lock = LivenessLock(Path(sys.argv[1])); lock.acquire()\n"
+        "threading.Thread(target=time.sleep, args=(60,)).start(); ctypes.CDLL(None).pthread_exit(None)"
+    )
+    with subprocess.Popen([sys.executable, "-c", hold, str(tmp_path / "lock")]) as process:
+        try:
+            wait_for(lambda: "zombie" in Path(f"/proc/{process.pid}/status").read_text(), 30, "its first thread to end")
+            assert lock_holder(tmp_path / "lock") == process.pid
+        finally:
+            process.kill()
 
 
 def test_a_lock_ends_with_its_process(tmp_path: Path) -> None:

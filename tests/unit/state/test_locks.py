@@ -15,6 +15,7 @@ from metadata.state.command import CommandKind, ExpireSession, FenceSession
 from metadata.lockset import END, Held, Waiter
 from metadata.store.engine_memory import MemoryEngine
 from node.wire.errors import Code
+from node.wire.limits import LOCKS_WEAKENING_MAX
 from tests.harness import LONG, seed
 from tests.unit.state.support import World, replay
 
@@ -134,6 +135,17 @@ def test_waiters_are_not_compared_with_each_lock(monkeypatch: pytest.MonkeyPatch
     assert conflict.call_count < 50 * len(waiting)
 
 
+def test_a_chain_of_owners_that_would_let_in_one_another_is_bounded(world: World) -> None:
+    ino = world.make(b"f")
+    for owner in range(LOCKS_WEAKENING_MAX + 2):
+        assert world.do(lock(ino, owner, owner, owner)).granted
+    *chain, last = [lock(ino, at, at - 1, at, exclusive=False, ticket=at) for at in range(1, LOCKS_WEAKENING_MAX + 2)]
+    assert not any(world.do(wait).granted for wait in chain)
+    assert world.fail(last) is Code.NO_LOCKS
+    world.do(unlock(ino, 0))
+    assert world.do(last).granted
+
+
 def admitted_one_by_one(held: list[Held], waiting: list[Waiter]) -> tuple[list[Held], list[Waiter], list[Waiter]]:
     left, granted = list(waiting), list[Waiter]()
     for _ in waiting:
@@ -156,7 +168,7 @@ def test_who_is_admitted_is_as_if_each_were_compared_with_each() -> None:
         held: list[Held] = []
         for want in [any_lock() for _ in range(rng.randrange(8))]:
             held = held if lockset.blockers(held, want) else lockset.put(held, want)
-        waiting = [Waiter(any_lock(), ticket) for ticket in range(1, 6)]
+        waiting = [Waiter(any_lock(), ticket) for ticket in range(1, rng.choice((4, 12)))]
         assert lockset.admit(held, waiting) == admitted_one_by_one(held, waiting)
 
 
