@@ -47,6 +47,7 @@ class File(Struct, eq=False):
     ino: int
     incarnation: int  # of the session that it is open under
     handles: int = 0
+    writable: bool = False  # one of them was, ever
     removed: bool = False  # its last name is gone; release it after the last handle
     needless: bool = False  # and no other mount can have it open: what is dirty goes with the last handle
     dead: Optional[FsError] = None  # the session has ended: every use raises this
@@ -216,10 +217,16 @@ class Files:
         if file is not None:
             file.known = None
 
-    def clear(self) -> list[File]:
-        """Forget all, because their session has ended; return them."""
-        files = list(self._files.values())
-        self._files.clear()
+    def clear(self, successor: int = 0) -> list[File]:
+        """Forget them, because their session has ended; return them. But those that are only read go on under the
+        incarnation ``successor``, unless that is 0: numbers of inodes are not given twice, so they find the same file,
+        or that it is gone."""
+        files = [file for file in self if not successor or file.writable or file.removed or not file.idle_data]
+        for file in files:
+            del self._files[file.ino]
+        for file in self:
+            file.incarnation, file.known, file.incapable_at = successor, None, None
+            file.forget_bounds()
         self._newest.clear()
         self._bounds.clear()
         return files

@@ -63,6 +63,7 @@ class Handle:
         self.direct = False
         self.uid = self.thread = 0
         self.file = file
+        file.writable |= bool(flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC))
         self.seen = file.ledger.mark()  # errors of write-back that this handle has been told of
         self.stream = Stream()
         self.closed = False

@@ -90,7 +90,8 @@ class Registration(ABC):
         self.id = self.incarnation = 0
         self.leases.facts.on_unused = lambda inos: self._leader.tell(api.Unused(self.id, inos))
         self.gc_epoch = self.pg_epoch = 0
-        self.on_lost: Callable[[], bool] = lambda: False  # whether closed files have lost bytes
+        # Is told whether locks or changes end with it; tells whether closed files have lost bytes
+        self.on_lost: Callable[[bool], bool] = lambda relied: False
         self.holds_locks: Callable[[], bool] = lambda: False  # programs believe in locks of this session
         self.on_orphans: Callable[[Sequence[int]], None] = lambda inos: None
         self.on_data: Callable[[bytes, bytes], None] = lambda block, plain: None  # bytes that came with extents
@@ -201,7 +202,7 @@ class Registration(ABC):
         """The service does not know this session any more; once for each."""
         if session != self.id or not self._opened.is_set():
             return
-        log.error("session %d of %s has expired; its open files and unwritten data are lost", session, self._mount)
+        log.error("session %d of %s has expired; locks, unwritten data and writers are lost", session, self._mount)
         if self._leader.parted:
             log.error("%s serves no more: %s", self._mount, self._leader.parted)
         self._opened = trio.Event()
@@ -210,7 +211,7 @@ class Registration(ABC):
         self.leases.renounce()
         self.journal.clear()
         self.exclusive.term = 0
-        self._relied = session if self.on_lost() or relied else self._relied
+        self._relied = session if self.on_lost(relied) or relied else self._relied
 
     def _refence(self, session: int, error: FsError) -> bool:
         """Leases were broken while this mount was not heard of, and its locks ended. Where it had none, and has brought

@@ -218,9 +218,9 @@ class Volume:
         self._session.leases.facts.drop(ino)
         self._files.doubt(ino)
 
-    def _lost(self) -> bool:
+    def _lost(self, relied: bool) -> bool:
         self.times_lost += 1
-        files = self._files.clear()
+        files = self._files.clear(0 if relied else self._session.incarnation + 1)
         closed = any(file.dirty and not file.handles for file in files)
         for file in files:
             self._unwritten.end(file, FsError(Code.IO, "the session that had this file open has expired"))

@@ -125,6 +125,38 @@ async def test_an_expired_session_costs_what_was_open_and_unwritten_and_nothing_
     world.check()
 
 
+@pytest.mark.parametrize("meanwhile", ["nothing", "changed", "removed", "a lock ended"])
+async def test_who_only_reads_goes_on_under_the_next_session(autojump_clock: object, meanwhile: str) -> None:
+    """As the programs of a laptop that has slept, also those that were started from the mount."""
+    world = World()
+    async with world.mount() as other, world.mount() as volume:
+        written, attr = await other.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+        await other.write(written, 0, b"old")
+        await other.flush(written)
+        handle = await volume.open(attr.ino, os.O_RDONLY)
+        assert bytes(await volume.read(handle, 0, 10)) == b"old"
+        volume._session.holds_locks = lambda: meanwhile == "a lock ended"
+        world.expire(volume._session.id)
+        if meanwhile == "changed":
+            await other.write(written, 0, b"newer")
+        await other.release(written)
+        if meanwhile == "removed":
+            await other.unlink(ROOT_INO, b"f")
+        await trio.sleep(10)
+        assert volume._session.incarnation == 2
+        try:
+            read: object = bytes(await volume.read(handle, 0, 10))
+        except FsError as error:
+            read = error.code
+        assert read == {"nothing": b"old", "changed": b"newer", "removed": Code.STALE}.get(meanwhile, Code.IO)
+        if meanwhile == "nothing":  # and it is kept for him again
+            await other.unlink(ROOT_INO, b"f")
+            await trio.sleep(10)
+            assert bytes(await volume.read(handle, 0, 10)) == b"old"
+        await volume.release(handle)
+    world.check()
+
+
 async def test_a_new_session_goes_by_the_epoch_of_a_service_that_has_lost_entries() -> None:
     world = World()
     async with world.mount() as volume:
