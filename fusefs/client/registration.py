@@ -114,7 +114,12 @@ class Registration(ABC):
         task_status.started()
         while True:
             await self._pause()
-            if self._closed or (self._leader.parted and not self._opened.is_set()):
+            if self._closed:
+                return
+            if self._leader.parted and not self._opened.is_set():
+                log.error("%s serves no more: %s", self._mount, self._leader.parted)
+                waiting, self._opened = self._opened, trio.Event()
+                waiting.set()
                 return
             try:
                 if not self._opened.is_set():
@@ -203,8 +208,6 @@ class Registration(ABC):
         if session != self.id or not self._opened.is_set():
             return
         log.error("session %d of %s has expired; locks, unwritten data and writers are lost", session, self._mount)
-        if self._leader.parted:
-            log.error("%s serves no more: %s", self._mount, self._leader.parted)
         self._opened = trio.Event()
         self._wake.set()
         relied = not self.exclusive.broken() or self.holds_locks()

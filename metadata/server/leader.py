@@ -22,6 +22,7 @@ from metadata.server.fleet import Fleet
 from metadata.server.node import Node
 from metadata.server.tables import Tables
 from metadata.state.command import (
+    Begin,
     CommandKind,
     ExpireSession,
     FenceSession,
@@ -109,6 +110,8 @@ class Leader:
             self._audits.begin(now_s)
         self._sessions = {session.id: now_s for session in self._machine.sessions()}
         self.fleet = self._new_fleet(now_s)
+        if self._machine.formatted:
+            self._propose("begin", CommandKind.BEGIN, Begin(self._wall_ns()))
         self.look_after()
 
     def look_after(self) -> None:

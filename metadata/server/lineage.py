@@ -17,34 +17,36 @@ from metadata.state.machine import Machine
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
 
-_STANDING = struct.Struct("<QQ")  # the last founding, the entry that was applied last
+_STANDING = struct.Struct("<QQQ")  # the last founding, the entry that was applied last, the mark of its history
+_ANOTHER = "it has another volume than this mount has known: start it on that disk, or mount anew"
 
 
 def standing(machine: Machine) -> bytes:
     """What a mount is to remember."""
-    return _STANDING.pack(machine.foundings[-1], machine.applied)
+    return _STANDING.pack(machine.foundings[-1], machine.applied, machine.mark_at(machine.applied))
 
 
 def admit(call: Call, node: Node, machine: Machine) -> bool:
     """Whether a request may be served whose connection has not been judged yet; else it is answered, now or soon.
 
-    RETRY where it is of another volume, whose disk may come back. STATE_DIFFERS where this state is older.
+    RETRY where it is of another volume, whose disk may come back. STATE_DIFFERS where this state has gone back.
     """
     if node.role is not Role.LEADER:
         return True  # it is told who leads
-    founded_ns, index = _STANDING.unpack(call.known.ljust(_STANDING.size, b"\0")[: _STANDING.size])
+    founded_ns, index, mark = _STANDING.unpack(call.known.ljust(_STANDING.size, b"\0")[: _STANDING.size])
 
     def continues() -> bool:
         """Who goes on alone has lost entries, and leaves out the numbers that they may have given."""
         *former, last = machine.foundings
-        return founded_ns in former or (founded_ns == last and index <= node.core.log.last)
+        same = index <= node.core.log.last and machine.mark_at(index) in (mark, None)
+        return founded_ns in former or (founded_ns == last and same)
 
     def refusal() -> FsError:
         if continues() or not machine.formatted:
             return FsError(Code.RETRY, "the leader has only just begun")
         if founded_ns != machine.foundings[-1]:
-            return FsError(Code.RETRY, "it has another volume than this mount has known: is its disk not mounted?")
-        return FsError(Code.STATE_DIFFERS, "the metadata are older than this mount has known them: mount anew")
+            return FsError(Code.RETRY, _ANOTHER)
+        return FsError(Code.STATE_DIFFERS, "the metadata were put back to an earlier state: mount anew")
 
     if machine.formatted and continues():
         call.believed()

@@ -51,6 +51,7 @@ class CommandKind(enum.IntEnum):
     INTRODUCE_SERVER = 14
     MOVE_OUT = 15
     REFOUND = 16
+    BEGIN = 17
 
 
 class Format(msgspec.Struct, frozen=True, array_like=True):
@@ -69,6 +70,13 @@ class Refound(msgspec.Struct, frozen=True, array_like=True):
     that they may have given are skipped; and the volume is known by another founding from now on. Reply: EpochReply."""
 
     founded_ns: int
+
+
+class Begin(msgspec.Struct, frozen=True, array_like=True):
+    """A leader has begun. ``mark`` tells this history from another that grows out of a copy of the same state, and has
+    the same terms and indexes (``server.lineage``). Reply: Nothing."""
+
+    mark: int
 
 
 class ExpireSession(msgspec.Struct, frozen=True, array_like=True):
@@ -251,6 +259,7 @@ BODIES: dict[int, tuple[int, type[msgspec.Struct]]] = {
     CommandKind.INTRODUCE_SERVER: (ROOT, IntroduceServer),
     CommandKind.MOVE_OUT: (SHARD, MoveOut),
     CommandKind.REFOUND: (ROOT, Refound),
+    CommandKind.BEGIN: (ROOT, Begin),
 }
 """Whose command a kind is, and its body."""
 
@@ -310,6 +319,7 @@ __all__ = [
     "Audit",
     "AuditReply",
     "BODIES",
+    "Begin",
     "BlocksReply",
     "Command",
     "CommandKind",

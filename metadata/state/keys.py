@@ -33,6 +33,7 @@ The root's rows::
     Z slot                slot table         group (8 bytes) of this slot and those above, up to the next row
     Mr                    root record        records.RootRecord: identity, epochs, counters
     Mf                    foundings          founded_ns of Format and of each Refound (8 bytes each); missing: one of 0
+    Mh                    beginnings         index and mark (8 bytes each) of the last BEGINNINGS_MAX of Begin
     Mk                    introductions      records.Introduced, a tuple of them; missing until there was one
 
 The machine's rows::
@@ -81,6 +82,7 @@ APPLIED_KEY = b"Ma"
 AUDITED_KEY = b"Md"
 ROOT_KEY = b"Mr"
 FOUNDED_KEY = b"Mf"
+BEGUN_KEY = b"Mh"
 INTRODUCED_KEY = b"Mk"
 SHARD_KEY = b"Mv"
 LOGGED_KEY = b"Mb"

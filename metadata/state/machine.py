@@ -22,7 +22,7 @@ from metadata.api import Query, Result, ServerRecord, Submit
 from metadata.state import keys
 from metadata.state.audit import Auditor
 from metadata.state.command import (
-    ROOT, Audit, Command, FenceSession, Format, FormatReply, Nothing, Refound, decode_command,
+    ROOT, Audit, Begin, Command, FenceSession, Format, FormatReply, Nothing, Refound, decode_command,
 )
 from metadata.state.inventory import Inventory
 from metadata.state.query import Queries
@@ -111,6 +111,9 @@ class Machine:
                 reply, encoded = self._shard.submit(command.body, turn)
             elif type(command.body) is Audit:
                 reply = self._auditor.apply(command.body, index)
+            elif type(command.body) is Begin:
+                self._root.begin(index, command.body.mark)
+                reply = Nothing()
             else:
                 reply = self._execute(command, turn)
         except FsError as error:
@@ -267,6 +270,10 @@ class Machine:
     def group_of(self, ino: int) -> int:
         """The group that owns an inode number, by the slot table."""
         return self._root.group_of_slot(slot_of(ino))
+
+    def mark_at(self, index: int) -> int | None:
+        """Which history an entry is of: as ``Root.mark_at``."""
+        return self._root.mark_at(index)
 
     @property
     def session_count(self) -> int:

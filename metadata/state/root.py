@@ -7,6 +7,7 @@ is then told of sessions and epochs by entries of its own log.
 from __future__ import annotations
 
 import math
+import struct
 from collections.abc import Callable
 from typing import Any
 
@@ -47,7 +48,7 @@ from metadata.state.tables import Tables
 from metadata.state.turn import Turn
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
-    INTRODUCED_MAX, PLACEMENT_GROUPS_MAX, SESSION_LEASE_S, SESSION_TEXT_BYTES_MAX, SESSIONS_SKIPPED,
+    BEGINNINGS_MAX, INTRODUCED_MAX, PLACEMENT_GROUPS_MAX, SESSION_LEASE_S, SESSION_TEXT_BYTES_MAX, SESSIONS_SKIPPED,
 )
 
 FORMAT = 1
@@ -56,6 +57,7 @@ NOTES = frozenset({"", "lost", "drained"})
 REPLICAS_MAX = 16
 UUID_BYTES = 16
 CLUSTER_BYTES_MAX = 64
+_BEGINNING = struct.Struct(">QQ")
 KEY_LENGTHS = frozenset({0, 40})  # of z85 text
 
 
@@ -67,6 +69,7 @@ class Root:
         self._sessions = sessions
         self.record = RootRecord()
         self.foundings: tuple[int, ...] = (0,)
+        self._beginnings: list[tuple[int, int]] = []  # index and mark
         self.servers: dict[int, Server] = {}
         self.groups: list[Group] = []
         self.introduced: tuple[Introduced, ...] = ()  # replaced, never changed, when one comes or goes
@@ -91,6 +94,7 @@ class Root:
         self.record = RootRecord() if value is None else decode_root(value)
         value = self._tables.get(keys.FOUNDED_KEY)
         self.foundings = tuple([founded_ns for (founded_ns,) in keys.NUMBER.iter_unpack(value or bytes(8))])
+        self._beginnings = list(_BEGINNING.iter_unpack(self._tables.get(keys.BEGUN_KEY) or b""))
         rows = self._tables.range(keys.SERVER, keys.prefix_end(keys.SERVER))
         self.servers = {keys.first(key): decode_server(value) for key, value in rows}
         rows = self._tables.range(keys.GROUP, keys.prefix_end(keys.GROUP))
@@ -135,6 +139,15 @@ class Root:
     def _found(self, foundings: tuple[int, ...]) -> None:
         self.foundings = tuple([max(founded_ns, 0) for founded_ns in foundings])  # a clock may be set to anything
         self._tables.put(keys.FOUNDED_KEY, b"".join(map(keys.NUMBER.pack, self.foundings)))
+
+    def begin(self, index: int, mark: int) -> None:
+        self._beginnings = [*self._beginnings, (index, mark % (1 << 64))][-BEGINNINGS_MAX:]
+        self._tables.put(keys.BEGUN_KEY, b"".join([_BEGINNING.pack(*one) for one in self._beginnings]))
+
+    def mark_at(self, index: int) -> int | None:
+        """That of the last Begin up to an entry; 0 before the first one, None where it is forgotten."""
+        oldest = 0 if len(self._beginnings) < BEGINNINGS_MAX else None
+        return next((mark for at, mark in reversed(self._beginnings) if at <= index), oldest)
 
     def group_of_slot(self, slot: int) -> int:
         """The group of a slot: what the row at it, or the next one below, says."""

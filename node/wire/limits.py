@@ -148,6 +148,7 @@ SESSION_TEXT_BYTES_MAX = 4096  # host, mount, version; name, address of a chunk 
 RELEASE_INOS_MAX = 4096
 NOT_HELD_MAX = 4096
 ORPHANS_PAGE_MAX = 4096
+BEGINNINGS_MAX = 256  # leaderships by which a mount that comes back is checked; one that was away for more is believed
 BATCH_ORPHANS_MAX = 8192  # soft: removals of one batch times sessions, 35 ms of the service
 
 # Locks of files

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -79,18 +81,21 @@ def test_a_mount_does_not_go_on_with_a_state_that_was_put_back(tmp_path: Path) -
         made.up()
         old = made.mount(tmp_path / "old")
         for number in range(20):
-            write_synced(old / str(number), "")
+            write_synced(old / str(number), "mine")
         time.sleep(SESSION_RENEW_S + 1)
-        swap_member(made, tmp_path / "lost", tmp_path / "backup")
-        for _ in range(2):  # not even when it has come as far again
-            with pytest.raises(OSError, match="Input/output"):
-                os.listdir(old)
-            new = made.mount(tmp_path / "new")
-            for number in range(40):
-                write_synced(new / str(number), "")
-            made.umount(new)
-            made.kill(made.server_pids()["metadata-1"])
-            made.start("metadata-1")
+        with open(old / "3") as opened:
+            asleep = made.mount_pid(old)
+            os.kill(asleep, signal.SIGSTOP)
+            try:
+                swap_member(made, tmp_path / "lost", tmp_path / "backup")
+                new = made.mount(tmp_path / "new")
+                for number in range(40):  # the same session, the same inodes, and a longer log
+                    write_synced(new / str(number), "secret")
+            finally:
+                os.kill(asleep, signal.SIGCONT)
+            for look in partial(write_synced, old / "more", ""), opened.read, partial(os.listdir, old):
+                with pytest.raises(OSError, match="Input/output"):
+                    look()
         made.command("umount", old)
         assert not os.path.ismount(old)
 

@@ -13,6 +13,7 @@ from metadata.state import keys
 from metadata.state.command import (
     HEADER_BYTES,
     AdvanceEpoch,
+    Begin,
     CommandKind,
     Format,
     IntroduceServer,
@@ -201,4 +202,17 @@ def test_introduced_servers_are_known_by_their_keys(world: World) -> None:
     for name, key in (("", first), ("n" * 5000, first), ("s", "short")):
         refused = world.run(CommandKind.INTRODUCE_SERVER, IntroduceServer(name, "a", key))
         assert isinstance(refused, FsError) and refused.code is Code.INVALID
+    world.sound()
+
+
+def test_an_entry_is_of_the_history_of_the_last_beginning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("metadata.state.root.BEGINNINGS_MAX", 3)
+    world = World()
+    machine, first = world.machine, world.machine.applied
+    for mark in (11, 12):
+        world.run(CommandKind.BEGIN, Begin(mark))
+    assert [machine.mark_at(first + step) for step in range(4)] == [0, 11, 12, 12]
+    for mark in (13, 14):
+        world.run(CommandKind.BEGIN, Begin(mark))
+    assert [Machine(world.tables).mark_at(first + step) for step in range(5)] == [None, None, 12, 13, 14]
     world.sound()
