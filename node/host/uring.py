@@ -73,9 +73,9 @@ def open_ring(reads_max: int, slow_s: float) -> Optional[Ring]:
 class Ring:
     """Reads that one thread begins and hears of. ``fileno`` is readable for epoll(7) while ``done`` has something.
 
-    Beginning a read may keep the caller waiting where the disk does not answer at all: for what the kernel reads to
-    find out where the file lies, and for room in the disk's queue. So while one of them takes longer than ``slow_s``,
-    what is begun is left to a thread of the kernel, which costs more and never waits.
+    Each is left to a thread of the kernel, which costs 40 us. Else the caller would wait, and for good where a disk
+    hangs: for room in its queue, and for what the kernel reads to find out where the file lies. (To ask first whether
+    it is in memory costs half as much.) A read that takes longer than ``slow_s`` is slow.
     """
 
     def __init__(self, reads_max: int, slow_s: float) -> None:
@@ -137,7 +137,7 @@ class Ring:
             data = bytearray(length)
             address, pinned = _address(data)
             _ENTRY.pack_into(
-                self._entries, _ENTRY.size * ((tail + len(tokens)) & self._sq_mask), _READ, _ASYNC if slow else 0, 0,
+                self._entries, _ENTRY.size * ((tail + len(tokens)) & self._sq_mask), _READ, _ASYNC, 0,
                 file.fileno(), offset, address, length, 0, self._token,
             )
             self._under[self._token] = _Under(now_s, data, pinned)

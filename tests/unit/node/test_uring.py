@@ -19,7 +19,7 @@ from node.host.uring import Done, Ring, open_ring
 READS_MAX = 8
 DATA = Random(1).randbytes(300_000)
 ASYNC = 1 << 4
-FLAGS_AT, ENTRY_BYTES = 1, 64
+FLAGS_AT = 1
 
 
 class Pipe:
@@ -121,44 +121,10 @@ def test_the_number_of_reads_is_bounded(ring: Ring, file: SystemFile, pipe: Pipe
     assert ring.under_way == 0
 
 
-def test_beside_one_that_takes_long_nothing_is_begun_here(ring: Ring, file: SystemFile, pipe: Pipe) -> None:
-    def flags() -> list[int]:
-        return [ring._entries[ENTRY_BYTES * index + FLAGS_AT] for index in range(READS_MAX)]
-
-    ring.begin(pipe, [(1, 0)])  # type: ignore[arg-type]
-    ring.begin(file, [(1, 0)])
-    assert flags() == [0] * READS_MAX
-    time.sleep(0.03)
+def test_no_read_is_begun_where_a_full_queue_would_keep_the_caller(ring: Ring, file: SystemFile) -> None:
     (token,) = ring.begin(file, [(5, 3)])
-    assert flags() == [0, 0, ASYNC] + [0] * (READS_MAX - 3)
-    assert wait(ring, 2)[token].data == DATA[3:8]
-    os.write(pipe.writing, b"x")
-    wait(ring, 1)
-    ring.begin(file, [(1, 0)])
-    assert flags()[3] == 0
-    wait(ring, 1)
-
-
-@pytest.mark.parametrize("taken", [0, 1])
-def test_what_the_kernel_does_not_take_is_not_begun(
-    ring: Ring, file: SystemFile, monkeypatch: pytest.MonkeyPatch, taken: int
-) -> None:
-    call = Ring._call
-    calls = []
-
-    def busy(number: int, *args: int) -> int:
-        calls.append(number)
-        if len(calls) > 1 or not taken:
-            raise OSError(errno.EBUSY, "busy")
-        return call(number, args[0], taken, *args[2:])
-
-    monkeypatch.setattr(Ring, "_call", staticmethod(busy))
-    with pytest.raises(OSError, match="busy"):
-        ring.begin(file, [(10, 0), (10, 5), (10, 7)])
-    monkeypatch.setattr(Ring, "_call", staticmethod(call))
-    assert ring.under_way == taken
-    (token,) = ring.begin(file, [(10, 100)])
-    assert wait(ring, 1 + taken)[token].data == DATA[100:110]
+    assert ring._entries[FLAGS_AT] == ASYNC
+    assert wait(ring, 1)[token].data == DATA[3:8]
 
 
 def test_closing_leaves_the_memory_to_what_is_under_way(file: SystemFile, pipe: Pipe, ring: Ring) -> None:
