@@ -123,6 +123,8 @@ class WriteBack:
         file, append = handle.file, bool(flags & os.O_APPEND)
         if flags & os.O_DSYNC or (append and not handle.direct) or append != (file.append_base is not None):
             return False  # without direct I/O the kernel may have put it elsewhere in its pages
+        if append and not file.dirty:  # the last one is committed already, and only ``write`` finds the end
+            return False
         return file.exclusive and self._unhindered(file)
 
     def takes(self, handle: Handle) -> bool:
@@ -137,7 +139,7 @@ class WriteBack:
     def take(self, file: File, pieces: Sequence[tuple[int, bytes]]) -> None:
         """Sync: the same as a ``write`` that ``follows``, or that it ``takes``."""
         if file.append_base is not None:
-            pieces = ((file.dirty.end, b"".join([data for _, data in pieces])),)
+            pieces = ((file.dirty.end or file.append_base, b"".join([data for _, data in pieces])),)
         self._buffer(file, pieces, False)
         for offset, data in pieces:
             self._stream(file, offset, offset + len(data))
