@@ -57,7 +57,7 @@ class Brought:
         self._answers += 1
         inos: list[int] = []
         for op, result in zip(ops, results):
-            if type(result) is api.Failed and result.code == Code.OVERLOADED:
+            if type(result) is api.Failed and result.code in (Code.OVERLOADED, Code.BUSY):
                 break  # it comes again with the next part
             if type(op) is api.PutLocks:
                 continue
@@ -90,16 +90,18 @@ class Brought:
         inexact = ino in self._inexact
         self._inexact.discard(ino)
         record = self._leases.facts.peek(ino)
-        if record is None or record.attr is None or ino in self._leases.changing:
+        if record is None:
             return
-        if attr is None:
-            if inexact:
-                record.attr = None  # the service has to be asked
-            elif stored is not None:
+        foretold, layout = record.attr, record.layout
+        if foretold is None or ino in self._leases.changing or (attr is None and inexact):
+            record.attr = None  # the service has to be asked
+            self._leases.facts.put_layout(ino, None)  # whose version may be ahead, and that of the next change
+        elif attr is None:
+            if stored is not None:
                 self._leases.facts.put_stored(ino, stored)
-            return
-        if attr != record.attr:
-            foretold, record.attr = record.attr, attr
-            if record.layout is not None and record.layout.data_version == foretold.data_version:
-                record.layout = replace(record.layout, data_version=attr.data_version)
+        elif attr != foretold:
+            record.attr = attr
+            if layout is not None:
+                same = layout.data_version == foretold.data_version
+                self._leases.facts.put_layout(ino, replace(layout, data_version=attr.data_version) if same else None)
             self._differs(ino)

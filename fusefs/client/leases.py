@@ -499,6 +499,8 @@ class Leases:
             record = self.facts.peek(ino)
             if record is not None:
                 record.attr = None
+                if record.exclusive and record.layout is not None:  # a foretold version may be that of this change
+                    self.facts.put_layout(ino, None)
         for name in change.names:
             self._changing_names[name] = self._changing_names.get(name, 0) + 1
         return change

@@ -24,4 +24,5 @@ class Mutation:
     times_ns: tuple[int, ...] = ()
     bases: tuple[tuple[int, int], ...] = ()
     settled: tuple[int, ...] = ()  # inodes of which nothing old is shown here until it is answered
+    untold: tuple[int, ...] = ()  # files that it changes as a part of the journal and in a way that is not foretold
     gives: tuple[int, ...] = ()  # inodes whose leases are given back with it

@@ -66,7 +66,7 @@ class Registration(ABC):
         self.exclusive = Exclusive(self)
         self.recalls = Recalls(self.leases, members, nursery, self.exclusive.recalled, self.now_s)
         self._brought = Brought(self.leases, lambda ino: self.recalls.changing((ino,)))
-        self.journal.on_settled = self._brought.settled
+        self.journal.on_settled = self._settled
         self._leader.on_lost = self.leases.drop_all
         self.elected = self._leader.elected
         self._nursery = nursery
@@ -96,12 +96,17 @@ class Registration(ABC):
         self.on_orphans: Callable[[Sequence[int]], None] = lambda inos: None
         self.on_data: Callable[[bytes, bytes], None] = lambda block, plain: None  # bytes that came with extents
         self.on_again: Callable[[Sequence[api.Result]], None] = lambda results: None  # of what was asked for along
+        self.doubt: Callable[[int], None] = lambda ino: None  # ``Files.doubt``
         self.written: Callable[[int], bool] = lambda ino: False  # ``Files.written``
         self.guess: Callable[[int, bytes], int] = lambda parent, name: 0  # what a name may mean
 
     @abstractmethod
     def _channel(self) -> Channel:
         """The way that the journal goes."""
+
+    def _settled(self, ino: int) -> None:
+        self._brought.settled(ino)
+        self.doubt(ino)  # a version that was foretold may be ahead, and would hide what the service says from now on
 
     # --- life -----------------------------------------------------------------------------------------------------
 

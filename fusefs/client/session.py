@@ -170,6 +170,11 @@ class Session(Questions):
             if change is not None:
                 self.leases.disown(change)
             return
+        if mutation.untold:  # a file's own task has cut it, or not
+            change = self.leases.begin(mutation.untold, (), self.now_s())
+            for ino in mutation.untold:
+                self.doubt(ino)
+            mutation.untold = ()
         if change is not None:
             self.leases.doubt(change, mutation.sequence)
             if change.inos:
@@ -196,6 +201,8 @@ class Session(Questions):
         if not mutation.sequence:
             await self._number(mutation, deadline)
             mutation.sent = self._brought.sending(mutation.ops, foretold=bool(mutation.times_ns))
+            if not mutation.times_ns:
+                mutation.untold = tuple([op.ino for op in mutation.ops if isinstance(op, (api.SetAttr, api.PunchHole))])
         term = self.leases.term if self.exclusive.term == self.leases.term else 0
         misses: list[FsError] = []
         see_through()
@@ -229,7 +236,7 @@ class Session(Questions):
                         log.critical("the journal does not fit the state of the volume: %s", error)
                     self._lost(mutation.session)
                 raise
-        reply = answer.body
+        reply, mutation.untold = answer.body, ()
         results = whole(reply.results, len(mutation.ops))
         granted = term != 0 and self.leases.granted(ticket, reply.lease_term, self.now_s())
         shown = dict.fromkeys(api.shown(results))

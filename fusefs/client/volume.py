@@ -158,7 +158,7 @@ class Volume:
         self._space = Space(self._session, self._writeback, reader, self._local, self._closing, now_ns)
         self.locking = Locking(self._session, self._writeback, now_ns)
         self._session.guess = self._holds.hinted
-        self._session.written = self._files.written
+        self._session.written, self._session.doubt = self._files.written, self._files.doubt
         self._session.on_data = self._blocks.came
         self._session.on_again = self._blocks.again
         self._session.on_lost = self._lost

@@ -1,0 +1,112 @@
+"""What a mount has foretold of a file is not believed for longer than it is true.
+
+A write that is refused and the next one are two changes to the mount and one to the service, so versions run ahead.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+import trio
+
+from fusefs.client.handles import Handle
+from fusefs.client.volume import Volume
+from metadata import api
+from node.wire.errors import FsError
+
+from .world import Gate, World, contents, own_directory, submits
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+SIZE = 300_000
+
+
+@asynccontextmanager
+async def owned() -> AsyncIterator[tuple[World, Volume, int, Handle]]:
+    """A mount that is alone with a directory, and with an empty file in it."""
+    world = World(alone=True)
+    async with world.mount(write_through=True) as volume:
+        directory = await own_directory(volume)
+        handle, _ = await volume.create(directory, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.fsync(handle)
+        yield world, volume, directory, handle
+
+
+async def refused(world: World, volume: Volume, handle: Handle, offset: int, data: bytes) -> None:
+    world.store.full = True
+    await volume.write(handle, offset, data)
+    with pytest.raises(FsError):
+        await volume.fsync(handle)
+    world.store.full = False
+
+
+@pytest.mark.parametrize("beside", ["chmod", "rename"])
+async def test_a_layout_does_not_outlive_a_change_that_has_its_version(beside: str) -> None:
+    async with owned() as (world, volume, directory, handle):
+        source, _ = await volume.create(directory, b"source", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(source, 0, b"N" * SIZE)
+        await volume.fsync(source)
+        await refused(world, volume, handle, 0, b"o" * SIZE)
+        await volume.write(handle, 0, b"o")
+        world.member.before.append(commit := Gate(submits(api.Commit)))
+        await volume.flush(handle)
+        await commit.reached.wait()
+        if beside == "chmod":
+            await volume.setattr(handle.ino, mode=0o600)
+        else:
+            await volume.rename(directory, b"f", directory, b"g", 0)
+        commit.opened.set()
+        await trio.sleep(0.01 if beside == "chmod" else 1)
+        assert await volume.copy(source, 0, handle, 0, SIZE) == SIZE
+        await volume.fsync(handle)
+        assert bytes(await volume.read(handle, 0, 4)) == b"NNNN"
+
+
+async def test_attributes_do_not_hide_what_the_service_says_later() -> None:
+    async with owned() as (world, volume, _, handle):
+        for at in range(4):
+            await refused(world, volume, handle, at * 1000, b"x" * 1000)
+        world.store.full = True
+        await volume.write(handle, 4000, b"x" * 1000)
+        await volume.setattr(handle.ino, mode=0o640)
+        with pytest.raises(FsError):
+            await volume.fsync(handle)
+        assert (await volume.setattr(handle.ino, size=0)).size == 0
+        await volume.release(handle)
+        async with world.mount() as other:
+            await other.setattr(handle.ino, mode=0o600)
+        volume._session.leases.drop_all()  # this world recalls nothing
+        attr = await volume.getattr(handle.ino)
+        assert (attr.size, attr.mode & 0o777) == (0, 0o600)
+
+
+async def test_a_truncation_whose_answer_is_lost_leaves_nothing_known() -> None:
+    def lose(request: object) -> Any:
+        return trio.sleep_forever() if submits(api.SetAttr)(request) else None
+
+    async with owned() as (world, volume, _, handle):
+        await volume.write(handle, 0, b"o" * 1000)
+        await volume.fsync(handle)
+        await volume.write(handle, 1000, b"p", flags=os.O_APPEND)
+        world.member.after.append(lose)
+        with pytest.raises(FsError):
+            await volume.setattr(handle.ino, size=0)
+        world.member.after.clear()
+        await volume.fsync(handle)
+        async with world.mount() as other:
+            assert await contents(volume, handle.ino) == await contents(other, handle.ino) == b""
+
+
+async def test_an_append_is_not_gathered_behind_one_that_is_committed_already() -> None:
+    """Its handler may have waited, while the fsync of another file took it along."""
+    async with owned() as (_, volume, directory, handle):
+        flags, handle.direct = os.O_WRONLY | os.O_APPEND, True
+        await volume.write(handle, 0, b"first\n", flags=flags)
+        assert volume.follows(handle, flags)
+        other, _ = await volume.create(directory, b"other", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(other, 0, b"x")
+        await volume.fsync(other)
+        assert not handle.file.dirty and not volume.follows(handle, flags)
