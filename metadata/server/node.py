@@ -18,6 +18,7 @@ A full disk stops the loop where it is, with everything kept, until there is roo
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Optional
 
@@ -207,6 +208,15 @@ class Node:
         """The stream that a SNAPSHOT message asked for has ended."""
         self.core.report_snapshot(peer, ok)
         self.wake()
+
+    def keeping(self, index: int) -> AbstractContextManager[None]:
+        """As ``Stable.keeping``."""
+        return self.stable.keeping(index)
+
+    def lag(self, peer: int) -> int:
+        """How many entries a member lacks, as far as this one knows by leading it; else 0."""
+        progress = self.core.progress.get(peer) if self.role is Role.LEADER else None
+        return 0 if progress is None else self.core.log.last - progress.match
 
     def entries_lost(self, peer: int) -> None:
         """``peer``'s disk lost entries that it had acknowledged: what it acknowledged counts for nothing from here on.

@@ -9,8 +9,9 @@ go over a third connection that exists only while one is sent.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Optional, Protocol
 
 import msgspec
@@ -19,7 +20,7 @@ import trio
 from metadata.raft.messages import ConfState, Kind, Message, SnapshotMeta
 from metadata.server.pins import Pins
 from metadata.server.roster import members_of
-from metadata.server.snapshots import Receiver, stream_snapshot
+from metadata.server.snapshots import Receiver, caught_up, stream_snapshot
 from metadata.server.wire import (
     CATALOGUE,
     Envelope,
@@ -57,6 +58,10 @@ class Steps(Protocol):
     def unreachable(self, peer: int) -> None: ...
 
     def snapshot_sent(self, peer: int, ok: bool) -> None: ...
+
+    def keeping(self, index: int) -> AbstractContextManager[None]: ...
+
+    def lag(self, peer: int) -> int: ...
 
     def peer_lost(self, peer: int) -> None: ...
 
@@ -368,9 +373,16 @@ class Peers:
             node.snapshot_sent(message.to, False)
         elif not peer.streaming:
             peer.streaming = True
-            self._tasks.start_soon(self._stream, peer, message)
+            self._tasks.start_soon(self._bring_up, peer, message)
 
-    async def _stream(self, peer: Peer, message: Message) -> None:
+    async def _bring_up(self, peer: Peer, message: Message) -> None:
+        """Send a snapshot, and keep the log behind it until the peer has that too."""
+        assert self._node is not None
+        with ExitStack() as kept:
+            if await self._stream(peer, message, kept):
+                await caught_up(partial(self._node.lag, peer.member.id))
+
+    async def _stream(self, peer: Peer, message: Message, kept: ExitStack) -> bool:
         node, source = self._node, self._source
         assert node is not None and source is not None
         sent = False
@@ -379,6 +391,7 @@ class Peers:
                 connection = self._connect(peer.member)
                 await nursery.start(connection.run)
                 with source() as (meta, view):
+                    kept.enter_context(node.keeping(meta.index))
                     log.info("sending a snapshot", peer=peer.member.name, index=meta.index)
                     wanted = await stream_snapshot(
                         connection,
@@ -398,6 +411,7 @@ class Peers:
         finally:
             peer.streaming = False
             node.snapshot_sent(peer.member.id, sent)
+        return sent
 
     def _on_offer(self, call: Call) -> None:
         offer: OfferSnapshot = call.request

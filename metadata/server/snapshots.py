@@ -61,8 +61,8 @@ async def stream_snapshot(
     """Bring one view to a peer. True: it has loaded everything. False: it needs none of it.
 
     Broken connections and damaged chunks are resumed; FsError where nothing moved for ``stall_s``, or loading took
-    longer than ``load_s``, or as soon as ``current`` says that it is nobody's business any more: streams of an earlier
-    and of the present leader would take the receiver's one place from each other for ever.
+    longer than ``load_s`` and a second for each chunk, or as soon as ``current`` says that it is nobody's business any
+    more: streams of an earlier and of the present leader would take the receiver's one place from each other for ever.
     """
     source = SnapshotSource(view, SnapshotName(meta, os.urandom(16)))
     offer = OfferSnapshot(member, incarnation, target_incarnation, source.name)
@@ -87,13 +87,22 @@ async def stream_snapshot(
             if position.loaded:
                 return True
             delivered = True
-            if trio.current_time() - moved_s > load_s:
-                raise FsError(Code.TIMEOUT, f"not loaded within {load_s:g} s")
+            if trio.current_time() - moved_s > load_s + source.chunks:
+                raise FsError(Code.TIMEOUT, f"not loaded within {load_s + source.chunks:g} s")
         except FsError as error:
-            patience_s = load_s if source.chunks is not None else stall_s
+            patience_s = load_s + source.chunks if source.chunks is not None else stall_s
             if error.code not in _RESUMABLE or trio.current_time() - moved_s > patience_s:
                 raise
         await trio.sleep(_RETRY_S)
+
+
+async def caught_up(lag: Callable[[], int], stall_s: float = SNAPSHOT_STALL_S) -> None:
+    """Return when a peer lacks no entry, or has not come closer for ``stall_s``: the log cannot wait for ever."""
+    least, closer_s = lag(), trio.current_time()
+    while least and trio.current_time() - closer_s < stall_s:
+        await trio.sleep(_RETRY_S)
+        if lag() < least:
+            least, closer_s = lag(), trio.current_time()
 
 
 def wanted(log: RaftLog, meta: SnapshotMeta) -> bool:

@@ -56,6 +56,7 @@ class Stable:
         self.commits = 0
         self.held_back = False  # the log would be shorter but for ``keep_behind``
         self._kept_behind: int | None = None
+        self._kept_for_peers: list[int] = []
         self._commit_entries = commit_entries
         self._commit_s = commit_s
         self._trailing = trailing
@@ -159,11 +160,22 @@ class Stable:
         if self.held_back:
             self._compact()
 
+    @contextmanager
+    def keeping(self, index: int) -> Iterator[None]:
+        """The same while a peer gets a snapshot of this entry, and what follows: else a large one would be of no use
+        when it has arrived, and neither would the next."""
+        self._kept_for_peers.append(index)
+        try:
+            yield
+        finally:
+            self._kept_for_peers.remove(index)
+
     def _compact(self) -> None:
         committed, first = self._committed.index, self.store.first_index()
         last = min(self._trail.droppable(), committed)  # to be dropped
         if committed - self._trailing - first >= min(COMPACT_STEP_ENTRIES, max(self._trailing, 1)):
             last = max(last, committed - self._trailing)
+        last = min([last, *self._kept_for_peers])
         allowed = last if self._kept_behind is None else min(last, self._kept_behind)
         self.held_back = allowed < last
         if allowed >= first:

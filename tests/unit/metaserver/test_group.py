@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -236,6 +237,38 @@ async def test_a_member_far_behind_gets_a_snapshot(tmp_path: Path) -> None:
         await session.do(make(b"after"))
         await caught_up(made, 1, 2, 3)
         assert len({node_of(made, number).machine.digest() for number in (1, 2, 3)}) == 1
+
+
+async def test_the_log_waits_for_who_loads_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else a large one is of no use when it is there, and neither is the next."""
+    loads, go_on = [], trio.Event()
+
+    async def slowly(load: Callable[[Any], int], items: Any) -> int:
+        loads.append(load)
+        await go_on.wait()
+        return load(items)
+
+    monkeypatch.setattr("metadata.server.snapshots.in_thread", slowly)
+    async with world(tmp_path, 3, trailing=10) as made:
+        session, leader = await Session.open(made), await made.leader()
+        slow, stable = leader % 3 + 1, node_of(made, leader).stable
+
+        async def work(prefix: bytes) -> None:
+            for number in range(50):
+                await session.do(make(b"%s%d" % (prefix, number)))
+            commits = stable.commits
+            await made.until(lambda: stable.commits > commits)
+
+        await made.running[slow].crash()
+        await work(b"before")
+        await made.start(slow)
+        await made.until(lambda: bool(loads))
+        await work(b"meanwhile")
+        go_on.set()
+        await caught_up(made, 1, 2, 3)
+        await work(b"after")
+        await made.until(lambda: stable.store.first_index() > 120)
+        assert len(loads) == 1
 
 
 async def test_a_member_whose_log_lost_entries_fetches_them_again(tmp_path: Path) -> None:
