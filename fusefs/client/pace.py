@@ -46,5 +46,5 @@ class Pace:
             self.bytes_max = min(self.bytes_max + more, BYTES_MAX)
 
     def missed(self) -> None:
-        """A request was not answered in time."""
-        self.bytes_max = BYTES_MIN
+        """A request was not answered in time. Where many share the line, none might ever be."""
+        self.bytes_max, self.timeout_s = BYTES_MIN, min(2.0 * self.timeout_s, TIMEOUT_S_MAX)

@@ -17,8 +17,8 @@ import trio
 from node.threads import in_thread
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
-    DROP_BATCH_BLOCKS, DROP_PAUSE_S, SYNC_BYTES_PER_S, SYNC_CALL_S, SYNC_GROUPS_MAX, SYNC_PAGE_BLOCKS,
-    SYNC_SOURCES_MAX, SYNC_UNASKED_ROUNDS_MAX,
+    DROP_BATCH_BLOCKS, DROP_PAUSE_S, SYNC_BYTES_PER_S, SYNC_CALL_S, SYNC_CALL_S_MAX, SYNC_GROUPS_MAX,
+    SYNC_PAGE_BLOCKS, SYNC_SOURCES_MAX, SYNC_UNASKED_ROUNDS_MAX,
 )
 from node.wire.types import BLOCK_ID_BYTES
 from storage import api
@@ -82,6 +82,7 @@ class Healing:
         self._finished = finished
         self._table = table or KnownTable()
         self._in_thread = in_thread
+        self._call_s = SYNC_CALL_S
         self._pacer = Pacer(bytes_per_s)
         self._jobs: dict[Key, Union[_Sync, _Drop]] = {}
         self._queue: dict[Key, None] = {}  # in this order
@@ -267,7 +268,17 @@ class Healing:
         connection = await self._connect(server)
         if connection is None:
             raise FsError(Code.UNREACHABLE, f"server {server} is not known here")
-        return await connection.call(request, timeout_s=SYNC_CALL_S)
+        begun_s, timeout_s = trio.current_time(), self._call_s
+        try:
+            reply = await connection.call(request, timeout_s=timeout_s)
+        except FsError as error:
+            if error.code is Code.TIMEOUT:  # all share one line, which may be so slow that none would ever arrive
+                self._call_s = min(max(self._call_s, 2 * timeout_s), SYNC_CALL_S_MAX)
+            raise
+        if isinstance(request, api.Get):
+            took_s = trio.current_time() - begun_s
+            self._call_s = min(max(SYNC_CALL_S, 3 * took_s, 0.9 * self._call_s), SYNC_CALL_S_MAX)
+        return reply
 
     async def _ask(self, job: _Sync, action: Union[AskDigest, AskList]) -> None:
         order = job.order

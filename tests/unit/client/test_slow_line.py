@@ -155,6 +155,13 @@ def run(pace: Pace, seconds: Any) -> list[int]:
     return sizes
 
 
+def test_where_none_arrives_in_time_the_next_get_longer() -> None:
+    pace = Pace(5.0)
+    times_s = [(pace.missed(), pace.timeout_s)[1] for _ in range(4)]
+    pace.done(0.1, 1.0)
+    assert [*times_s, pace.timeout_s] == [10, 20, 25, 25, 5]
+
+
 def test_a_fast_line_is_filled() -> None:
     assert run(Pace(10.0), lambda size: 0.01)[-1] == BYTES_MAX
 

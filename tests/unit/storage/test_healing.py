@@ -10,8 +10,9 @@ import pytest
 import trio
 import trio.testing
 
+from node.rpc.client import Connection
 from node.wire.errors import Code, FsError
-from node.wire.limits import SYNC_PAUSE_S_MAX, SYNC_PAUSE_S_MIN, SYNC_UNASKED_ROUNDS_MAX
+from node.wire.limits import SYNC_CALL_S, SYNC_PAUSE_S_MAX, SYNC_PAUSE_S_MIN, SYNC_UNASKED_ROUNDS_MAX
 from storage import api
 from storage.entry import Entry, State
 from storage.order import group_of
@@ -237,6 +238,21 @@ async def test_an_order_that_fails_is_given_up_when_nobody_repeats_it(autojump_c
             assert one.healing.statistics()["orders"] == 1
         await trio.sleep(SYNC_UNASKED_ROUNDS_MAX * SYNC_PAUSE_S_MAX)
         assert one.healing.statistics()["orders"] == 0
+
+
+async def test_pulls_get_the_time_that_a_slow_line_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+    call = Connection.call
+
+    async def slowly(connection: Connection, request: Any, *more: Any, timeout_s: float) -> Any:
+        if isinstance(request, api.Get) and timeout_s < 3 * SYNC_CALL_S:
+            raise FsError(Code.TIMEOUT)
+        return await call(connection, request, *more, timeout_s=timeout_s)
+
+    async with chunk_servers(2) as (one, two):
+        await fill(one, [plain(1)])
+        monkeypatch.setattr(Connection, "call", slowly)
+        await sync_all(two, (1,))
+        assert two.store.block_count == 1
 
 
 async def test_damage_found_later_is_mended_from_the_sources() -> None:
