@@ -40,6 +40,11 @@ class Leased:
         rests = self._files.rests
         return left_s, lambda name, attr: known(name, attr) and rests(attr)
 
+    def size(self, ino: int) -> Optional[int]:
+        """How long a file is but for what was written here last; None where no lease tells."""
+        attr = self._session.leases.attr(ino, self._session.now_s())
+        return None if attr is None else attr.size
+
     def resting(self, ino: int) -> Optional[Attr]:
         """What ``Volume.getattr`` returns, where a lease says so and nothing is to be written back; else None."""
         attr = self._session.leases.attr(ino, self._session.now_s())

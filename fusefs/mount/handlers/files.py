@@ -272,7 +272,8 @@ class FileHandlers(Handlers):
                 self._handover.came(taken=written > 0)
         self.profile.operations["write"].bytes += written
         if self.follow is not None and not paged and self.volume.follows(handle, flags):
-            if not self._passes_stores(handle) and not self._clearings.impend(handle.ino):
+            ino = handle.ino
+            if not (self._passes_stores(handle) or self._clearings.impend(ino) or self._hides_bytes(ino)):
                 self.follow(fh, uid, flags)
         return written
 
@@ -280,6 +281,15 @@ class FileHandlers(Handlers):
         """Whether the kernel reads and writes through this without looking for mapped pages that programs have changed,
         as before Linux 6.6. Written back later, the last one would bring zeros over what was appended to it."""
         return handle.append and not self.maps_direct() and self.mappable.stored_to(handle.ino)
+
+    def _hides_bytes(self, ino: int) -> bool:
+        """Whether a write behind the kernel's end may have it clear what others have written there, in a page that is
+        shown. Only a handler has that page dropped."""
+        sizes = self.kernel.sizes(ino)
+        if not sizes.lags or not self.mappable.shows(ino):
+            return False
+        size = self.volume.leased.size(ino)
+        return size is None or sizes.hole(size) < size
 
     def _past_pages(self, handle: Handle) -> None:
         """Something is written to this. With direct I/O the kernel drops pages only when the writer runs again."""
@@ -319,6 +329,8 @@ class FileHandlers(Handlers):
         """So many writes have followed the last one to this file, and were answered."""
         handle = self.files[fh]
         self.volume.take(handle, pieces)
+        if not handle.direct:
+            self.mappable.fill(handle.ino)  # somebody may have opened it since the handled one began
         self._past_pages(handle)
         self.grown(handle.ino, max([offset + len(data) for offset, data in pieces]), 0)
         self.profile.operations["write"].add_quick(count, sum([len(data) for _, data in pieces]))

@@ -475,3 +475,25 @@ async def test_only_files_are_given_a_size(file: Followed) -> None:
     file.becomes(200, mode=0o40755)
     await file.ask("reader")
     assert ("extended", 200) not in file.heard
+
+
+@pytest.mark.parametrize(("size", "gathered"), [(100, True), (200, False)])
+async def test_no_writes_are_gathered_where_they_may_clear_what_others_appended(
+    size: int, gathered: bool, file: Followed
+) -> None:
+    armed: list[object] = []
+    await file.open_for_writing()
+    await file.ask("reader")
+    file.operations.follow, file.operations.paged = lambda *what: armed.append(what), lambda: False
+    file.volume.follows, file.volume.leased.size = lambda *what: True, lambda ino: size  # type: ignore[attr-defined]
+    file.operations.kernel.sizes(INO).lags = True
+    await file.write(0, thread=1)
+    assert bool(armed) == gathered
+
+
+async def test_gathered_writes_leave_pages_that_a_recall_has_to_drop(file: Followed) -> None:
+    await file.open_for_writing()
+    file.volume.take = lambda *what: None  # type: ignore[attr-defined]
+    file.operations.mappable.empty(INO)  # as if the reader had only just come
+    file.operations.take(file.writing, [(0, b"y" * 4096)], 1)
+    assert file.operations.mappable.filled([INO])
