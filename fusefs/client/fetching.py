@@ -259,7 +259,7 @@ class Fetcher:
             self._placement.learn(answer.body.table)
         except FsError as error:
             if error.code is Code.TIMEOUT:
-                self.pace.missed()
+                self.pace.missed(timeout_s)
             raise
         finally:
             elapsed_s = trio.current_time() - begun

@@ -45,6 +45,6 @@ class Pace:
             more = self.bytes_max if took_s <= CALM * self._timeout_s_min else BYTES_MIN
             self.bytes_max = min(self.bytes_max + more, BYTES_MAX)
 
-    def missed(self) -> None:
-        """A request was not answered in time. Where many share the line, none might ever be."""
-        self.bytes_max, self.timeout_s = BYTES_MIN, min(2.0 * self.timeout_s, TIMEOUT_S_MAX)
+    def missed(self, timeout_s: float) -> None:
+        """A request was not answered in so long. Where many share the line, none might ever be."""
+        self.bytes_max, self.timeout_s = BYTES_MIN, min(max(self.timeout_s, 2.0 * timeout_s), TIMEOUT_S_MAX)

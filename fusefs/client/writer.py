@@ -146,6 +146,7 @@ class _Outbox:
         self.flying_bytes = 0
         self.pace = Pace(TRY_TIMEOUT_S)
         self.moved_s = -math.inf  # when it took something last
+        self.moves_until_s = -math.inf  # until when it is believed to go on by that
 
     def shed(self) -> None:
         """Let go of what is durable without this route; repair brings it there."""
@@ -233,7 +234,7 @@ class Writer:
     def _comes(self, attempt: _Round) -> bool:
         """Whether enough servers for each block have taken something a moment ago."""
         now_s, needed = trio.current_time(), self._placement.durable_min
-        moving = {route for route, outbox in self._outboxes.items() if now_s < outbox.moved_s + outbox.pace.timeout_s}
+        moving = {route for route, outbox in self._outboxes.items() if now_s < outbox.moves_until_s}
         return all(
             item.needed <= 0 or sum(len(route) for route in item.routes if route in moving) >= needed
             for item in attempt.items
@@ -332,11 +333,12 @@ class Writer:
         copies: Sequence[int] = ()
         self._bytes += size_bytes
         began_s = trio.current_time()
+        timeout_s = CHAIN_TIMEOUT_S if chain else outbox.pace.timeout_s
         try:
-            timeout_s = CHAIN_TIMEOUT_S if chain else outbox.pace.timeout_s
             answer = await self._placement.call(server, request, [item.encoded.frame for item in batch], timeout_s)
             outbox.moved_s = trio.current_time()
             outbox.pace.done(outbox.moved_s - began_s, outbox.moved_s)
+            outbox.moves_until_s = outbox.moved_s + outbox.pace.timeout_s
             codes, copies = answer.body.codes, answer.body.copies
             self._placement.learn(answer.body.table)
             if len(codes) != len(batch) or len(copies) != len(batch):
@@ -345,7 +347,7 @@ class Writer:
         except FsError as error:
             failure = FsError(error.code, error.detail)  # without the traceback, which would keep the batch alive
             if error.code is Code.TIMEOUT:
-                outbox.pace.missed()
+                outbox.pace.missed(timeout_s)
         except Exception:  # a bug costs these blocks this attempt, not the mount
             log.exception("a put to %s failed unexpectedly", self._placement.name_of(server))
             failure = FsError(Code.IO, "a put failed unexpectedly")

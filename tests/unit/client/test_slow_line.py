@@ -157,9 +157,11 @@ def run(pace: Pace, seconds: Any) -> list[int]:
 
 def test_where_none_arrives_in_time_the_next_get_longer() -> None:
     pace = Pace(5.0)
-    times_s = [(pace.missed(), pace.timeout_s)[1] for _ in range(4)]
+    for had_s, next_s in (5, 10), (5, 10), (10, 20), (20, 25):  # those that miss together count once
+        pace.missed(had_s)
+        assert pace.timeout_s == next_s
     pace.done(0.1, 1.0)
-    assert [*times_s, pace.timeout_s] == [10, 20, 25, 25, 5]
+    assert pace.timeout_s == 5
 
 
 def test_a_fast_line_is_filled() -> None:
