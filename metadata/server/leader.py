@@ -77,6 +77,7 @@ class Leader:
         self._members = members
         self._gone = gone
         self._sessions: dict[int, float] = {}  # when each was last heard of, in the leader's running time
+        self._mark: Optional[int] = None  # of this leadership, until it is in the log
         self._tables = Tables(machine)
         self._pending: set[object] = set()  # duties whose entry is on its way: one at a time of each
         self.fleet = self._new_fleet(0.0)
@@ -110,8 +111,7 @@ class Leader:
             self._audits.begin(now_s)
         self._sessions = {session.id: now_s for session in self._machine.sessions()}
         self.fleet = self._new_fleet(now_s)
-        if self._machine.formatted:
-            self._propose("begin", CommandKind.BEGIN, Begin(self._wall_ns()))
+        self._mark = self._wall_ns() if self._machine.formatted else None
         self.look_after()
 
     def look_after(self) -> None:
@@ -122,6 +122,8 @@ class Leader:
             self._format()
             return
         now_s = self._node.running_s
+        if self._mark is not None:
+            self._propose("begin", CommandKind.BEGIN, Begin(self._mark), self._begun)
         self._expire_sessions(now_s)
         self._watch_servers(now_s)
         self._update_table(now_s)
@@ -129,6 +131,10 @@ class Leader:
         audit = self._audits.due(now_s) if self._audits is not None else None
         if audit is not None:
             self._propose("audit", CommandKind.AUDIT, audit)
+
+    def _begun(self, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
+        if error is None:
+            self._mark = None
 
     def _format(self) -> None:
         if "format" not in self._pending:

@@ -400,7 +400,7 @@ class Peers:
                         member=self.member,
                         incarnation=self.incarnation,
                         target_incarnation=self.pins.get(peer.member.id),
-                        current=lambda: node.leads(message.term),
+                        current=lambda: node.leads(message.term) and peer.member.id in self.peers,
                     )
                 nursery.cancel_scope.cancel()
             install = msgspec.structs.replace(message, snapshot=meta)

@@ -66,7 +66,7 @@ async def stream_snapshot(
     """
     source = SnapshotSource(view, SnapshotName(meta, os.urandom(16)))
     offer = OfferSnapshot(member, incarnation, target_incarnation, source.name)
-    moved_s = trio.current_time()
+    moved_s = answered_s = trio.current_time()
     delivered = False
     while True:
         _require(current)
@@ -86,12 +86,12 @@ async def stream_snapshot(
                 await trio.sleep_until(began_s + len(chunk) / bytes_per_s)
             if position.loaded:
                 return True
-            delivered = True
+            delivered, answered_s = True, trio.current_time()
             if trio.current_time() - moved_s > load_s + source.chunks:
                 raise FsError(Code.TIMEOUT, f"not loaded within {load_s + source.chunks:g} s")
         except FsError as error:
-            patience_s = load_s + source.chunks if source.chunks is not None else stall_s
-            if error.code not in _RESUMABLE or trio.current_time() - moved_s > patience_s:
+            patience_s = load_s if source.chunks is not None else stall_s
+            if error.code not in _RESUMABLE or trio.current_time() - max(moved_s, answered_s) > patience_s:
                 raise
         await trio.sleep(_RETRY_S)
 
