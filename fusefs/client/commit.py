@@ -234,9 +234,14 @@ class Committer:
     async def execute(self, file: File, ops: tuple[Op, ...], deadline: float) -> tuple[Result, ...]:
         """Execute ops on a file that has nothing to commit."""
         with _submitting(file) as journal:
-            results = await self._session.submit(
-                *ops, stop_on_error=True, incarnation=file.incarnation, deadline=deadline, journal=journal
-            )
+            try:
+                results = await self._session.submit(
+                    *ops, stop_on_error=True, incarnation=file.incarnation, deadline=deadline, journal=journal
+                )
+            except FsError as error:
+                if error.code is Code.TIMEOUT:
+                    file.undecided = tuple([op for op in ops if not isinstance(op, Commit)])
+                raise
         if not file.journaled:
             self._unforetold(file)
         return results
@@ -275,6 +280,7 @@ class Committer:
         self._doubtful.pop(file, None)
         if isinstance(results[0], Committed):
             self._own_landed(file, groups, results[0])
+            file.moved = 0  # no group is under way that would have to follow
 
     async def _commit(
         self, file: File, groups: Sequence[Group], ops: tuple[Op, ...], deadline: float, base_version: int = 0

@@ -140,6 +140,7 @@ class Flushing:
             if request.written:
                 self._unwritten.refused(file, request.written)
             self._unwritten.failed(file, error)
+            self._unwritten.maybe_erased(file, request.generation)
         except Exception:
             request.error = FsError(Code.IO, "write-back failed unexpectedly")
             raise
@@ -175,6 +176,8 @@ class Flushing:
         """Write back complete chunks from the beginning of what is dirty; return whether there were any."""
         if file.dead is not None or file.retry_at > trio.current_time() or self._waits(file):
             return False
+        if self._committer.doubts(file):  # which of its bytes are dirty shows when a wish has settled it
+            return False
         file.position, file.behind = 0, False
         first = next_complete(file)
         if first is None:
@@ -182,7 +185,6 @@ class Flushing:
             return False
         ready: deque[Group] = deque([first])
         try:
-            await self._committer.settle(file, self.step(file))
             await self._drain(file, lambda: ready.popleft() if ready else next_complete(file), ())
         except FsError as error:
             self._unwritten.failed(file, error)

@@ -7,7 +7,7 @@ passed, to whichever member leads; the service executes it once (rule 12 and the
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Optional, TypeVar, cast
@@ -170,7 +170,7 @@ class Session(Questions):
             if change is not None:
                 self.leases.disown(change)
             return
-        if mutation.untold:  # a file's own task has cut it, or not
+        if mutation.untold:  # a file's own task has changed it, or not
             change = self.leases.begin(mutation.untold, (), self.now_s())
             for ino in mutation.untold:
                 self.doubt(ino)
@@ -202,7 +202,7 @@ class Session(Questions):
             await self._number(mutation, deadline)
             mutation.sent = self._brought.sending(mutation.ops, foretold=bool(mutation.times_ns))
             if not mutation.times_ns:
-                mutation.untold = tuple([op.ino for op in mutation.ops if isinstance(op, (api.SetAttr, api.PunchHole))])
+                mutation.untold = _resized(mutation.ops)
         term = self.leases.term if self.exclusive.term == self.leases.term else 0
         misses: list[FsError] = []
         see_through()
@@ -265,3 +265,11 @@ class Session(Questions):
 
     def _guess(self, parent: int, name: bytes) -> int:
         return self.leases.name(parent, name, self.now_s()) or self.guess(parent, name)
+
+
+def _resized(ops: Sequence[api.Op]) -> tuple[int, ...]:
+    """The files that these change otherwise than by bytes, which stay dirty until they are known to have arrived."""
+    return tuple([
+        op.ino for op in ops
+        if isinstance(op, (api.SetAttr, api.PunchHole)) or (isinstance(op, api.Commit) and not op.extents)
+    ])

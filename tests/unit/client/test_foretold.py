@@ -20,7 +20,6 @@ from node.wire.errors import FsError
 
 from .world import Gate, World, contents, own_directory, submits
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 SIZE = 300_000
 
 
@@ -44,7 +43,7 @@ async def refused(world: World, volume: Volume, handle: Handle, offset: int, dat
 
 
 @pytest.mark.parametrize("beside", ["chmod", "rename"])
-async def test_a_layout_does_not_outlive_a_change_that_has_its_version(beside: str) -> None:
+async def test_a_layout_does_not_outlive_a_change_that_has_its_version(beside: str, autojump_clock: object) -> None:
     async with owned() as (world, volume, directory, handle):
         source, _ = await volume.create(directory, b"source", 0o644, os.O_RDWR, 0, 0)
         await volume.write(source, 0, b"N" * SIZE)
@@ -65,7 +64,7 @@ async def test_a_layout_does_not_outlive_a_change_that_has_its_version(beside: s
         assert bytes(await volume.read(handle, 0, 4)) == b"NNNN"
 
 
-async def test_attributes_do_not_hide_what_the_service_says_later() -> None:
+async def test_attributes_do_not_hide_what_the_service_says_later(autojump_clock: object) -> None:
     async with owned() as (world, volume, _, handle):
         for at in range(4):
             await refused(world, volume, handle, at * 1000, b"x" * 1000)
@@ -83,9 +82,11 @@ async def test_attributes_do_not_hide_what_the_service_says_later() -> None:
         assert (attr.size, attr.mode & 0o777) == (0, 0o600)
 
 
-async def test_a_truncation_whose_answer_is_lost_leaves_nothing_known() -> None:
+@pytest.mark.parametrize("size", [0, SIZE])
+async def test_a_new_size_whose_answer_is_lost_leaves_nothing_known(size: int, autojump_clock: object) -> None:
     def lose(request: object) -> Any:
-        return trio.sleep_forever() if submits(api.SetAttr)(request) else None
+        ops = request.ops if isinstance(request, api.Submit) else ()
+        return trio.sleep_forever() if any(getattr(op, "size", None) == size for op in ops) else None
 
     async with owned() as (world, volume, _, handle):
         await volume.write(handle, 0, b"o" * 1000)
@@ -93,14 +94,15 @@ async def test_a_truncation_whose_answer_is_lost_leaves_nothing_known() -> None:
         await volume.write(handle, 1000, b"p", flags=os.O_APPEND)
         world.member.after.append(lose)
         with pytest.raises(FsError):
-            await volume.setattr(handle.ino, size=0)
+            await (volume.allocate(handle, 0, 0, size) if size else volume.setattr(handle.ino, size=0))
         world.member.after.clear()
         await volume.fsync(handle)
         async with world.mount() as other:
-            assert await contents(volume, handle.ino) == await contents(other, handle.ino) == b""
+            assert (await volume.getattr(handle.ino)).size == (await other.getattr(handle.ino)).size
+            assert await contents(volume, handle.ino) == await contents(other, handle.ino)
 
 
-async def test_an_append_is_not_gathered_behind_one_that_is_committed_already() -> None:
+async def test_an_append_is_not_gathered_behind_one_that_is_committed_already(autojump_clock: object) -> None:
     """Its handler may have waited, while the fsync of another file took it along."""
     async with owned() as (_, volume, directory, handle):
         flags, handle.direct = os.O_WRONLY | os.O_APPEND, True

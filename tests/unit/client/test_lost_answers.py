@@ -1,0 +1,174 @@
+"""A call that fails has been made or not, and nothing in between: also when its answer is lost, and whatever follows
+it."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+import trio
+
+from fusefs.client.handles import Handle
+from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
+from fusefs.client.volume import Volume
+from metadata import api
+from node.wire.errors import Code, FsError
+from node.wire.limits import MIB
+from storage.api import Put
+from tests.harness import LONG, seed
+from tests.seeded import run_seeded
+
+from .world import World, contents, own_directory, submits
+
+LIVES = 5000 if LONG else 40
+APPENDING = os.O_RDWR | os.O_APPEND
+
+
+def losing(match: Callable[[Any], bool]) -> Callable[[Any], None]:
+    def rule(request: Any) -> None:
+        if match(request):
+            raise FsError(Code.TIMEOUT, "lost")
+
+    return rule
+
+
+def written(before: bytes, offset: int, data: bytes) -> bytes:
+    return before[:offset].ljust(offset, b"\0") + data + before[offset + len(data) :]
+
+
+class Life:
+    """One file, and all that it may consist of by what its calls have returned."""
+
+    def __init__(self, rng: random.Random, world: World, volume: Volume, handles: list[Handle]) -> None:
+        self.rng, self.world, self.volume = rng, world, volume
+        self.handle, self.appending, self.source = handles
+        self.possible = {b""}
+        self.story: list[object] = []
+
+    def _change(self, kind: str) -> tuple[Callable[[bytes], bytes], Callable[[], Awaitable[object]]]:
+        volume, handle, source = self.volume, self.handle, self.source
+        at, count = self.rng.randrange(12), self.rng.randrange(1, 6)
+        data, zeros = bytes([ord("a") + len(self.story)]) * count, bytes(count)
+        self.story.append((kind, at, count))
+        return {
+            "write": (lambda old: written(old, at, data), lambda: volume.write(handle, at, data)),
+            "append": (lambda old: old + data, lambda: volume.write(self.appending, at, data)),
+            "cut": (lambda old: old[:at].ljust(at, b"\0"), lambda: volume.setattr(handle.ino, size=at)),
+            "punch": (
+                lambda old: written(old, at, zeros)[: len(old)],
+                lambda: volume.allocate(handle, PUNCH_HOLE | KEEP_SIZE, at, count),
+            ),
+            "zero": (lambda old: written(old, at, zeros), lambda: volume.allocate(handle, ZERO_RANGE, at, count)),
+            "grow": (lambda old: old.ljust(at + count, b"\0"), lambda: volume.allocate(handle, 0, at, count)),
+            "copy": (lambda old: written(old, at, b"S" * count), lambda: volume.copy(source, 0, handle, at, count)),
+            "sync": (lambda old: old, lambda: volume.fsync(handle)),
+            "pause": (lambda old: old, lambda: trio.sleep(count)),
+        }[kind]
+
+    async def step(self, kind: str) -> None:
+        member, fault = self.world.member, self.rng.choice(["", "", "", "", "answer", "answer", "request", "full"])
+        self.world.store.full = fault == "full"
+        if fault in ("answer", "request"):
+            (member.after if fault == "answer" else member.before).append(losing(lambda it: type(it) is api.Submit))
+        change, call = self._change(kind)
+        changed = set(map(change, self.possible))
+        try:
+            await call()
+            self.possible = changed
+        except FsError as error:
+            self.story[-1] = self.story[-1], fault, error.code.name
+            self.possible |= changed
+            await trio.sleep(1.5)
+        self.world.store.full, member.before, member.after = False, [], []
+
+
+async def live(number: int) -> None:
+    rng = random.Random(number)
+    world = World(alone=rng.random() < 0.6, log_data=rng.random() < 0.5)
+    through, after_s = rng.random() < 0.6, rng.choice([1.0, 1000.0])
+    async with world.mount(write_through=through, request_timeout_s=3.0, flush_after_s=after_s) as volume:
+        directory = await own_directory(volume)
+        handle, _ = await volume.create(directory, b"f", 0o644, os.O_RDWR, 0, 0)
+        source, _ = await volume.create(directory, b"source", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(source, 0, b"S" * 70_000)
+        await volume.fsync(source)
+        life = Life(rng, world, volume, [handle, await volume.open(handle.ino, APPENDING), source])
+        writes = rng.choice([["write"], ["append"], ["write", "append"]])
+        for _ in range(10):
+            await life.step(rng.choice([*writes * 3, "cut", "cut", "punch", "zero", "grow", "copy", "sync", "pause"]))
+        for _ in range(3):  # each error is told once
+            try:
+                await volume.fsync(handle)
+            except FsError:
+                continue
+        async with world.mount() as other:
+            stored = await contents(other, handle.ino)
+        assert await contents(volume, handle.ino) == stored, life.story
+        assert stored in life.possible or volume.statistics()["write_back"]["lost_bytes"], life.story
+
+
+@pytest.mark.timeout(3600)
+def test_a_file_is_what_some_of_the_calls_that_failed_would_have_made_it() -> None:
+    first = seed("lost answers")
+    for number in range(first, first + LIVES):
+        print(f"SEED={number}")
+        run_seeded(number, live, number)
+
+
+async def test_an_append_finds_the_end_that_an_unanswered_cut_has_left(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount(write_through=True) as volume:
+        handle, _ = await volume.create(await own_directory(volume), b"f", 0o644, APPENDING, 0, 0)
+        await volume.fsync(handle)
+        await volume.write(handle, 0, b"old line\n")
+        world.member.after.append(losing(submits(api.SetAttr)))
+        with pytest.raises(FsError):
+            await volume.setattr(handle.ino, size=0)
+        world.member.after.clear()
+        await volume.write(handle, 0, b"new\n")
+        await volume.fsync(handle)
+        assert await contents(volume, handle.ino) == b"new\n"
+
+
+async def test_what_an_unanswered_cut_has_removed_does_not_come_back(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        handle, _ = await volume.create(1, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"head")
+        await volume.fsync(handle)
+        await volume.write(handle, 4, b"tail")
+        world.member.after.append(losing(submits(api.SetAttr)))
+        with pytest.raises(FsError):
+            await volume.setattr(handle.ino, size=0)
+        world.member.after.clear()
+        with pytest.raises(FsError, match="nobody knows"):
+            await volume.fsync(handle)
+        assert await contents(volume, handle.ino) == b""
+
+
+async def test_an_append_that_was_in_doubt_moves_no_later_one(autojump_clock: object) -> None:
+    async def slowly(request: Any) -> None:
+        if isinstance(request, Put):
+            await trio.sleep(0.01 * next(turns))  # so that the first is committed while others are on their way
+
+    world, turns = World(), itertools.count(1)
+    async with world.mount(flush_after_s=1.0) as volume:
+        handle, _ = await volume.create(1, b"f", 0o644, APPENDING, 0, 0)
+        async with world.mount() as other:
+            await other.write(await other.open(handle.ino, APPENDING), 0, b"B" * 100)
+        world.member.after.append(losing(submits(api.Commit)))
+        await volume.write(handle, 0, b"A")
+        with pytest.raises(FsError):
+            await volume.fsync(handle)
+        world.member.after.clear()
+        await trio.sleep(10)
+        world.store.before.append(slowly)
+        pieces = [bytes([letter]) * MIB for letter in b"abcdefghijkl"]
+        for number, piece in enumerate(pieces):
+            await volume.write(handle, 101 + number * MIB, piece)
+        await volume.fsync(handle)
+        assert await contents(volume, handle.ino) == b"".join([b"B" * 100, b"A", *pieces])
