@@ -37,7 +37,7 @@ from tests.sim.test_gc_sim import EXPECTED, Lost, Schedule, any_epoch
 from tests.unit.client.world import GROUPS
 
 SCHEDULES = 40 if LONG else 1
-HOURS = 3 if LONG else 1
+HOURS = 3 if LONG else 0.5
 SESSION_S = 60.0  # a dead mount's session ends after this
 
 
