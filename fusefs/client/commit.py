@@ -18,6 +18,7 @@ from fusefs.client import chunking
 from fusefs.client.blocks import SMALL_BLOCK_BYTES
 from fusefs.client.codec import Codec, Encoded, join, named
 from fusefs.client.dirty import Piece
+from fusefs.client.cuts import Cuts
 from fusefs.client.files import File
 from fusefs.client.groups import Group, Run, by_chunk
 from fusefs.client.logdata import LogData
@@ -47,6 +48,7 @@ class Committer:
         self._reader = reader
         self._codec = codec
         self._doubtful: dict[File, tuple[Mutation, Sequence[Group]]] = {}
+        self._cuts = Cuts(session)
         self.fragmented: Callable[[int, int], None] = lambda _ino, _chunk: None
         self.commits = 0
         self.rewrites = 0
@@ -234,14 +236,10 @@ class Committer:
     async def execute(self, file: File, ops: tuple[Op, ...], deadline: float) -> tuple[Result, ...]:
         """Execute ops on a file that has nothing to commit."""
         with _submitting(file) as journal:
-            try:
-                results = await self._session.submit(
-                    *ops, stop_on_error=True, incarnation=file.incarnation, deadline=deadline, journal=journal
-                )
-            except FsError as error:
-                if error.code is Code.TIMEOUT:
-                    file.undecided = tuple([op for op in ops if not isinstance(op, Commit)])
-                raise
+            results = await self._session.submit(
+                *ops, stop_on_error=True, incarnation=file.incarnation, deadline=deadline, journal=journal,
+                keeps=partial(self._cuts.keeps, file),
+            )
         if not file.journaled:
             self._unforetold(file)
         return results
@@ -263,11 +261,13 @@ class Committer:
         return await self._session.submit(*ops, stop_on_error=True, incarnation=file.incarnation, deadline=deadline)
 
     def doubts(self, file: File) -> bool:
-        """Whether nobody knows what became of an append."""
-        return file in self._doubtful
+        """Whether nobody knows what became of an append, or of a cut."""
+        return file in self._doubtful or file in self._cuts
 
     async def settle(self, file: File, deadline: float) -> None:
-        """Learn what became of an append whose outcome is unknown: it must not be made twice."""
+        """Learn what became of an append whose outcome is unknown: it must not be made twice. So of a cut."""
+        if file in self._cuts:
+            await self._cuts.settle(file, deadline)
         if file not in self._doubtful:
             return
         mutation, groups = self._doubtful[file]
@@ -468,6 +468,7 @@ class Committer:
 
     def forget(self, file: File) -> None:
         """Nothing of the file will be appended again, or its session has ended: no matter what became of it."""
+        self._cuts.forget(file)
         doubtful = self._doubtful.pop(file, None)
         if doubtful is not None:
             self._session.abandon(doubtful[0])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import OrderedDict, deque
 from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Optional
 
 import trio
@@ -59,7 +58,6 @@ class File(Struct, eq=False):
     incapable_at: Optional[int] = None  # it had no capabilities after so many changes of other things than its data
     append_base: Optional[int] = None  # set: all that is dirty continues the end of the file, believed here
     end_known: bool = False  # not only believed: a lease has told, and nobody else can have moved it since
-    undecided: tuple[Op, ...] = ()  # what its own task has sent last, where nobody knows whether that was executed
     moved: int = 0  # by how much the last append landed elsewhere than believed
     extents: dict[int, int] = {}  # chunk -> at most so many extents in it
     exclusive: bool = False  # bytes were written under an exclusive lease that nobody has asked back since
@@ -150,15 +148,6 @@ class File(Struct, eq=False):
         if self.append_base is not None and not self.dirty:
             self.append_base = size
 
-    @contextmanager
-    def resizing(self) -> Iterator[None]:
-        """While the service is asked for what may move its end. A failure leaves open whether it did."""
-        try:
-            yield
-        except BaseException:
-            self.end_known = False
-            raise
-
     def forget_bounds(self) -> None:
         """It is not known any more how many extents there may be in any chunk."""
         self.extents.clear()
@@ -221,12 +210,12 @@ class Files:
                 if len(self._bounds) > BOUNDS_MAX:
                     self._bounds.popitem(last=False)
 
-    def doubt(self, ino: int) -> None:
-        """What was said of an inode last is wrong."""
+    def doubt(self, ino: int, end: bool = False) -> None:
+        """What was said of an inode last is wrong; with ``end`` also where appended bytes are believed to land."""
         self._newest.pop(ino, None)
         file = self._files.get(ino)
         if file is not None:
-            file.known = None
+            file.known, file.end_known = None, file.end_known and not end
 
     def clear(self, successor: int = 0) -> list[File]:
         """Forget them, because their session has ended; return them. But those that are only read go on under the

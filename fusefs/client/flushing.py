@@ -140,7 +140,6 @@ class Flushing:
             if request.written:
                 self._unwritten.refused(file, request.written)
             self._unwritten.failed(file, error)
-            self._unwritten.maybe_erased(file, request.generation)
         except Exception:
             request.error = FsError(Code.IO, "write-back failed unexpectedly")
             raise
@@ -151,7 +150,9 @@ class Flushing:
     async def _serve_whole(self, file: File, request: Flush) -> tuple[Result, ...]:
         if file.dead is not None:
             raise file.dead
-        await self._committer.settle(file, self.step(file))
+        if self._committer.doubts(file):
+            await self._committer.settle(file, self.step(file))
+            self._unwritten.account(file)
         cut = request.cut if file.append_base is None else None
         pieces = file.dirty.pieces(0, cut, request.generation)
         if self._may_widen(file, request) and any([piece.generation > request.generation for piece in pieces]):

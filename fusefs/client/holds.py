@@ -21,7 +21,7 @@ import trio
 from fusefs.client.files import File, Files
 from fusefs.client.session import Session
 from fusefs.client.unwritten import Unwritten
-from metadata.api import Attr, Release
+from metadata.api import Attr, AttrResult, GetAttr, Release
 from node.wire.errors import Code, FsError
 
 log = logging.getLogger(__name__)
@@ -42,6 +42,7 @@ class Holds:
         self._nursery = nursery
         self._hints: OrderedDict[tuple[int, bytes], int] = OrderedDict()  # names as last seen; may be wrong
         self._removing: dict[int, trio.Event] = {}
+        self._doubted: set[int] = set()  # vouched for in removals that were not answered
         self._released: OrderedDict[int, Optional[Attr]] = OrderedDict()  # gone for this mount; how it was, if known
         self._queue: dict[int, None] = {}
         self._sending = False
@@ -84,6 +85,10 @@ class Holds:
         self.on_unlinked(ino, False)
         try:
             yield (ino,) if vouches else ()
+        except BaseException as error:
+            if vouches and (not isinstance(error, FsError) or error.code in (Code.TIMEOUT, Code.NO_SPACE)):
+                self._doubted.add(ino)
+            raise
         finally:
             self.on_unlinked(ino, True)
             if vouches:
@@ -129,7 +134,7 @@ class Holds:
 
     async def enter(self, ino: int) -> File:
         """Return the file with one handle more. STALE where this mount has let go of the inode."""
-        if not self._session.standing or ino in self._removing:
+        if not self.may_enter(ino) and ino not in self._released:
             await self._wait_to_enter(ino, self._session.deadline())
         if ino in self._released:
             raise FsError(Code.STALE, f"inode {ino} was removed")
@@ -137,7 +142,8 @@ class Holds:
 
     def may_enter(self, ino: int) -> bool:
         """Whether that would neither wait nor fail now."""
-        return bool(self._session.standing) and ino not in self._removing and ino not in self._released
+        removed = ino in self._removing or ino in self._released or ino in self._doubted
+        return bool(self._session.standing) and not removed
 
     def entered(self, ino: int) -> File:
         """The same as ``enter`` where it may."""
@@ -145,12 +151,22 @@ class Holds:
 
     async def _wait_to_enter(self, ino: int, deadline: float) -> None:
         await self._session.ready(deadline)  # what is opened while there is no session would belong to the last one
-        while (event := self._removing.get(ino)) is not None:
+        while (event := self._removing.get(ino)) is not None or ino in self._doubted:
+            if event is None:
+                await self._resolve(ino, deadline)
+                continue
             with trio.move_on_at(deadline) as scope:
                 await event.wait()
             if scope.cancelled_caught:
                 raise FsError(Code.TIMEOUT, f"inode {ino} is being removed, without an answer in time")
             await self._session.ready(deadline)
+
+    async def _resolve(self, ino: int, deadline: float) -> None:
+        """STALE where a removal was made after all. One that was not is shut out by any later Submit."""
+        await self._session.submit(Release(()), deadline=deadline)
+        if not (await self._session.query(GetAttr(ino), AttrResult, deadline)).attr.nlink:
+            raise FsError(Code.STALE, f"inode {ino} was removed")
+        self._doubted.discard(ino)
 
     def leave(self, file: File) -> None:
         """One handle less."""
@@ -163,10 +179,18 @@ class Holds:
     def forgotten(self, ino: int) -> None:
         """The kernel does not know this inode any more, so it cannot ask for it; or it was not removed after all."""
         self._released.pop(ino, None)
+        self._doubted.discard(ino)
+
+    def stays(self, ino: int) -> None:
+        """What was done to an inode here has failed at the service, maybe its removal."""
+        self.forgotten(ino)
+        if (file := self._files.get(ino)) is not None:
+            file.removed = file.needless = False  # else a renewal says so again
 
     def lost(self) -> None:
         """The session has ended: what it had removed and not brought is there again."""
         self._released.clear()
+        self._doubted.clear()
         self._queue.clear()
 
     # --- letting go ---------------------------------------------------------------------------------------------

@@ -213,7 +213,7 @@ class Locking:
             await self._let_go(handle.ino)
 
     async def run(self) -> None:
-        """Tell the service of closes that it has not heard of; until cancelled."""
+        """Tell the service of closes and of ended waits that it has not heard of; until cancelled."""
         while True:
             await self._untold.wait()
             self._untold = trio.Event()
@@ -223,6 +223,14 @@ class Locking:
                     await self._let_go(ino)
                 except FsError as error:
                     log.info("inode %d: locks of closed files are still held: %s", ino, error)
+            for known in [known for owners in self._owners.values() for known in owners.values() if known.left]:
+                handle = next(iter(known.handles), None)
+                try:
+                    if known.left and handle is not None and handle.file.dead is None:
+                        await self._tell(handle, self._session.deadline(), known=known)
+                except FsError as error:
+                    log.info("a wait for a lock is not withdrawn yet: %s", error)
+                    self._untold.set()
 
     async def _let_go(self, ino: int) -> None:
         """End what closes have left of the locks on a file; one at a time."""
@@ -385,19 +393,30 @@ class Locking:
         if not file.idle_data and not (file.exclusive and self._decides(file.ino)):
             await self._writeback.conclude(file)
 
-    async def _tell(self, handle: Handle, deadline: float, *ops: api.Op) -> api.Result:
-        """The result of the last operation."""
+    async def _tell(self, handle: Handle, deadline: float, *ops: api.Op, known: Optional[_Owner]) -> api.Result:
+        """The result of the last operation. Waits that the owner has left are withdrawn first: their turn would come
+        when nobody is there to unlock, and replace what he has locked since."""
         deadline = max(deadline, trio.current_time() + TELL_S)
-        return (await self._session.submit(*ops, incarnation=handle.file.incarnation, deadline=deadline))[-1]
+        left = set() if known is None else set(known.left)
+        ops = (*[api.CancelLock(handle.ino, ticket) for ticket in left], *ops)
+        results = await self._session.submit(*ops, incarnation=handle.file.incarnation, deadline=deadline)
+        if known is not None:
+            known.left -= left
+        return results[-1]
 
     async def _submit(self, handle: Handle, op: api.Lock, known: _Owner, deadline: float) -> bool:
         try:
-            result = await self._tell(handle, deadline, op)
+            result = await self._tell(handle, deadline, op, known=known)
         except BaseException:
             known.holds = True  # perhaps
-            known.left.add(op.ticket)
+            self._leave(known, op.ticket)
             raise
         return expect(result, api.Locked).granted
+
+    def _leave(self, known: _Owner, ticket: int) -> None:
+        """Nobody waits under a ticket any more, but the service may not know."""
+        known.left.add(ticket)
+        self._untold.set()
 
     async def _unlock(self, handle: Handle, key: _Key, low: int, high: int, deadline: float) -> None:
         self._counts["unlocks"] += 1
@@ -407,13 +426,11 @@ class Locking:
             return  # all its locks have ended
         known = self._owners.get(handle.ino, {}).get(key)
         alone, asked = known is not None and not known.pending, 0 if known is None else known.asked
-        left = set() if known is None else set(known.left)  # their turn would come when nobody is there to unlock
         try:
             if not self._unlock_here(handle.ino, lockset.wanted(self._session.id, op)):
-                withdrawn = [api.CancelLock(op.ino, ticket) for ticket in left]
-                expect(await self._tell(handle, deadline, *withdrawn, op), api.Done)
-            if known is not None:
-                known.left -= left
+                expect(await self._tell(handle, deadline, op, known=known), api.Done)
+            elif known is not None:
+                known.left.clear()  # nobody waits at the service for what is decided here
         except FsError as error:
             if error.code not in (Code.UNKNOWN_SESSION, Code.FENCED):
                 raise
@@ -462,7 +479,7 @@ class Locking:
             return expect(results[0], api.Locked).granted
         except FsError as error:
             log.warning("inode %d: a wait for a lock could not be withdrawn: %s", op.ino, error)
-            known.left.add(op.ticket)
+            self._leave(known, op.ticket)
             return False
 
     def _asks(self, handle: Handle, key: _Key, pid: int) -> _Owner:

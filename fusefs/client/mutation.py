@@ -24,5 +24,5 @@ class Mutation:
     times_ns: tuple[int, ...] = ()
     bases: tuple[tuple[int, int], ...] = ()
     settled: tuple[int, ...] = ()  # inodes of which nothing old is shown here until it is answered
-    untold: tuple[int, ...] = ()  # files that it changes as a part of the journal and in a way that is not foretold
+    untold: tuple[int, ...] = ()  # files that it changes in a way that is not foretold, until it is answered
     gives: tuple[int, ...] = ()  # inodes whose leases are given back with it

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Optional
 
@@ -127,8 +127,7 @@ class Namespace:
         result = await self._here(op.ino, lambda: self._set_here(op, file))
         if result is None:
             there = partial(self._set_there, op, file, opened.incarnation if opened else None, self._session.standing)
-            with nullcontext() if file is None or op.size is None else file.resizing():
-                result = await between_purges(there, self._session.deadline())
+            result = await between_purges(there, self._session.deadline())
         if file is not None and op.size is not None and file.dead is None:
             file.truncated(op.size)
         if op.size == 0:

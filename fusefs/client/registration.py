@@ -96,7 +96,7 @@ class Registration(ABC):
         self.on_orphans: Callable[[Sequence[int]], None] = lambda inos: None
         self.on_data: Callable[[bytes, bytes], None] = lambda block, plain: None  # bytes that came with extents
         self.on_again: Callable[[Sequence[api.Result]], None] = lambda results: None  # of what was asked for along
-        self.doubt: Callable[[int], None] = lambda ino: None  # ``Files.doubt``
+        self.doubt: Callable[[int, bool], None] = lambda ino, end: None  # ``Files.doubt``
         self.written: Callable[[int], bool] = lambda ino: False  # ``Files.written``
         self.guess: Callable[[int, bytes], int] = lambda parent, name: 0  # what a name may mean
 
@@ -106,7 +106,7 @@ class Registration(ABC):
 
     def _settled(self, ino: int) -> None:
         self._brought.settled(ino)
-        self.doubt(ino)  # a version that was foretold may be ahead, and would hide what the service says from now on
+        self.doubt(ino, False)  # a foretold version may be ahead, and would hide what the service says from now on
 
     # --- life -----------------------------------------------------------------------------------------------------
 

@@ -45,6 +45,7 @@ class Session(Questions):
         deadline: Optional[float] = None,
         journal: Callable[[], bool] | bool = False,
         under: int = 0,
+        keeps: Optional[Callable[[Mutation], bool]] = None,
     ) -> tuple[api.Result, ...]:
         """Execute mutations, exactly once, as one step. Results may be Failed; durable when this returns.
 
@@ -53,7 +54,7 @@ class Session(Questions):
 
         With ``incarnation`` they are for that session only: UNKNOWN_SESSION where it has ended. ``under``: who asks
         began when this one was ``standing``; else now. After TIMEOUT, IO or a cancellation they may or may not have
-        been executed, and will not be executed later.
+        been executed, and will not be executed later; ``keeps`` says then whether its ``outcome`` will be asked for.
         """
         deadline, under = deadline or self.deadline(), under or self.standing
         while True:
@@ -68,7 +69,7 @@ class Session(Questions):
                 if error.code not in ENDED or incarnation is not None or mutation.doubtful:
                     raise
             finally:
-                self.abandon(mutation)
+                self.abandon(mutation, keep=bool(mutation.untold) and keeps is not None and keeps(mutation))
 
     async def change(self, op: api.Op, kind: type[R], incarnation: Optional[int] = None, under: int = 0) -> R:
         """Execute one mutation; raises what it failed with."""
@@ -111,7 +112,7 @@ class Session(Questions):
             lowest = self._window.lowest()
             reply = await self._send(mutation, lowest, deadline, tickets)
         results = whole(reply.results, len(mutation.ops))
-        change, mutation.change = mutation.change, None
+        change, mutation.change, mutation.untold = mutation.change, None, ()
         if change is not None:
             self._brought.crossed(change.inos.union(reply.touched))
             ticket = change.ticket = tickets[-1]  # what was in the journal before is known here
@@ -146,6 +147,7 @@ class Session(Questions):
             await self.ready(deadline, changing=True)
         self._check_session(mutation)  # it may have ended meanwhile: the window is another's then
         mutation.sequence = self._window.next()
+        mutation.untold = () if mutation.times_ns else _resized(mutation.ops)
 
     async def _send(self, mutation: Mutation, lowest: int, deadline: float, tickets: list[Ticket]) -> api.SubmitReply:
         """One that may have arrived waits for no recall any more, which may wait for the journal."""
@@ -163,23 +165,41 @@ class Session(Questions):
                     self._lost(mutation.session)
                 raise
 
-    def abandon(self, mutation: Mutation) -> None:
-        """Nobody asks for this one again. Where it was not executed yet it never will be."""
+    async def outcome(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
+        """The results of one that was kept. Its number is sent with nothing to do: where it was not executed, that is
+        recorded instead, and Done is returned."""
+        while True:
+            self._check_session(mutation)
+            nothing, lowest = (api.Release(()),), self._window.lowest()
+            request = api.Submit(mutation.session, mutation.sequence, lowest, nothing, fence=self._fence, journal=True)
+            try:
+                return cast(api.SubmitReply, (await self._leader.call(request, deadline)).body).results
+            except FsError as error:
+                if error.code is Code.FENCED and self._refence(mutation.session, error):
+                    continue
+                if error.code in ENDED:
+                    self._lost(mutation.session)
+                raise
+
+    def abandon(self, mutation: Mutation, *, keep: bool = False) -> None:
+        """Nobody sends this one again. Where it was not executed yet it never will be. With ``keep`` the service goes
+        on remembering its ``outcome``, until this is called without."""
         change, mutation.change = mutation.change, None
         if mutation.session != self.id or not self._opened.is_set() or not mutation.sequence:
             if change is not None:
                 self.leases.disown(change)
             return
-        if mutation.untold:  # a file's own task has changed it, or not
-            change = self.leases.begin(mutation.untold, (), self.now_s())
-            for ino in mutation.untold:
-                self.doubt(ino)
-            mutation.untold = ()
+        untold, mutation.untold = mutation.untold, ()
+        for ino in untold:
+            self.doubt(ino, True)
+        if untold and mutation.journal:
+            change = self.leases.begin(untold, (), self.now_s())
         if change is not None:
             self.leases.doubt(change, mutation.sequence)
             if change.inos:
                 self.recalls.doubted(change.inos)
-        self._window.leave(mutation.sequence)
+        if not keep:
+            self._window.leave(mutation.sequence)
 
     def _submission(self, mutation: Mutation, lowest: int) -> api.Submit:
         see_through()  # it is sent now
@@ -201,8 +221,6 @@ class Session(Questions):
         if not mutation.sequence:
             await self._number(mutation, deadline)
             mutation.sent = self._brought.sending(mutation.ops, foretold=bool(mutation.times_ns))
-            if not mutation.times_ns:
-                mutation.untold = _resized(mutation.ops)
         term = self.leases.term if self.exclusive.term == self.leases.term else 0
         misses: list[FsError] = []
         see_through()
@@ -270,6 +288,6 @@ class Session(Questions):
 def _resized(ops: Sequence[api.Op]) -> tuple[int, ...]:
     """The files that these change otherwise than by bytes, which stay dirty until they are known to have arrived."""
     return tuple([
-        op.ino for op in ops
-        if isinstance(op, (api.SetAttr, api.PunchHole)) or (isinstance(op, api.Commit) and not op.extents)
+        op.target if isinstance(op, api.CloneRange) else op.ino for op in ops
+        if isinstance(op, (api.SetAttr, api.PunchHole, api.CloneRange)) or (type(op) is api.Commit and not op.extents)
     ])

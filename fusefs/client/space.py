@@ -267,8 +267,7 @@ class Space:
 
     async def _change(self, file: File, *ops: Op) -> tuple[Result, ...]:
         """Have what is dirty committed and then ops executed, in one step; raises the first failure."""
-        with file.resizing():
-            return await between_purges(lambda: self._try(file, ops), self._session.deadline())
+        return await between_purges(lambda: self._try(file, ops), self._session.deadline())
 
     async def _try(self, file: File, ops: tuple[Op, ...]) -> tuple[Result, ...]:
         file.check()

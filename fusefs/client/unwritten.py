@@ -13,7 +13,6 @@ from fusefs.client.askers import killable
 from fusefs.client.commit import Committer
 from fusefs.client.files import File
 from fusefs.client.losses import Losses
-from metadata.api import PunchHole, SetAttr
 from node.wire.errors import Code, FsError
 
 log = logging.getLogger(__name__)
@@ -87,23 +86,9 @@ class Unwritten:
     def refused(self, file: File, generation: int) -> None:
         """Sync: a write of this generation returns with an error, and nothing of it is under way. Its bytes must not
         come later: the program may try again, and others write there. But an append that is in doubt is settled."""
-        if not self._committer.doubts(file):
+        if file.append_base is None or not self._committer.doubts(file):
             file.dirty.take_back(generation, appended=file.append_base is not None)
             self.account(file)
-
-    def maybe_erased(self, file: File, generation: int) -> None:
-        """Sync: a wish has failed. If a cut or a hole of it was executed all the same, the bytes from before would come
-        over that, and make a file that never was. So they go; and since it may not have been, that is a loss."""
-        ops, file.undecided, before = file.undecided, (), file.dirty.bytes
-        for op in ops:
-            if isinstance(op, SetAttr) and op.size is not None:
-                file.dirty.clean(op.size, None, generation)
-            elif isinstance(op, PunchHole):
-                file.dirty.clean(op.offset, op.offset + op.length, generation)
-        if file.dirty.bytes < before:
-            self.account(file)
-            log.error("inode %d: %d bytes are given up that may have been cut", file.ino, before - file.dirty.bytes)
-            self._lost(file, before - file.dirty.bytes, FsError(Code.IO, "nobody knows whether it was cut"))
 
     def failed(self, file: File, error: FsError) -> None:
         """Sync: who wrote is told; what is still dirty stays so, unless nobody is left who could ask for it again."""
@@ -129,15 +114,11 @@ class Unwritten:
         if file.dirty:
             start, end = file.dirty.start, file.dirty.end
             log.error("inode %d: %d bytes in [%d, %d) are lost: %s", file.ino, file.dirty.bytes, start, end, error)
-            lost_bytes = file.dirty.bytes
+            self.lost_bytes += file.dirty.bytes
+            file.ledger.record(error, lost=True)
             self.drop(file)
-            self._lost(file, lost_bytes, error)
-
-    def _lost(self, file: File, lost_bytes: int, error: FsError) -> None:
-        self.lost_bytes += lost_bytes
-        file.ledger.record(error, lost=True)
-        self.losses.of_bytes(file.ino, error, heard=file.ledger.heard)
-        self.on_lost(file.ino)
+            self.losses.of_bytes(file.ino, error, heard=file.ledger.heard)
+            self.on_lost(file.ino)
 
     def drop(self, file: File) -> None:
         """Sync: forget dirty bytes that nobody can read any more, or that are lost."""

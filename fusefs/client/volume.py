@@ -200,7 +200,7 @@ class Volume:
         self.losses.of_changes(inos, str(error))
         for ino in inos:
             self._disproved(ino)
-            self._holds.forgotten(ino)
+            self._holds.stays(ino)
             file = self._files.get(ino)
             if file is not None:
                 file.ledger.record(error, lost=True)

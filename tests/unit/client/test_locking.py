@@ -329,3 +329,19 @@ def test_a_lock_costs_the_same_however_many_files_are_locked() -> None:
     assert raised.value.code is Code.DEADLOCK
     tables.take(3)
     assert tables.ranged_waits() == []
+
+
+@pytest.mark.parametrize("pause_s", [0, 5])
+async def test_a_wait_that_has_timed_out_is_not_granted_later(pause_s: int, autojump_clock: object) -> None:
+    """It would replace what its owner has locked since, or lock for nobody."""
+    world = World()
+    async with world.mount() as first, world.mount() as second:
+        one, two = await both(world, first, second)
+        await lock(second, two, low=50)
+        world.member.after.append(always(api.Submit, Code.TIMEOUT))
+        with pytest.raises(FsError):
+            await lock(first, one, exclusive=False, wait=trio.CancelScope())
+        world.member.after.clear()
+        await (trio.sleep(pause_s) if pause_s else lock(first, one, high=9))
+        await unlock(second, two)
+        await lock(second, two, low=10)

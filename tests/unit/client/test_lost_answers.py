@@ -7,6 +7,7 @@ import itertools
 import os
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
 from node.wire.limits import MIB
+from node.wire.types import ROOT_INO
 from storage.api import Put
 from tests.harness import LONG, seed
 from tests.seeded import run_seeded
@@ -108,7 +110,7 @@ async def live(number: int) -> None:
         async with world.mount() as other:
             stored = await contents(other, handle.ino)
         assert await contents(volume, handle.ino) == stored, life.story
-        assert stored in life.possible or volume.statistics()["write_back"]["lost_bytes"], life.story
+        assert stored in life.possible, life.story
 
 
 @pytest.mark.timeout(3600)
@@ -134,20 +136,53 @@ async def test_an_append_finds_the_end_that_an_unanswered_cut_has_left(autojump_
         assert await contents(volume, handle.ino) == b"new\n"
 
 
-async def test_what_an_unanswered_cut_has_removed_does_not_come_back(autojump_clock: object) -> None:
+@pytest.mark.parametrize("made", [True, False])
+async def test_dirty_bytes_are_gone_by_an_unanswered_cut_if_it_was_made(made: bool, autojump_clock: object) -> None:
     world = World()
     async with world.mount() as volume:
-        handle, _ = await volume.create(1, b"f", 0o644, os.O_RDWR, 0, 0)
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
         await volume.write(handle, 0, b"head")
         await volume.fsync(handle)
         await volume.write(handle, 4, b"tail")
-        world.member.after.append(losing(submits(api.SetAttr)))
+        rules = world.member.after if made else world.member.before
+        rules.append(losing(submits(api.SetAttr)))
         with pytest.raises(FsError):
             await volume.setattr(handle.ino, size=0)
-        world.member.after.clear()
-        with pytest.raises(FsError, match="nobody knows"):
-            await volume.fsync(handle)
-        assert await contents(volume, handle.ino) == b""
+        rules.clear()
+        await volume.fsync(handle)
+        assert await contents(volume, handle.ino) == (b"" if made else b"headtail")
+        assert not volume._session.statistics()["in_flight"]
+
+
+async def test_a_cut_that_was_never_sent_changes_nothing_that_is_known(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount(write_through=True, flush_after_s=1.0, request_timeout_s=3.0) as volume:
+        handle, _ = await volume.create(await own_directory(volume), b"f", 0o644, APPENDING, 0, 0)
+        await volume.write(handle, 0, b"first")
+        await volume.fsync(handle)
+        world.store.before.append(losing(lambda request: True))
+        await volume.write(handle, 5, b"x" * 100)
+        await trio.sleep(1.5)
+        with pytest.raises(FsError):
+            await volume.setattr(handle.ino, size=2)
+        assert (await volume.getattr(handle.ino)).size == 105
+        world.store.before.clear()
+
+
+@pytest.mark.parametrize("made", [True, False])
+async def test_no_file_is_opened_that_an_unanswered_removal_frees(made: bool, autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        attr = await volume.mknod(ROOT_INO, b"f", 0o100644, 0, 0, 0)
+        rules = world.member.after if made else world.member.before
+        rules.append(losing(submits(api.Remove)))
+        with pytest.raises(FsError):
+            await volume.unlink(ROOT_INO, b"f")
+        rules.clear()
+        assert not volume.may_open(attr.ino)
+        with pytest.raises(FsError, match="STALE") if made else nullcontext():
+            await volume.open(attr.ino, os.O_RDONLY)
+        assert world.member.requests[-2].lowest_unacked == world.member.requests[-2].sequence, "it cannot come late"
 
 
 async def test_an_append_that_was_in_doubt_moves_no_later_one(autojump_clock: object) -> None:
@@ -157,7 +192,7 @@ async def test_an_append_that_was_in_doubt_moves_no_later_one(autojump_clock: ob
 
     world, turns = World(), itertools.count(1)
     async with world.mount(flush_after_s=1.0) as volume:
-        handle, _ = await volume.create(1, b"f", 0o644, APPENDING, 0, 0)
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, APPENDING, 0, 0)
         async with world.mount() as other:
             await other.write(await other.open(handle.ino, APPENDING), 0, b"B" * 100)
         world.member.after.append(losing(submits(api.Commit)))
