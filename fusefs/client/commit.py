@@ -226,9 +226,14 @@ class Committer:
             await self.uncarry(groups, deadline)
             for group in groups:  # other mounts have added extents, and our bounds are wrong
                 group.crowded = {chunk for chunk, runs in by_chunk(group.runs) if not runs[0].fills_chunk}
-        if file.append_base is not None:
-            await self._rewrite_end(file, deadline)
-            return await self._commit(file, groups, ops, deadline)
+        while file.append_base is not None:
+            tidy = await self._rewrite_end(file, deadline)
+            try:
+                return await self._commit(file, groups, ops, deadline)
+            except FsError as error:
+                if tidy or error.code is not Code.TOO_BIG:
+                    raise
+            _in_time(Code.TOO_BIG, deadline)  # who was faster has written elsewhere, and left the end as it was
         for group in groups[:-1]:
             await self._rewrite(file, group, (), deadline)
         return await self._rewrite(file, groups[-1], ops, deadline)
@@ -441,14 +446,15 @@ class Committer:
             return ()
         return results
 
-    async def _rewrite_end(self, file: File, deadline: float) -> None:
-        """Make one block of the chunk that the true end of the file is in, before bytes are appended to it."""
+    async def _rewrite_end(self, file: File, deadline: float) -> bool:
+        """Make one block of the chunk that the true end of the file is in, before bytes are appended to it. False: that
+        was refused, as where somebody else has written meanwhile; the append need not wait for our tidiness."""
         attr = (await self._session.query(GetAttr(file.ino), AttrResult, deadline, journal=True)).attr
         if not attr.size % BLOCK_BYTES_MAX:
-            return
+            return True
         attr, whole = await self._whole(file, chunking.chunk_of(attr.size), (), deadline)
         if not whole.parts:  # it was cut meanwhile
-            return
+            return True
         encoded = await self._codec.encode([whole.parts])
         touched = await self._writer.put(encoded, deadline)
         self.rewrites += 1
@@ -462,9 +468,12 @@ class Committer:
             pg_epoch=touched.pg_epoch,
         )
         first = (await self.execute(file, (commit,), deadline))[0]
-        if isinstance(first, Failed) and first.code not in (Code.VERSION_MISMATCH, Code.STALE_EPOCH):
-            raise_failed(first)  # those two: someone else writes here, the append need not wait for our tidiness
+        if isinstance(first, Failed):
+            if first.code not in (Code.VERSION_MISMATCH, Code.STALE_EPOCH):
+                raise_failed(first)
+            await self.put_again((), Code(first.code), deadline)  # learns the epochs
         file.extents.clear()
+        return not isinstance(first, Failed)
 
     def forget(self, file: File) -> None:
         """Nothing of the file will be appended again, or its session has ended: no matter what became of it."""

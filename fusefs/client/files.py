@@ -59,6 +59,7 @@ class File(Struct, eq=False):
     append_base: Optional[int] = None  # set: all that is dirty continues the end of the file, believed here
     end_known: bool = False  # not only believed: a lease has told, and nobody else can have moved it since
     moved: int = 0  # by how much the last append landed elsewhere than believed
+    moved_in_all: int = 0  # all of them, as far as the groups under way have followed
     extents: dict[int, int] = {}  # chunk -> at most so many extents in it
     exclusive: bool = False  # bytes were written under an exclusive lease that nobody has asked back since
     late: bool = False  # or came from mapped pages when the lease was gone: no others may stay because of them

@@ -160,7 +160,15 @@ class Flushing:
             pieces = file.dirty.pieces()
         whole = one_group(pieces, request.generation)  # of several commits a crash may leave only some
         groups = sparing_groups_of(pieces, request.generation) if whole is None else iter([whole])
-        results = await self._drain(file, lambda: next(groups, None), request.ops, request.carry)
+        moved = file.moved_in_all
+
+        def take() -> Optional[Group]:
+            group = next(groups, None)
+            if group is not None and file.moved_in_all != moved:  # since ``pieces`` were copied
+                group.shift(file.moved_in_all - moved)
+            return group
+
+        results = await self._drain(file, take, request.ops, request.carry)
         if cut is not None and results and not isinstance(results[0], Failed):
             file.dirty.clean(cut, None, request.generation)
             self._unwritten.account(file)
@@ -220,5 +228,6 @@ class Flushing:
             for group in flying:
                 group.shift(moved)
             file.position += moved
+            file.moved_in_all += moved
         file.retry_at = 0.0
         self._unwritten.account(file)

@@ -18,13 +18,13 @@ from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import MIB
+from node.wire.limits import CHUNK_EXTENTS_MAX, MIB
 from node.wire.types import ROOT_INO
 from storage.api import Put
 from tests.harness import LONG, seed
 from tests.seeded import run_seeded
 
-from .world import World, contents, own_directory, submits
+from .world import Gate, World, contents, own_directory, submits
 
 LIVES = 5000 if LONG else 40
 APPENDING = os.O_RDWR | os.O_APPEND
@@ -207,3 +207,50 @@ async def test_an_append_that_was_in_doubt_moves_no_later_one(autojump_clock: ob
             await volume.write(handle, 101 + number * MIB, piece)
         await volume.fsync(handle)
         assert await contents(volume, handle.ino) == b"".join([b"B" * 100, b"A", *pieces])
+
+
+@pytest.mark.parametrize("size", [0, 1100])
+async def test_all_of_a_large_append_follows_the_end(size: int, autojump_clock: object) -> None:
+    """Also the groups that are not under way yet when the first one lands elsewhere than believed."""
+
+    async def slowly(request: Any) -> None:
+        if isinstance(request, Put):
+            await trio.sleep(0.01 * next(turns))
+
+    world, turns = World(), itertools.count(1)
+    async with world.mount() as volume, world.mount() as other:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, APPENDING, 0, 0)
+        await volume.write(handle, 0, b"\xff" * 1000)
+        await volume.fsync(handle)
+        world.store.before.append(gate := Gate(lambda request: isinstance(request, Put)))
+        pieces = [bytes([1 + number]) * MIB for number in range(62)]
+        for number, piece in enumerate(pieces):
+            await volume.write(handle, 1000 + number * MIB, piece)
+        world.store.full = True
+        gate.opened.set()
+        with pytest.raises(FsError):
+            await volume.fsync(handle)
+        world.store.full, world.store.before = False, [slowly]
+        await other.setattr(handle.ino, size=size)
+        await volume.fsync(handle)
+        same = (await contents(other, handle.ino))[size:] == b"".join(pieces)
+        assert same
+
+
+async def test_an_append_outlasts_who_writes_in_another_chunk(autojump_clock: object) -> None:
+    """Each write of his makes it too late to put the last chunk together, and leaves that as it is."""
+
+    async def header(request: Any) -> None:
+        rewrite = submits(api.Commit)(request) and any(op.base_version for op in request.ops)
+        if rewrite and next(turns) < 60:
+            await other.write(theirs, 0, b"header")
+
+    world, turns = World(), itertools.count(1)
+    async with world.mount(write_through=True) as volume, world.mount(write_through=True) as other:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, APPENDING, 0, 0)
+        theirs = await other.open(handle.ino, os.O_RDWR)
+        await volume.write(handle, 0, bytes(MIB))
+        world.member.before.append(header)
+        for line in range(2 * CHUNK_EXTENTS_MAX):
+            await volume.write(handle, MIB + 4 * line, b"%3d\n" % line)
+        assert next(turns) > 60
