@@ -48,7 +48,7 @@ class Committer:
         self._reader = reader
         self._codec = codec
         self._doubtful: dict[File, tuple[Mutation, Sequence[Group]]] = {}
-        self._cuts = Cuts(session)
+        self.cuts = Cuts(session)
         self.fragmented: Callable[[int, int], None] = lambda _ino, _chunk: None
         self.commits = 0
         self.rewrites = 0
@@ -243,7 +243,7 @@ class Committer:
         with _submitting(file) as journal:
             results = await self._session.submit(
                 *ops, stop_on_error=True, incarnation=file.incarnation, deadline=deadline, journal=journal,
-                keeps=partial(self._cuts.keeps, file),
+                keeps=partial(self.cuts.keeps, file),
             )
         if not file.journaled:
             self._unforetold(file)
@@ -267,12 +267,12 @@ class Committer:
 
     def doubts(self, file: File) -> bool:
         """Whether nobody knows what became of an append, or of a cut."""
-        return file in self._doubtful or file in self._cuts
+        return file in self._doubtful or file in self.cuts
 
     async def settle(self, file: File, deadline: float) -> None:
         """Learn what became of an append whose outcome is unknown: it must not be made twice. So of a cut."""
-        if file in self._cuts:
-            await self._cuts.settle(file, deadline)
+        if file in self.cuts:
+            await self.cuts.settle(file, deadline)
         if file not in self._doubtful:
             return
         mutation, groups = self._doubtful[file]
@@ -285,7 +285,6 @@ class Committer:
         self._doubtful.pop(file, None)
         if isinstance(results[0], Committed):
             self._own_landed(file, groups, results[0])
-            file.moved = 0  # no group is under way that would have to follow
 
     async def _commit(
         self, file: File, groups: Sequence[Group], ops: tuple[Op, ...], deadline: float, base_version: int = 0
@@ -477,7 +476,7 @@ class Committer:
 
     def forget(self, file: File) -> None:
         """Nothing of the file will be appended again, or its session has ended: no matter what became of it."""
-        self._cuts.forget(file)
+        self.cuts.forget(file)
         doubtful = self._doubtful.pop(file, None)
         if doubtful is not None:
             self._session.abandon(doubtful[0])

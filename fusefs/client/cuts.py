@@ -26,9 +26,9 @@ class Cuts:
 
     def keeps(self, file: File, mutation: Mutation) -> bool:
         """Sync: a mutation was sent and not answered. Return whether it has to be ``settled``."""
-        if not any(file.dirty.pieces(*erased) for op in mutation.ops if (erased := _erased_by(op))):
+        if not any(file.dirty.pieces(*erased, file.serving) for op in mutation.ops if (erased := _erased_by(op))):
             return False
-        self._open[file] = mutation, file.dirty.seal()
+        self._open[file] = mutation, file.serving
         return True
 
     async def settle(self, file: File, deadline: float) -> None:

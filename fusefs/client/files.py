@@ -89,6 +89,7 @@ class File(Struct, eq=False):
     stuck: bool = False  # the last attempt ended in silence
     patience: float = math.inf  # until when the one under way may last
     running: bool = False
+    serving: int = 0  # the generation of the wish that is granted now
     behind: bool = False  # written below what is under way
     position: int = 0  # up to where background write-back has taken bytes
     requests: deque[Flush] = field(default_factory=deque)

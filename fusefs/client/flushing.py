@@ -128,6 +128,7 @@ class Flushing:
         if request.abandoned and request.ops:
             return
         self.served += 1
+        file.serving = request.generation
         if file.stuck:  # nothing has moved since the wish was made: nobody waits for that beyond his own deadline
             file.patience = request.deadline
         try:
@@ -206,6 +207,7 @@ class Flushing:
     ) -> tuple[Result, ...]:
         """Put groups side by side, commit them in order; ops go with the last commit. With ``carry`` the only one may
         travel with its commit."""
+        file.moved = 0  # of a commit whose step has failed behind it; no group is under way that would have to follow
         first = take()
         if first is None:
             return await self._committer.execute(file, ops, self.step(file)) if ops else ()

@@ -42,7 +42,7 @@ class Holds:
         self._nursery = nursery
         self._hints: OrderedDict[tuple[int, bytes], int] = OrderedDict()  # names as last seen; may be wrong
         self._removing: dict[int, trio.Event] = {}
-        self._doubted: set[int] = set()  # vouched for in removals that were not answered
+        self._doubted: dict[int, None] = {}  # vouched for in removals that were not answered
         self._released: OrderedDict[int, Optional[Attr]] = OrderedDict()  # gone for this mount; how it was, if known
         self._queue: dict[int, None] = {}
         self._sending = False
@@ -87,7 +87,9 @@ class Holds:
             yield (ino,) if vouches else ()
         except BaseException as error:
             if vouches and (not isinstance(error, FsError) or error.code in (Code.TIMEOUT, Code.NO_SPACE)):
-                self._doubted.add(ino)
+                self._doubted[ino] = None
+                if len(self._doubted) > RELEASED_MAX:
+                    del self._doubted[next(iter(self._doubted))]
             raise
         finally:
             self.on_unlinked(ino, True)
@@ -162,11 +164,11 @@ class Holds:
             await self._session.ready(deadline)
 
     async def _resolve(self, ino: int, deadline: float) -> None:
-        """STALE where a removal was made after all. One that was not is shut out by any later Submit."""
-        await self._session.submit(Release(()), deadline=deadline)
+        """STALE where a removal was made after all."""
+        await self._session.shut_out(deadline)
         if not (await self._session.query(GetAttr(ino), AttrResult, deadline)).attr.nlink:
             raise FsError(Code.STALE, f"inode {ino} was removed")
-        self._doubted.discard(ino)
+        self._doubted.pop(ino, None)
 
     def leave(self, file: File) -> None:
         """One handle less."""
@@ -179,7 +181,6 @@ class Holds:
     def forgotten(self, ino: int) -> None:
         """The kernel does not know this inode any more, so it cannot ask for it; or it was not removed after all."""
         self._released.pop(ino, None)
-        self._doubted.discard(ino)
 
     def stays(self, ino: int) -> None:
         """What was done to an inode here has failed at the service, maybe its removal."""

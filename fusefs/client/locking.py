@@ -398,6 +398,8 @@ class Locking:
         when nobody is there to unlock, and replace what he has locked since."""
         deadline = max(deadline, trio.current_time() + TELL_S)
         left = set() if known is None else set(known.left)
+        if left:
+            await self._session.shut_out(deadline)  # or the request might come after its withdrawal
         ops = (*[api.CancelLock(handle.ino, ticket) for ticket in left], *ops)
         results = await self._session.submit(*ops, incarnation=handle.file.incarnation, deadline=deadline)
         if known is not None:

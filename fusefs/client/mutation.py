@@ -18,11 +18,11 @@ class Mutation:
     stop_on_error: bool
     sequence: int = 0  # 0: its turn has not come
     doubtful: bool = False
+    over: bool = False  # answered, or given up
     change: Optional[Change] = None  # under way, as far as what is remembered is concerned
     journal: bool = False  # of what is leased exclusively
     sent: int = 0  # as ``Brought.sending`` has said
     times_ns: tuple[int, ...] = ()
     bases: tuple[tuple[int, int], ...] = ()
     settled: tuple[int, ...] = ()  # inodes of which nothing old is shown here until it is answered
-    untold: tuple[int, ...] = ()  # files that it changes in a way that is not foretold, until it is answered
     gives: tuple[int, ...] = ()  # inodes whose leases are given back with it

@@ -69,7 +69,8 @@ class Session(Questions):
                 if error.code not in ENDED or incarnation is not None or mutation.doubtful:
                     raise
             finally:
-                self.abandon(mutation, keep=bool(mutation.untold) and keeps is not None and keeps(mutation))
+                open_end = bool(mutation.sequence) and not mutation.over
+                self.abandon(mutation, keep=open_end and keeps is not None and keeps(mutation))
 
     async def change(self, op: api.Op, kind: type[R], incarnation: Optional[int] = None, under: int = 0) -> R:
         """Execute one mutation; raises what it failed with."""
@@ -112,7 +113,7 @@ class Session(Questions):
             lowest = self._window.lowest()
             reply = await self._send(mutation, lowest, deadline, tickets)
         results = whole(reply.results, len(mutation.ops))
-        change, mutation.change, mutation.untold = mutation.change, None, ()
+        change, mutation.change, mutation.over = mutation.change, None, True
         if change is not None:
             self._brought.crossed(change.inos.union(reply.touched))
             ticket = change.ticket = tickets[-1]  # what was in the journal before is known here
@@ -147,7 +148,6 @@ class Session(Questions):
             await self.ready(deadline, changing=True)
         self._check_session(mutation)  # it may have ended meanwhile: the window is another's then
         mutation.sequence = self._window.next()
-        mutation.untold = () if mutation.times_ns else _resized(mutation.ops)
 
     async def _send(self, mutation: Mutation, lowest: int, deadline: float, tickets: list[Ticket]) -> api.SubmitReply:
         """One that may have arrived waits for no recall any more, which may wait for the journal."""
@@ -170,7 +170,7 @@ class Session(Questions):
         recorded instead, and Done is returned."""
         while True:
             self._check_session(mutation)
-            nothing, lowest = (api.Release(()),), self._window.lowest()
+            nothing, lowest = (api.Release(()),), min(self._window.lowest(), mutation.sequence)
             request = api.Submit(mutation.session, mutation.sequence, lowest, nothing, fence=self._fence, journal=True)
             try:
                 return cast(api.SubmitReply, (await self._leader.call(request, deadline)).body).results
@@ -181,15 +181,30 @@ class Session(Questions):
                     self._lost(mutation.session)
                 raise
 
+    async def shut_out(self, deadline: float) -> None:
+        """Return when each mutation that was given up has been executed, or never will be."""
+        session, given_up = self.id, self._window.given_up
+        while given_up and session == self.id:
+            number = max(given_up)  # whose lowest shuts out the others too, unless an older one is still open
+            lowest = min(self._window.lowest(), number)
+            try:
+                await self.outcome(Mutation(session, (), False, number), deadline)
+            except FsError as error:
+                if error.code is not Code.STALE_SEQUENCE:
+                    raise
+            for done in [one for one in given_up if session == self.id and (one < lowest or one == number)]:
+                del given_up[done]
+
     def abandon(self, mutation: Mutation, *, keep: bool = False) -> None:
-        """Nobody sends this one again. Where it was not executed yet it never will be. With ``keep`` the service goes
-        on remembering its ``outcome``, until this is called without."""
+        """Nobody sends this one again. Where it was not executed yet a later one shuts it out. With ``keep`` the
+        service goes on remembering its ``outcome``, until this is called without."""
         change, mutation.change = mutation.change, None
         if mutation.session != self.id or not self._opened.is_set() or not mutation.sequence:
             if change is not None:
                 self.leases.disown(change)
             return
-        untold, mutation.untold = mutation.untold, ()
+        given_up, mutation.over = not mutation.over, True
+        untold = _resized(mutation.ops) if given_up and not mutation.times_ns else ()
         for ino in untold:
             self.doubt(ino, True)
         if untold and mutation.journal:
@@ -198,6 +213,8 @@ class Session(Questions):
             self.leases.doubt(change, mutation.sequence)
             if change.inos:
                 self.recalls.doubted(change.inos)
+        if given_up:
+            self._window.give_up(mutation.sequence)
         if not keep:
             self._window.leave(mutation.sequence)
 
@@ -254,7 +271,7 @@ class Session(Questions):
                         log.critical("the journal does not fit the state of the volume: %s", error)
                     self._lost(mutation.session)
                 raise
-        reply, mutation.untold = answer.body, ()
+        reply, mutation.over = answer.body, True
         results = whole(reply.results, len(mutation.ops))
         granted = term != 0 and self.leases.granted(ticket, reply.lease_term, self.now_s())
         shown = dict.fromkeys(api.shown(results))

@@ -62,6 +62,7 @@ class Unwritten:
         file.cost = cost
         if not cost:
             self._files.pop(file, None)
+            self._committer.cuts.forget(file)  # nothing is left that could come over one
         if shrunk and self._room and not self.full:
             self.wake()
 

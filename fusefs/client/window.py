@@ -22,6 +22,7 @@ class Window:
     def __init__(self) -> None:
         self._unacked: OrderedDict[int, None] = OrderedDict()  # sent and not answered, in order
         self._fresh: deque[tuple[float, int]] = deque()  # until when, number: answered a moment ago
+        self.given_up: dict[int, None] = {}  # never answered: they may still come to be executed
         self._room = trio.lowlevel.ParkingLot()
         self.newest = 0
 
@@ -33,6 +34,7 @@ class Window:
         self.newest = 0
         self._unacked.clear()
         self._fresh.clear()
+        self.given_up.clear()
         self._room.unpark_all()
 
     def next(self) -> int:
@@ -42,6 +44,12 @@ class Window:
 
     def answered(self, number: int) -> None:
         self._fresh.append((trio.current_time() + ARRIVAL_S, number))
+
+    def give_up(self, number: int) -> None:
+        """It was not answered. No more of them than the window has can be admitted still."""
+        self.given_up[number] = None
+        if len(self.given_up) > RESULT_WINDOW:
+            del self.given_up[next(iter(self.given_up))]
 
     def leave(self, number: int) -> None:
         """Nobody asks for this one again."""

@@ -154,6 +154,25 @@ async def test_dirty_bytes_are_gone_by_an_unanswered_cut_if_it_was_made(made: bo
         assert not volume._session.statistics()["in_flight"]
 
 
+async def test_what_is_written_behind_an_unanswered_cut_stays(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"before")
+
+        async def meanwhile(request: Any) -> None:
+            if submits(api.SetAttr)(request):
+                world.member.after[:] = [losing(submits(api.SetAttr))]
+                await volume.write(handle, 0, b"new")
+                raise FsError(Code.TIMEOUT, "lost")
+
+        world.member.after.append(meanwhile)
+        with pytest.raises(FsError):
+            await volume.setattr(handle.ino, size=0)
+        await volume.fsync(handle)
+        assert await contents(volume, handle.ino) == b"new"
+
+
 async def test_a_cut_that_was_never_sent_changes_nothing_that_is_known(autojump_clock: object) -> None:
     world = World(alone=True)
     async with world.mount(write_through=True, flush_after_s=1.0, request_timeout_s=3.0) as volume:
@@ -175,14 +194,17 @@ async def test_no_file_is_opened_that_an_unanswered_removal_frees(made: bool, au
     async with world.mount() as volume:
         attr = await volume.mknod(ROOT_INO, b"f", 0o100644, 0, 0, 0)
         rules = world.member.after if made else world.member.before
-        rules.append(losing(submits(api.Remove)))
+        sent: list[api.Submit] = []
+        rules.append(losing(lambda request: submits(api.Remove)(request) and not sent.append(request)))
         with pytest.raises(FsError):
             await volume.unlink(ROOT_INO, b"f")
         rules.clear()
+        volume.forgotten(attr.ino)
         assert not volume.may_open(attr.ino)
         with pytest.raises(FsError, match="STALE") if made else nullcontext():
             await volume.open(attr.ino, os.O_RDONLY)
-        assert world.member.requests[-2].lowest_unacked == world.member.requests[-2].sequence, "it cannot come late"
+        if not made:  # nor can it come late
+            assert world.serve(sent[0]).results == (api.Done(),)
 
 
 async def test_an_append_that_was_in_doubt_moves_no_later_one(autojump_clock: object) -> None:
