@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Optional
 
 import trio
@@ -148,9 +148,9 @@ class _Outbox:
         self.moved_s = -math.inf  # when it took something last
         self.moves_until_s = -math.inf  # until when it is believed to go on by that
 
-    def shed(self) -> None:
-        """Let go of what is durable without this route; repair brings it there."""
-        self.waiting = deque([item for item in self.waiting if item.needed > 0])
+    def keep(self, wanted: Callable[[_Item], bool]) -> None:
+        """Let go of all others that wait."""
+        self.waiting = deque(filter(wanted, self.waiting))
         self.waiting_bytes = sum([len(item.encoded.frame) for item in self.waiting])
 
 
@@ -191,6 +191,7 @@ class Writer:
                 deadline = await self._settled(attempt, deadline)
             finally:
                 self._attempts.discard(attempt)
+                self._withdraw(attempt)
                 attempt.items.clear()  # they know their round: their bytes would stay until cycles are collected
             epoch = min(epoch or attempt.epoch, attempt.epoch or epoch)
             failed = {encoded.block for encoded, _ in attempt.failed}
@@ -214,6 +215,11 @@ class Writer:
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
             await self._placement.refresh(deadline)
+
+    def _withdraw(self, attempt: _Round) -> None:
+        """Send no more of what has failed, or nobody waits for: each new attempt would queue behind all before it."""
+        for route in {route for item in attempt.items if item.needed > 0 for route in item.routes}:
+            self._outboxes[route].keep(lambda item: item.round is not attempt or item.needed <= 0)
 
     async def _settled(self, attempt: _Round, deadline: float) -> float:
         """Return the deadline, which may be a later one by then, when an attempt is done; TIMEOUT where it is over."""
@@ -281,7 +287,7 @@ class Writer:
         """Begin requests as far as the rule of natural batching allows."""
         outbox = self._outboxes[route]
         if outbox.waiting_bytes > STUCK_BYTES_MAX:
-            outbox.shed()
+            outbox.keep(lambda item: item.needed > 0)  # repair brings it what is durable without it
         while outbox.waiting and (
             not outbox.in_flight
             or (

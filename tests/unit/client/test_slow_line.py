@@ -21,7 +21,7 @@ from node.wire.limits import BLOCK_BYTES_MAX, MIB
 from node.wire.types import ROOT_INO
 from storage import api as storage
 
-from .world import World, contents, own_directory
+from .world import World, always, contents, own_directory
 
 
 class Line:
@@ -141,6 +141,20 @@ async def test_who_writes_hears_in_time_of_servers_that_take_nothing(autojump_cl
         assert caught.value.code is Code.TIMEOUT and trio.current_time() < began_s + 32.0
         for store in world.stores.values():
             store.before.clear()
+
+
+async def test_attempts_that_failed_do_not_queue_for_the_server_that_is_left(autojump_clock: object) -> None:
+    """Else it is busy with them for minutes when the others are back."""
+    world = World(servers=2, replicas=2)
+    world.stores[1].before.append(Line(12e6))
+    world.stores[2].before.append(always(storage.Put, Code.UNREACHABLE))
+    async with world.mount() as volume:
+        handle = await write(volume, b"f", random.Random(1).randbytes(12 * MIB))
+        with pytest.raises(FsError):
+            await volume.fsync(handle)
+        world.stores[2].before.clear()
+        with trio.fail_after(5):
+            await volume.fsync(handle)
 
 
 def run(pace: Pace, seconds: Any) -> list[int]:
