@@ -179,6 +179,10 @@ class NameHandlers(Handlers):
             self.whereabouts.renamed(old, new, exchanged=bool(wanted & RENAME_EXCHANGE))
             self._show(ctx.pid, *{parent_inode_old, parent_inode_new})
             self.overtake(ctx.pid, *moved)
+        except FsError:
+            if moved and cache is not None:  # the kernel carries nothing over after all
+                cache.names.renaming(parent_inode_old, name_old, parent_inode_new, name_new)
+            raise
         finally:
             self.busy.leave(parent_inode_new)
             if cache is not None:
