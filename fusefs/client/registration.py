@@ -104,6 +104,10 @@ class Registration(ABC):
     def _channel(self) -> Channel:
         """The way that the journal goes."""
 
+    @abstractmethod
+    def _renewed(self) -> None:
+        """The service has answered a renewal."""
+
     def _settled(self, ino: int) -> None:
         self._brought.settled(ino)
         self.doubt(ino, False)  # a foretold version may be ahead, and would hide what the service says from now on
@@ -172,6 +176,7 @@ class Registration(ABC):
         self.journal.sessions, self._leader.known = reply.sessions, reply.standing
         self.leases.prolonged(tickets[-1], reply.lease_term, self.now_s())
         self.leases.adopt(reply.lease_term)
+        self._renewed()
         self.take_epochs(reply.gc_epoch, reply.pg_epoch)
         self._orphans_after = max(reply.orphans, default=0)
         if reply.orphans:

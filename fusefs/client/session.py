@@ -33,6 +33,7 @@ class Session(Questions):
     """A ``Registration`` that asks and changes. Its methods may be called from any task."""
 
     _committed: Optional[api.Settled] = None  # what ``settle`` may say of the last commit past the journal
+    _shutting = False  # a task shuts out what was given up
 
     def _channel(self) -> Channel:
         return SessionChannel(self)
@@ -194,6 +195,22 @@ class Session(Questions):
                     raise
             for done in [one for one in given_up if session == self.id and (one < lowest or one == number)]:
                 del given_up[done]
+            if session == self.id:
+                self.leases.certain(lowest + (lowest == number))
+
+    def _renewed(self) -> None:
+        if self._window.given_up and not self._shutting:
+            self._shutting = True
+            self._nursery.start_soon(self._shut_out_soon)
+
+    async def _shut_out_soon(self) -> None:
+        """Until then nothing is remembered of what they might change, and no later change may ever come."""
+        try:
+            await self.shut_out(self.deadline())
+        except FsError as error:
+            log.info("changes that were given up are still in doubt: %s", error)
+        finally:
+            self._shutting = False
 
     def abandon(self, mutation: Mutation, *, keep: bool = False) -> None:
         """Nobody sends this one again. Where it was not executed yet a later one shuts it out. With ``keep`` the

@@ -91,6 +91,12 @@ class Unwritten:
             file.dirty.take_back(generation, appended=file.append_base is not None)
             self.account(file)
 
+    def turned_away(self, file: File, size_bytes: int, error: FsError) -> None:
+        """Sync: mapped pages cannot be taken, and the kernel does not bring them again."""
+        self.lost_bytes += size_bytes
+        file.ledger.record(error, lost=True)
+        self.losses.of_bytes(file.ino, error, heard=False)
+
     def failed(self, file: File, error: FsError) -> None:
         """Sync: who wrote is told; what is still dirty stays so, unless nobody is left who could ask for it again."""
         file.retry_at = trio.current_time() + RETRY_S

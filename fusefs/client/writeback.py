@@ -72,13 +72,18 @@ class WriteBack:
         file = handle.file
         if paged is False and self._closing.ahead(file):
             await self._closing.keep_pace(file)
-        self.check(handle)
-        if self._unwritten.full:
-            await self._wait_for_room(handle)
-        await self._turn(handle, append, offset, paged is False)
+        try:
+            self.check(handle, paged)
+            if self._unwritten.full:
+                await self._wait_for_room(handle, paged)
+            await self._turn(handle, append, offset, paged)
+        except FsError as error:
+            if paged:
+                self._unwritten.turned_away(file, len(data), error)
+            raise
         if append and not self._find_end(file) and file.private:
             await self._ask_end(handle)
-            await self._turn(handle, append, offset, paged is False)
+            await self._turn(handle, append, offset, paged)
             self._find_end(file)
         if file.append_base is not None:
             offset = file.dirty.end or file.append_base
@@ -163,10 +168,9 @@ class WriteBack:
             if file.retry_at <= trio.current_time() and not self._closing.behind(file):
                 self._flushing.start(file)
 
-    async def _turn(self, handle: Handle, append: bool, offset: int, program: bool) -> None:
-        """Return when a write may go into the buffer: no recall waits for the file, and the buffer holds its kind.
-        ``program``: it is not of mapped pages."""
-        file = handle.file
+    async def _turn(self, handle: Handle, append: bool, offset: int, paged: Optional[bool]) -> None:
+        """Return when a write may go into the buffer: no recall waits for the file, and the buffer holds its kind."""
+        file, program = handle.file, paged is False
         while file.recalls or (file.late and program) or (file.append_base is not None) != append:
             if file.recalls:  # else who writes on and on could never give it back
                 await self._turns.until_given_back(file)
@@ -179,7 +183,7 @@ class WriteBack:
                 if append:
                     file.append_base = offset if file.known is None else max(offset, file.known.size)
                 continue
-            self.check(handle)
+            self.check(handle, paged)
 
     def stays(self, file: File, paged: bool = False) -> bool:
         """Whether bytes that are written to a file now may stay here until they are asked for. Not beside others that
@@ -227,9 +231,13 @@ class WriteBack:
         """Return when no wish that changes the file is under way. TIMEOUT at the deadline."""
         await self._turns.until_changed((file,), deadline)
 
-    def check(self, handle: Handle) -> None:
-        """Raise an error of write-back that this handle has not been told of."""
+    def check(self, handle: Handle, paged: Optional[bool] = False) -> None:
+        """Raise an error of write-back that this handle has not been told of. Not instead of taking mapped pages: no
+        program would hear of it, and the kernel does not bring them again."""
         file = handle.file
+        if paged:
+            file.check()
+            return
         error = file.dead or file.ledger.pending(handle.seen)
         if error is not None:
             self.told(handle)
@@ -250,7 +258,7 @@ class WriteBack:
 
     # --- room ---------------------------------------------------------------------------------------------------
 
-    async def _wait_for_room(self, handle: Handle) -> None:
+    async def _wait_for_room(self, handle: Handle, paged: Optional[bool]) -> None:
         """Wait below the bound, having others flushed; a full disk is told at once, silence at the deadline."""
         self._waits += 1
         deadline = self._flushing.deadline()
@@ -259,7 +267,7 @@ class WriteBack:
             if failed is not None:
                 raise FsError(failed.code, failed.detail)
             in_time = await self._unwritten.wait(deadline)
-            self.check(handle)
+            self.check(handle, paged)
             if not in_time:
                 raise FsError(Code.TIMEOUT, "too much unwritten data, and no room in time")
 

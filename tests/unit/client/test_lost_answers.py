@@ -276,3 +276,32 @@ async def test_an_append_outlasts_who_writes_in_another_chunk(autojump_clock: ob
         for line in range(2 * CHUNK_EXTENTS_MAX):
             await volume.write(handle, MIB + 4 * line, b"%3d\n" % line)
         assert next(turns) > 60
+
+
+async def test_what_an_unanswered_change_is_about_is_remembered_again(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        world.member.after.append(losing(submits(api.SetAttr)))
+        with pytest.raises(FsError):
+            await volume.setattr(ROOT_INO, mode=0o700)
+        world.member.after.clear()
+        await trio.sleep(5)
+        await volume.getattr(ROOT_INO)
+        asked = len(world.member.requests)
+        assert (await volume.getattr(ROOT_INO)).mode & 0o777 == 0o700 and len(world.member.requests) == asked
+
+
+@pytest.mark.parametrize("room", [True, False])
+async def test_mapped_pages_are_taken_after_an_error_or_their_loss_is_told(room: bool, autojump_clock: object) -> None:
+    world = World()
+    async with world.mount(flush_after_s=1.0, dirty_bytes_max=MIB if room else 4096) as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        world.store.before.append(losing(lambda request: True))
+        await volume.write(handle, 0, b"a" * 4096, paged=True)
+        await trio.sleep(40)
+        with nullcontext() if room else pytest.raises(FsError):
+            await volume.write(handle, 4096, b"b" * 4096, paged=True)
+        world.store.before.clear()
+        await trio.sleep(40)
+        assert bool(volume.untold()) != room
+        assert await contents(volume, handle.ino) == b"a" * 4096 + b"b" * 4096 * room
