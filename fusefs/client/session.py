@@ -125,7 +125,8 @@ class Session(Questions):
             if granted and reply.shared is not None and self.journal.enabled:
                 trusted = lesson.trusted.intersection(api.shown(reply.results))
                 self.leases.own(ticket, trusted, frozenset(reply.shared), frozenset(reply.locked), self.now_s())
-            self.leases.certain(lowest)
+            if first:  # else the answer may be one that was recorded, when less was over
+                self.leases.certain(lowest)
             if isinstance(last := mutation.ops[-1], api.Commit) and not last.base_version:  # so a program has written
                 self._committed = api.Settled(mutation.session, mutation.sequence, last.ino)
         self._window.answered(mutation.sequence)
@@ -184,19 +185,24 @@ class Session(Questions):
 
     async def shut_out(self, deadline: float) -> None:
         """Return when each mutation that was given up has been executed, or never will be."""
-        session, given_up = self.id, self._window.given_up
-        while given_up and session == self.id:
-            number = max(given_up)  # whose lowest shuts out the others too, unless an older one is still open
-            lowest = min(self._window.lowest(), number)
+        session, window = self.id, self._window
+        while window.given_up and session == self.id:
+            # A new number says that all below the lowest are over; one that has a result is only answered with that
+            lowest, oldest = window.lowest(), min(window.given_up)
+            fresh = oldest < lowest and not window.full
+            number = window.next() if fresh else oldest
             try:
                 await self.outcome(Mutation(session, (), False, number), deadline)
             except FsError as error:
                 if error.code is not Code.STALE_SEQUENCE:
                     raise
-            for done in [one for one in given_up if session == self.id and (one < lowest or one == number)]:
-                del given_up[done]
+            finally:
+                if fresh and session == self.id:
+                    window.leave(number)
             if session == self.id:
-                self.leases.certain(lowest + (lowest == number))
+                for over in [one for one in window.given_up if one < lowest] if fresh else [oldest]:
+                    window.given_up.pop(over, None)
+                self.leases.certain(min([lowest, *window.given_up]))
 
     def _renewed(self) -> None:
         if self._window.given_up and not self._shutting:

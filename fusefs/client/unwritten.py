@@ -95,7 +95,9 @@ class Unwritten:
         """Sync: mapped pages cannot be taken, and the kernel does not bring them again."""
         self.lost_bytes += size_bytes
         file.ledger.record(error, lost=True)
-        self.losses.of_bytes(file.ino, error, heard=False)
+        if not file.removed:
+            self.losses.of_bytes(file.ino, error, heard=False)
+        self.on_lost(file.ino)
 
     def failed(self, file: File, error: FsError) -> None:
         """Sync: who wrote is told; what is still dirty stays so, unless nobody is left who could ask for it again."""

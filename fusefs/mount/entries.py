@@ -185,6 +185,11 @@ class KernelNames:
             return ino, replaced
         return ()
 
+    def stay(self, old: tuple[int, bytes], new: tuple[int, bytes], meant: tuple[int, ...]) -> None:
+        """That has failed, so the kernel carries nothing over: both mean what ``renaming`` has returned."""
+        for (parent, name), ino in zip((old, new), meant):
+            self._told.tell(parent, ((name, ino),), self._clock_s(), SESSION_LEASE_S)
+
     def renamed(self, parent: int, name: bytes, new_parent: int, new_name: bytes) -> None:
         """It has been answered. Where there is no lease on what it carried over, that would never be recalled."""
         for directory, changed in ((parent, name), (new_parent, new_name)):

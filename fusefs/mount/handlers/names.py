@@ -180,8 +180,8 @@ class NameHandlers(Handlers):
             self._show(ctx.pid, *{parent_inode_old, parent_inode_new})
             self.overtake(ctx.pid, *moved)
         except FsError:
-            if moved and cache is not None:  # the kernel carries nothing over after all
-                cache.names.renaming(parent_inode_old, name_old, parent_inode_new, name_new)
+            if moved and cache is not None:
+                cache.names.stay((parent_inode_old, name_old), (parent_inode_new, name_new), moved)
             raise
         finally:
             self.busy.leave(parent_inode_new)

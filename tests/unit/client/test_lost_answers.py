@@ -7,7 +7,8 @@ import itertools
 import os
 import random
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -36,6 +37,11 @@ def losing(match: Callable[[Any], bool]) -> Callable[[Any], None]:
             raise FsError(Code.TIMEOUT, "lost")
 
     return rule
+
+
+async def fails(call: Callable[[], Awaitable[object]]) -> None:
+    with pytest.raises(FsError):
+        await call()
 
 
 def written(before: bytes, offset: int, data: bytes) -> bytes:
@@ -204,7 +210,8 @@ async def test_no_file_is_opened_that_an_unanswered_removal_frees(made: bool, au
         with pytest.raises(FsError, match="STALE") if made else nullcontext():
             await volume.open(attr.ino, os.O_RDONLY)
         if not made:  # nor can it come late
-            assert world.serve(sent[0]).results == (api.Done(),)
+            with pytest.raises(FsError, match="STALE_SEQUENCE"):
+                world.serve(sent[0])
 
 
 async def test_an_append_that_was_in_doubt_moves_no_later_one(autojump_clock: object) -> None:
@@ -276,6 +283,27 @@ async def test_an_append_outlasts_who_writes_in_another_chunk(autojump_clock: ob
         for line in range(2 * CHUNK_EXTENTS_MAX):
             await volume.write(handle, MIB + 4 * line, b"%3d\n" % line)
         assert next(turns) > 60
+
+
+@pytest.mark.parametrize("older_is_open", [False, True])
+async def test_a_request_cannot_come_late_once_it_is_shut_out(older_is_open: bool, autojump_clock: object) -> None:
+    """Also where the one behind it was executed, whose number tells the service nothing new."""
+    world, sent = World(), list[api.Submit]()
+    async with world.mount() as volume:
+        session = volume._session
+        older = session._window.next() if older_is_open else 0
+        world.member.before.append(losing(lambda request: submits(api.SetAttr)(request) and not sent.append(request)))
+        world.member.after.append(losing(lambda request: type(request) is api.Submit))
+        async with trio.open_nursery() as nursery:
+            for op in api.SetAttr(ROOT_INO, mode=0o700), api.SetXattr(ROOT_INO, b"user.a", b""):
+                nursery.start_soon(fails, partial(session.submit, op))
+                await trio.sleep(0.01)
+        world.member.before, world.member.after = [], []
+        await session.shut_out(session.deadline())
+        with suppress(FsError):
+            world.serve(sent[0])
+        assert (await volume.getattr(ROOT_INO)).mode & 0o777 == 0o755
+        session._window.leave(older)
 
 
 async def test_what_an_unanswered_change_is_about_is_remembered_again(autojump_clock: object) -> None:
