@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Optional
 
 import trio
@@ -165,29 +166,30 @@ class FileIO:
         """Where nobody else can see the file before it has arrived, closing does not wait for that. What is in a file
         without a name, which no other mount ever knew, need never arrive."""
         file = handle.file
-        if file.idle_data or (file.private if file.needless else self._closing.close(file)):
-            self._writeback.check(handle)
-        else:
-            await self.flush(handle, durable=False)
+        if not file.idle_data and not (file.private if file.needless else self._closing.close(file)):
+            await self._arrive(file, partial(self._writeback.told_closing, file), durable=False)
+        self._writeback.check_closing(handle)
         if handle.flags & os.O_ACCMODE:
-            self._writeback.losses.tell(file.ino)
+            self._writeback.losses.tell_closer(file.ino)
 
-    async def flush(self, handle: Handle, *, durable: bool = True) -> None:
+    async def flush(self, handle: Handle) -> None:
+        """Have what was written made durable."""
+        await self._arrive(handle.file, partial(self._writeback.told, handle), durable=True)
+        self._writeback.check(handle)
+        self._writeback.losses.tell(handle.ino)
+
+    async def _arrive(self, file: File, told: Callable[[], None], *, durable: bool) -> None:
         """Have what was written arrive. ``durable``: for the sake of that, so little data may travel in the log."""
-        file = handle.file
         self._closing.seal(file, carry=durable)
         await self._session.journal.drain(self._session.deadline(), file.ino, patient=False, while_moving=True)
         if not file.idle_data:
             try:
                 await self._writeback.flush(file, carry=durable)
             except FsError:
-                self._writeback.told(handle)
+                told()
                 raise
         if file.shown < file.late_writes:
             await self._show(file)
-        self._writeback.check(handle)
-        if durable:
-            self._writeback.losses.tell(file.ino)
 
     async def _show(self, file: File) -> None:
         """Return when nobody sees any more what was before that which was brought for a recall: the service has

@@ -1,7 +1,7 @@
 """Errors of write-back of one file, and who has been told of them. Pure.
 
-Each open handle hears of each error once: at its next write, fsync or close. An error that a later attempt made good
-is withdrawn, because nothing was lost; a loss never is.
+Each open handle hears of each error once, at its next write or fsync; and at each close before that. An error that a
+later attempt made good is withdrawn, because nothing was lost; a loss never is.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ class Ledger(Struct, eq=False):
     _error: Optional[FsError] = None
     _lost: Optional[FsError] = None
     heard: bool = False  # a handle was told of an error since everything was written last
+    closed: bool = False  # a close was, whose result the kernel may have dropped
 
     @property
     def last(self) -> Optional[FsError]:
@@ -42,7 +43,7 @@ class Ledger(Struct, eq=False):
 
     def resolve(self) -> None:
         """Everything is written now."""
-        self._error, self.heard = self._lost, False
+        self._error, self.heard, self.closed = self._lost, False, False
 
     def pending(self, seen: int) -> Optional[FsError]:
         """Return the error that a handle must still be told, or None. The caller then stores ``mark()``."""

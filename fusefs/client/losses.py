@@ -4,6 +4,9 @@ Who has a file open is told by its ``Ledger``. But close(2) and calls on names r
 programs open a file or a directory anew to sync it. As Linux does since 4.17, a loss that nobody has heard of is told
 to who comes next, once. And who unmounts is told where no call has failed for it: else a script whose every command has
 succeeded would go on to remove the originals.
+
+That a close was told is not enough for who syncs: Linux drops its result at exit(2), dup2(2) and execve(2), which is
+how `echo > file` ends, and does not say which it is.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ class _Loss(NamedTuple):
     error: FsError
     of_bytes: bool
     heard: bool  # a program has been told that these bytes could not be written
+    closed: bool = False  # a close has, whose result a program may have seen
 
 
 class Losses:
@@ -37,9 +41,9 @@ class Losses:
     def __bool__(self) -> bool:
         return bool(self._losses)
 
-    def of_bytes(self, ino: int, error: FsError, *, heard: bool) -> None:
+    def of_bytes(self, ino: int, error: FsError, *, heard: bool, closed: bool = False) -> None:
         """What was written to a file is given up."""
-        self._note(ino, _Loss(error, True, heard))
+        self._note(ino, _Loss(error, True, heard, closed))
 
     def of_changes(self, inos: Iterable[int], why: str) -> None:
         """Changes of these, or of names in them, have returned and will never arrive."""
@@ -51,9 +55,10 @@ class Losses:
     def _note(self, ino: int, loss: _Loss) -> None:
         self._losses[ino] = loss
         if not loss.heard:
-            self._silent.add(ino)
             self._count += 1
             self._unsynced[ino] = self._count
+        if not loss.heard and not loss.closed:
+            self._silent.add(ino)
             if loss.error.code is Code.IO:
                 self.on_unheard(ino)
         if len(self._losses) > LOSSES_MAX:
@@ -64,6 +69,12 @@ class Losses:
         self._losses.pop(ino, None)
         self._silent.discard(ino)
         self._unsynced.pop(ino, None)
+
+    def closed(self, ino: int) -> None:
+        """A close of this file fails."""
+        if ino in self._losses:
+            self._losses[ino] = self._losses[ino]._replace(closed=True)
+            self._silent.discard(ino)
 
     def told(self) -> None:
         """A program is told that something was not written."""
@@ -90,7 +101,9 @@ class Losses:
     def _line(self, inos: set[int]) -> str:
         ino, more = min(inos), len(inos) - 1
         others = f" and {more} more have" if more else " has"
-        return f"inode {ino}{others} lost changes, and no program was told: {self._losses[ino].error.detail}"
+        loss = self._losses[ino]
+        but = " but by close(2)" if loss.closed else ""
+        return f"inode {ino}{others} lost changes, and no program was told{but}: {loss.error.detail}"
 
     def written(self, ino: int) -> None:
         """A file is written to again: who has heard of the loss is making it good."""
@@ -98,9 +111,16 @@ class Losses:
             self.forget(ino)
 
     def tell(self, ino: int) -> None:
-        """An inode is synced, or closed by a writer: raise what nobody has heard."""
+        """An inode is synced: raise what nobody has heard."""
         if ino in self._losses and not self._losses[ino].heard:
             self._raise(ino)
+
+    def tell_closer(self, ino: int) -> None:
+        """It is closed by a writer: raise what not even a close has."""
+        loss = self._losses.get(ino)
+        if loss is not None and not loss.heard and not loss.closed:
+            self.closed(ino)
+            raise _told(ino, loss)
 
     def tell_renamer(self, ino: int) -> None:
         """Raise why a file has lost bytes, heard or not: it must not replace a good one unknowingly."""
@@ -108,7 +128,11 @@ class Losses:
             self._raise(ino)
 
     def _raise(self, ino: int) -> None:
-        error = self._losses[ino].error
+        loss = self._losses[ino]
         self.forget(ino)
         self.told()
-        raise FsError(error.code, f"inode {ino} has lost what was done to it: {error.detail}")
+        raise _told(ino, loss)
+
+
+def _told(ino: int, loss: _Loss) -> FsError:
+    return FsError(loss.error.code, f"inode {ino} has lost what was done to it: {loss.error.detail}")

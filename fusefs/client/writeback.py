@@ -244,6 +244,19 @@ class WriteBack:
             raise FsError(error.code, error.detail)
         handle.seen = file.ledger.mark()
 
+    def check_closing(self, handle: Handle) -> None:
+        """The same for a close, which may be that of a child, or one whose result nobody sees: the error stays."""
+        file = handle.file
+        error = file.dead or file.ledger.pending(handle.seen)
+        if error is not None:
+            self.told_closing(file)
+            raise FsError(error.code, error.detail)
+
+    def told_closing(self, file: File) -> None:
+        """A close of this file fails now."""
+        file.ledger.closed = True
+        self.losses.closed(file.ino)
+
     def told(self, handle: Handle) -> None:
         """A handle is told of an error of write-back now, and so of all before."""
         ledger = handle.file.ledger

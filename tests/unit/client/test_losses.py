@@ -151,3 +151,25 @@ async def test_who_opens_a_directory_to_sync_it_hears_of_names_that_were_lost(au
         assert raised.value.code is Code.IO
         await volume.fsyncdir(volume.opendir(directory))
         assert not volume.untold()
+
+
+@pytest.mark.parametrize("who", ["the same descriptor", "another one", "everything"])
+async def test_who_syncs_hears_of_it_although_a_close_was_told(who: str, autojump_clock: object) -> None:
+    """That of `echo > file`, or of a child that ends, has a result which nobody sees."""
+    world = World()
+    async with world.mount() as volume:
+        handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_WRONLY, 0, 0)
+        world.store.full = True
+        await volume.write(handle, 0, b"data")
+        with pytest.raises(FsError):
+            await volume.flush(handle)
+        if who == "the same descriptor":
+            volume._unwritten.lose(handle.file, FsError(Code.NO_SPACE))  # as for a recall
+            with pytest.raises(FsError):
+                await volume.flush(handle)
+        else:
+            await volume.release(handle)
+            handle = await volume.open(attr.ino, os.O_RDONLY)
+        world.store.full = False
+        with pytest.raises(FsError):
+            volume.losses.tell_all(heard=True) if who == "everything" else await volume.fsync(handle)
