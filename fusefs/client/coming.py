@@ -24,7 +24,7 @@ class Coming:
 
     def end(self, inos: Iterable[int]) -> None:
         """They have come, or will not."""
-        for event in {self._events.pop(ino) for ino in inos}:
+        for event in {self._events.pop(ino) for ino in set(inos)}:  # a listing has one twice that was renamed
             event.set()
 
     async def arrives(self, ino: int) -> bool:

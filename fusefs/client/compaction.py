@@ -22,6 +22,7 @@ from fusefs.client.files import Files
 from fusefs.client.reader import Reader
 from fusefs.client.results import expect
 from fusefs.client.session import Session
+from fusefs.client.tasks import dispensable
 from fusefs.client.writer import Writer
 from metadata.api import Attr, Commit, Committed, Extent, Failed
 from node.wire.errors import Code, FsError
@@ -70,7 +71,7 @@ class Compactor:
         """Work until cancelled."""
         while True:
             await trio.sleep(TICK_S)
-            await self.turn()
+            await dispensable(self.turn)
 
     async def turn(self) -> None:
         """Put together what has been quiet for long enough."""

@@ -19,6 +19,7 @@ from fusefs.client import beginnings
 from fusefs.client.blocks import SMALL_BLOCK_BYTES, Blocks
 from fusefs.client.order import Course, Order
 from fusefs.client.session import Session
+from fusefs.client.tasks import dispensable
 from metadata.api import Attr
 from node.wire.errors import FsError
 from node.wire.limits import MIB
@@ -75,7 +76,7 @@ class Following:
         walk = next((one for one in reversed(self._walks.values()) if one.course.ino == ino), None)
         if walk is not None and walk.follows and walk.next:
             walk.follows = False  # once
-            self._nursery.start_soon(self._fetch, walk.next[:AHEAD])
+            self._nursery.start_soon(dispensable, self._fetch, walk.next[:AHEAD])
 
     async def _fetch(self, files: Sequence[Attr]) -> None:
         unknown = [attr for attr in files if beginnings.known(self._session, attr, KNOWN_BYTES) is None]

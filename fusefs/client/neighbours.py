@@ -28,6 +28,7 @@ from fusefs.client.order import Course, Order
 from fusefs.client.session import Session
 from fusefs.client.subdirectories import Subdirectories
 from fusefs.client.survey import Survey
+from fusefs.client.tasks import dispensable
 from fusefs.client.tour import Tour
 from fusefs.client.trails import Trails
 from metadata.api import Attr
@@ -217,7 +218,7 @@ class Neighbours:
         if first and eager and walk.few and 2 * self._tour.files <= self._window():
             chosen += self._beyond()
         if chosen:
-            self._nursery.start_soon(self._fetch, chosen)
+            self._nursery.start_soon(dispensable, self._fetch, chosen)
 
     def reads_on(self, ino: int) -> None:
         """Somebody reads in a file beyond FILE_BYTES_MAX, in the order of the file."""

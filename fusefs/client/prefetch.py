@@ -20,6 +20,7 @@ from fusefs.client.coming import Coming
 from fusefs.client.newest import keep_newest
 from fusefs.client.repeats import Repeats
 from fusefs.client.session import Session
+from fusefs.client.tasks import dispensable
 from fusefs.client.trails import Trails
 from metadata.api import Attr, Entries, GetAttr, Lookup, Query, ReadDir
 from node.wire.errors import FsError
@@ -77,7 +78,7 @@ class Prefetch:
             chosen = self._following(ino, attr)
             if chosen:
                 self._coming.begin(chosen)
-                self._nursery.start_soon(self._fetch_following, chosen)
+                self._nursery.start_soon(dispensable, self._fetch_following, chosen)
 
     def along(self, ino: int, name: bytes) -> list[Query]:
         """What to ask for together with a name in this directory."""
@@ -163,7 +164,7 @@ class Prefetch:
             return
         watch.count = 0
         self._fetching.add(ino)
-        self._nursery.start_soon(self._fetch_ahead if watch.large else self._fetch, ino, watch)
+        self._nursery.start_soon(dispensable, self._fetch_ahead if watch.large else self._fetch, ino, watch)
 
     def _large(self, ino: int) -> bool:
         attr = self._session.leases.attr(ino, self._session.now_s())

@@ -15,6 +15,7 @@ from typing import Any, Optional
 import trio
 
 from fusefs.client.placement import Placement
+from fusefs.client.tasks import dispensable
 from node.host.diskreads import DiskReads
 from node.threads import in_thread
 from node.wire.errors import Code, FsError
@@ -70,7 +71,7 @@ class ShortCircuit:
                 wanted.setdefault(server, []).append(block)
                 self._asked.add(block)
         for server, theirs in wanted.items():
-            self._nursery.start_soon(self._locate, server, theirs)
+            self._nursery.start_soon(dispensable, self._locate, server, theirs)
 
     def _hope(self, block: bytes) -> Optional[int]:
         """A server that should have a block and may be on this host, where it is not known or asked for already."""

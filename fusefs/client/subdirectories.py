@@ -19,6 +19,7 @@ import trio
 from fusefs.client.coming import Coming
 from fusefs.client.order import Course, Order
 from fusefs.client.session import Session
+from fusefs.client.tasks import dispensable
 from fusefs.client.trails import Trails
 from metadata.api import Attr, ReadDir
 from node.wire.errors import FsError
@@ -135,7 +136,7 @@ class Subdirectories:
         chosen = walk.next()
         if chosen:
             walk.fetching = True
-            self._nursery.start_soon(self._fetch, walk, chosen)
+            self._nursery.start_soon(dispensable, self._fetch, walk, chosen)
 
     def onward(self, parent: int, ino: int) -> list[int]:
         """This directory and the next ones, where it is part of a walk."""

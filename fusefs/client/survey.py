@@ -19,6 +19,7 @@ import trio
 from fusefs.client import beginnings
 from fusefs.client.blocks import ENTRY_COST, Blocks
 from fusefs.client.session import Session
+from fusefs.client.tasks import dispensable
 from metadata.api import Attr
 from node.wire.errors import FsError
 from node.wire.limits import BLOCK_BYTES_MAX, KIB
@@ -67,7 +68,7 @@ class Survey:
         others = [one for one in self._stretch(parent, directory, name) if one.ino != attr.ino and self._unknown(one)]
         if others:
             directory.asking = True
-            self._nursery.start_soon(self._ask, directory, others, self._fits(names, others))
+            self._nursery.start_soon(dispensable, self._ask, directory, others, self._fits(names, others))
         if directory.passed >= names:
             del self._directories[parent]
 

@@ -1,12 +1,23 @@
-"""Small helpers for tasks that fail with FsError."""
+"""Small helpers for tasks that fail."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable
 
 import trio
 
 from node.wire.errors import FsError
+
+log = logging.getLogger(__name__)
+
+
+async def dispensable(work: Callable[..., Awaitable[object]], *arguments: object) -> None:
+    """Do what only makes things faster. A bug in that must not end the mount, with all that it has not brought."""
+    try:
+        await work(*arguments)
+    except Exception:
+        log.exception("work in the background has failed unexpectedly")
 
 
 async def together(*parts: Callable[[], Awaitable[object]]) -> None:

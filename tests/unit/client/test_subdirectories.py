@@ -10,6 +10,7 @@ import pytest
 import trio.testing
 
 from fusefs.client import subdirectories
+from fusefs.client.coming import Coming
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.types import ROOT_INO
@@ -130,3 +131,25 @@ async def test_a_listing_says_where_links_lead(autojump_clock: object) -> None:
         questions = world.reads()
         assert [await volume.readlink(ino) for _, ino in links] == [b"to %d" % number for number in range(DIRECTORIES)]
         assert world.reads() == questions
+
+
+async def test_a_directory_may_be_asked_for_twice_at_once() -> None:
+    """A listing has one under both names that was renamed between two of its pages."""
+    coming = Coming()
+    coming.begin([5, 5])
+    coming.end([5, 5])
+    assert not await coming.arrives(5)
+
+
+async def test_a_bug_in_fetching_ahead_does_not_end_the_mount(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(subdirectories.Subdirectories, "_bring", None)
+    world = LeasingWorld()
+    top = await fill(world, numbers=range(20))
+    async with world.mount() as volume:
+        for name, ino in await names(volume, top):
+            await volume.lookup(top, name)
+            assert len(await names(volume, ino)) == 1
+    assert "unexpectedly" in caplog.text
+    caplog.clear()
