@@ -293,7 +293,7 @@ class Locking:
         ranged = self._tables.ranged_waits()
         if ranged and not set(ranged).isdisjoint(ending):
             ending = {*ending, *ranged}
-        for ino in ending:
+        for ino in filter(self._tables.__contains__, ending):  # the journal may find the leases over, and come here too
             self._counts["handed_over"] += 1
             self._session.leases.bringing_locks(ino)
             self._session.leases.changed((ino,))

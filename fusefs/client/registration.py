@@ -295,8 +295,8 @@ class Registration(ABC):
         time-outs did not go on then, so everything is dropped."""
         now_s = self._clock_s()
         if abs(now_s - self._awake_s() - self._skew_s) > LEASE_MARGIN_S:
+            self._skew_s = now_s - self._awake_s()  # first: what follows asks for the time
             self.leases.drop_all()
-            self._skew_s = now_s - self._awake_s()
         return now_s
 
     async def ready(self, deadline: float, *, changing: bool = False) -> None:

@@ -10,17 +10,18 @@ import trio
 import trio.testing
 
 from fusefs.client.handles import Handle
+from fusefs.client.journal import UNIT_OPS
 from fusefs.client.locking import END
 from fusefs.client.locktables import LockTables
 from fusefs.client.volume import Volume
 from metadata import api
 from metadata.lockset import Held, LockRow
 from node.wire.errors import Code, FsError
-from node.wire.limits import REQUEST_TIMEOUT_S
+from node.wire.limits import REQUEST_TIMEOUT_S, SESSION_LEASE_S
 from node.wire.types import ROOT_INO
 from storage import api as storage
 
-from .world import Gate, World, always, contents, submits
+from .world import Gate, World, always, contents, own_directory, submits
 
 
 async def lock(
@@ -345,3 +346,20 @@ async def test_a_wait_that_has_timed_out_is_not_granted_later(pause_s: int, auto
         await (trio.sleep(pause_s) if pause_s else lock(first, one, high=9))
         await unlock(second, two)
         await lock(second, two, low=10)
+
+
+async def test_many_locks_are_handed_over_when_leases_run_out(autojump_clock: trio.testing.MockClock) -> None:
+    """So many that the journal looks at the leases in the middle of it, for an open file, and finds the same."""
+    world = World(alone=True)
+    async with world.mount(write_through=True, flush_after_s=1.0) as volume:
+        directory = await own_directory(volume)
+        made = [await volume.create(directory, b"%d" % at, 0o644, os.O_RDWR, 0, 0) for at in range(UNIT_OPS + 3)]
+        written, *locked = [handle for handle, _ in made]
+        await volume.syncfs()
+        for handle in locked:
+            await lock(volume, handle, flock=True)
+        await volume.write(written, 0, b"x")
+        autojump_clock.jump(SESSION_LEASE_S + 2)
+        await trio.sleep(3)
+        await volume.syncfs()
+        assert len(world.machine.locked([handle.ino for handle in locked])) == len(locked)
