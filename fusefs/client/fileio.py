@@ -167,7 +167,7 @@ class FileIO:
         without a name, which no other mount ever knew, need never arrive."""
         file = handle.file
         if not file.idle_data and not (file.private if file.needless else self._closing.close(file)):
-            await self._arrive(file, partial(self._writeback.told_closing, file), durable=False)
+            await self._arrive(file, partial(self._writeback.told_closing, handle), durable=False)
         self._writeback.check_closing(handle)
         if handle.flags & os.O_ACCMODE:
             self._writeback.losses.tell_closer(file.ino)

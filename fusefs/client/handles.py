@@ -54,7 +54,9 @@ class Handle:
     what is the mount's own: ``direct``, the kernel caches nothing that is read or written with it; ``uid`` and
     ``thread``, who opened it."""
 
-    __slots__ = ("ino", "flags", "append", "direct", "uid", "thread", "file", "seen", "stream", "closed")
+    __slots__ = (
+        "ino", "flags", "append", "direct", "uid", "thread", "file", "seen", "seen_closing", "stream", "closed",
+    )  # fmt: skip
 
     def __init__(self, file: File, flags: int) -> None:
         self.ino = file.ino
@@ -65,5 +67,6 @@ class Handle:
         self.file = file
         file.writable |= bool(flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC))
         self.seen = file.ledger.mark()  # errors of write-back that this handle has been told of
+        self.seen_closing = self.seen  # or a close of it
         self.stream = Stream()
         self.closed = False

@@ -532,9 +532,9 @@ class Leases:
         """It will not be executed any more: it was never sent, or belongs to a session that has ended."""
         self._uncount(change)
 
-    def certain(self, lowest: int) -> None:
-        """The service executes nothing with a sequence below ``lowest`` any more."""
-        for sequence in [sequence for sequence in self._doubtful if sequence < lowest]:
+    def certain(self, lowest: int, also: int = 0) -> None:
+        """The service executes nothing with a sequence below ``lowest`` any more, nor with ``also``."""
+        for sequence in [sequence for sequence in self._doubtful if sequence < lowest or sequence == also]:
             change = self._doubtful.pop(sequence)
             self._uncount(change)
             self._count += 1

@@ -1,6 +1,6 @@
 """Errors of write-back of one file, and who has been told of them. Pure.
 
-Each open handle hears of each error once, at its next write or fsync; and at each close before that. An error that a
+Each open handle hears of each error once, at its next write or fsync; and at one close before that. An error that a
 later attempt made good is withdrawn, because nothing was lost; a loss never is.
 """
 

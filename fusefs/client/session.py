@@ -202,7 +202,7 @@ class Session(Questions):
             if session == self.id:
                 for over in [one for one in window.given_up if one < lowest] if fresh else [oldest]:
                     window.given_up.pop(over, None)
-                self.leases.certain(min([lowest, *window.given_up]))
+                self.leases.certain(min([lowest, *window.given_up]), number)
 
     def _renewed(self) -> None:
         if self._window.given_up and not self._shutting:

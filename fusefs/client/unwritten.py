@@ -95,9 +95,10 @@ class Unwritten:
         """Sync: mapped pages cannot be taken, and the kernel does not bring them again."""
         self.lost_bytes += size_bytes
         file.ledger.record(error, lost=True)
-        if not file.removed:
+        if not file.removed or file.dead is None:  # else it is gone, and no release would take this back
             self.losses.of_bytes(file.ino, error, heard=False)
-        self.on_lost(file.ino)
+        if not file.removed:  # else they are some program's memory, and better kept for as long as the kernel will
+            self.on_lost(file.ino)
 
     def failed(self, file: File, error: FsError) -> None:
         """Sync: who wrote is told; what is still dirty stays so, unless nobody is left who could ask for it again."""

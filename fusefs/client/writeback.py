@@ -245,17 +245,20 @@ class WriteBack:
         handle.seen = file.ledger.mark()
 
     def check_closing(self, handle: Handle) -> None:
-        """The same for a close, which may be that of a child, or one whose result nobody sees: the error stays."""
+        """The same for a close, which may be that of a child, or one whose result nobody sees: the error stays
+        for writes and syncs."""
         file = handle.file
-        error = file.dead or file.ledger.pending(handle.seen)
+        error = file.dead or file.ledger.pending(max(handle.seen, handle.seen_closing))
         if error is not None:
-            self.told_closing(file)
+            self.told_closing(handle)
             raise FsError(error.code, error.detail)
 
-    def told_closing(self, file: File) -> None:
-        """A close of this file fails now."""
-        file.ledger.closed = True
-        self.losses.closed(file.ino)
+    def told_closing(self, handle: Handle) -> None:
+        """A close fails now. That of a reader tells no writer anything."""
+        handle.seen_closing = handle.file.ledger.mark()
+        if handle.flags & os.O_ACCMODE:
+            handle.file.ledger.closed = True
+            self.losses.closed(handle.ino)
 
     def told(self, handle: Handle) -> None:
         """A handle is told of an error of write-back now, and so of all before."""

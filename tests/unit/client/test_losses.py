@@ -167,6 +167,7 @@ async def test_who_syncs_hears_of_it_although_a_close_was_told(who: str, autojum
             volume._unwritten.lose(handle.file, FsError(Code.NO_SPACE))  # as for a recall
             with pytest.raises(FsError):
                 await volume.flush(handle)
+            await volume.flush(handle)  # not each command of a script that has it as its standard error
         else:
             await volume.release(handle)
             handle = await volume.open(attr.ino, os.O_RDONLY)

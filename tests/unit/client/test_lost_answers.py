@@ -157,7 +157,8 @@ async def test_dirty_bytes_are_gone_by_an_unanswered_cut_if_it_was_made(made: bo
         rules.clear()
         await volume.fsync(handle)
         assert await contents(volume, handle.ino) == (b"" if made else b"headtail")
-        assert not volume._session.statistics()["in_flight"]
+        await trio.sleep(5)
+        assert not volume._session.statistics()["in_flight"] and not volume._session.leases.changing
 
 
 async def test_what_is_written_behind_an_unanswered_cut_stays(autojump_clock: object) -> None:

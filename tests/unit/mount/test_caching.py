@@ -539,6 +539,14 @@ async def test_a_name_that_was_carried_over_is_recalled_too(leased: Leased, kern
         nursery.cancel_scope.cancel()
 
 
+async def test_a_rename_that_fails_carries_nothing_over(leased: Leased, kernel: Kernel) -> None:
+    cache, _ = made(leased, 3)
+    cache.names.name_s(1, b"old", 5)
+    cache.names.name_s(1, b"full", 6)
+    cache.names.stay((1, b"old"), (1, b"full"), cache.names.renaming(1, b"old", 1, b"full"))
+    assert [cache.names.means(1, name) for name in (b"old", b"full")] == [5, 6]
+
+
 async def test_a_revalidation_is_given_time_to_arrive(leased: Leased, kernel: Kernel) -> None:
     cache, _ = made(leased, 3)
     cache.names.name_again_s(1, b"n", 5, threading.get_native_id())  # which runs whenever it looks
