@@ -8,6 +8,7 @@ whom. Time is trio's.
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -33,6 +34,7 @@ PLACES = 4
 SILENT_S, NOOUT_S, ASK_S = 40.0, 400.0, 60.0
 LATE_S = 15.0  # an answer that takes longer is taken for none
 SCRUB_SHARE = 0.05  # of looks at what is damaged: all is read, about every ten minutes
+SCRUB_LOOKS_MAX = 40  # and surely before a schedule loses its patience
 LOST_SHARE = {"mounts": 0.3, "peers": 0.03, "leader": 0.03}
 
 
@@ -122,9 +124,9 @@ class HealingWorld(GcWorld):
                 self._put_in(len(self.stores) + 1, place)
 
     async def _scrub(self, process: Process) -> None:
-        while True:
+        for look in itertools.count(1):
             await trio.sleep(self._chance(1, 60))
-            if self._chance(0, 1) < SCRUB_SHARE:
+            if self._chance(0, 1) < SCRUB_SHARE or not look % SCRUB_LOOKS_MAX:
                 process.scrubber.restart()
             while process.scrubber.step() and process.scrubber.state.place != (0, 0):
                 pass
@@ -240,8 +242,8 @@ class HealingWorld(GcWorld):
         return found
 
     def check_nothing_lost(self) -> None:
-        """Every referenced block lives on a member of its row, and where none lost its disk, on as many as a commit
-        asked for. One that has rotted is good somewhere."""
+        """Every referenced block lives on a member of its row, and where none lost a copy with its disk, on as many as
+        a commit asked for. One that has rotted is good somewhere."""
         for block, copies in self.copies():
             group = self.machine.groups[group_of(block, GROUPS)]
             if block in self.rotted:
@@ -251,7 +253,8 @@ class HealingWorld(GcWorld):
                 elif all(self.chunk(server).has(block) for server in group.servers) and not group.changing:
                     self.rotted.remove(block)
                 continue
-            least = 1 if self.lost(group.servers) else self.replicas // 2 + 1
+            gone = any(self.chunk(server).catalog.get(block) for server in self.lost(group.servers))
+            least = 1 if gone else self.replicas // 2 + 1
             assert copies >= least, f"block {block.hex()} has {copies} copies on {group}"
 
     def check_nothing_stays(self) -> None:

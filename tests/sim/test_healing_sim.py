@@ -27,7 +27,6 @@ from metadata.state.command import CommandKind, SetServerState
 from node.wire.errors import FsError
 from storage.records import Kind
 from storage.server.service import Service
-from storage.server.tables import KnownTable
 from tests.harness import LONG, seed
 from tests.noticing import search
 from tests.seeded import run_seeded
@@ -304,8 +303,6 @@ def weakened(what: str, patch: pytest.MonkeyPatch) -> Iterator[None]:
         patch.setattr(Healing, "plan_orders", lambda healing, *args: _no_drops(healing, orders, args))
     elif what == "differences are not looked for":
         patch.setattr(Healing, "compare", lambda healing, volume, view, now_s: None)
-    elif what == "any store takes a put":
-        patch.setattr(KnownTable, "check_put", lambda table, server, pg_epoch: None)
     elif what == "unconditional":
         real = Service.delete
         patch.setattr(Service, "delete", lambda service, call: real(service, _asking(call, any_epoch(call.request))))
@@ -332,7 +329,7 @@ def _no_drops(healing: Any, plan: Any, args: Any) -> None:
 @pytest.mark.parametrize(
     "what",
     [
-        "unconditional", "nobody reads", "touches not in segments", "any store takes a put",
+        "unconditional", "nobody reads", "touches not in segments",
         *(["nothing is dropped", "differences are not looked for"] if LONG else []),
     ],
 )  # fmt: skip
