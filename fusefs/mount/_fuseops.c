@@ -183,25 +183,19 @@ static void op_listxattr(fuse_req_t req, fuse_ino_t ino, size_t size)
 
 void *in_libfuse(const char *name)
 {
-    void *library = dlopen("libfuse3.so.3", RTLD_LAZY | RTLD_NOLOAD);
+    Dl_info linked; /* by a function that is not replaced here: the library's name changes with its version */
+    void *library = dladdr((void *)fuse_session_fd, &linked) ? dlopen(linked.dli_fname, RTLD_LAZY | RTLD_NOLOAD) : NULL;
     void *found = library ? dlsym(library, name) : NULL;
     if (library)
         dlclose(library);
     return found;
 }
 
-struct fuse_session *fuse_session_new(struct fuse_args *args, const struct fuse_lowlevel_ops *op, size_t op_size,
-                                      void *userdata)
+/* Ours in place of, and around, those of pyfuse3. */
+static struct fuse_lowlevel_ops extended(const struct fuse_lowlevel_ops *op, size_t op_size)
 {
-    struct fuse_session *(*real)(struct fuse_args *, const struct fuse_lowlevel_ops *, size_t, void *);
     struct fuse_lowlevel_ops ops;
-    struct fuse_session *made;
 
-    *(void **)&real = in_libfuse("fuse_session_new");
-    if (!real)
-        return NULL;
-    if (!handler)
-        return real(args, op, op_size, userdata);
     memset(&ops, 0, sizeof ops);
     memcpy(&ops, op, op_size < sizeof ops ? op_size : sizeof ops);
     original = ops;
@@ -234,23 +228,58 @@ struct fuse_session *fuse_session_new(struct fuse_args *args, const struct fuse_
         ops.getxattr = op_getxattr;
     if (original.listxattr)
         ops.listxattr = op_listxattr;
-    made = real(args, &ops, sizeof ops, userdata);
-    session = made;
-    return made;
+    return ops;
 }
+
+#if FUSE_MINOR_VERSION >= 17 /* the header has turned fuse_session_new into a call of this */
+
+struct fuse_session *fuse_session_new_versioned(struct fuse_args *args, const struct fuse_lowlevel_ops *op,
+                                                size_t op_size, struct libfuse_version *version, void *userdata)
+{
+    __typeof__(fuse_session_new_versioned) *real = in_libfuse("fuse_session_new_versioned");
+    struct fuse_lowlevel_ops ops;
+
+    if (!real || !handler)
+        return real ? real(args, op, op_size, version, userdata) : NULL;
+    ops = extended(op, op_size);
+    return session = real(args, &ops, sizeof ops, version, userdata);
+}
+
+#define customize fuse_session_custom_io
+
+#else
+
+struct fuse_session *fuse_session_new(struct fuse_args *args, const struct fuse_lowlevel_ops *op, size_t op_size,
+                                      void *userdata)
+{
+    __typeof__(fuse_session_new) *real = in_libfuse("fuse_session_new");
+    struct fuse_lowlevel_ops ops;
+
+    if (!real || !handler)
+        return real ? real(args, op, op_size, userdata) : NULL;
+    ops = extended(op, op_size);
+    return session = real(args, &ops, sizeof ops, userdata);
+}
+
+static int customize(struct fuse_session *mounted, const struct fuse_custom_io *io, int fd)
+{
+    int (*real)(struct fuse_session *, const struct fuse_custom_io *, int) = in_libfuse("fuse_session_custom_io");
+
+    return real ? real(mounted, io, fd) : -ENOSYS;
+}
+
+#endif
 
 int fuse_session_mount(struct fuse_session *mounted, const char *mountpoint)
 {
     int (*real)(struct fuse_session *, const char *);
-    int (*customize)(struct fuse_session *, const struct fuse_custom_io *, int);
     int error, fd;
 
     *(void **)&real = in_libfuse("fuse_session_mount");
-    *(void **)&customize = in_libfuse("fuse_session_custom_io");
     if (!real)
         return -1;
     error = real(mounted, mountpoint);
-    if (error || !handler || mounted != session || !customize)
+    if (error || !handler || mounted != session)
         return error; /* without it all works as libfuse has it */
     fd = fuse_session_fd(mounted);
     if (!customize(mounted, &agreeing_io, fd))
