@@ -23,6 +23,7 @@ import trio
 
 from metadata import api
 from metadata.sharing.awaited import IN_A_ROW
+from metadata.state.command import decode_command
 from metadata.state.machine import Outcome
 from node.wire.errors import Code, FsError
 from node.wire.limits import LEASES_PER_SESSION_MAX
@@ -84,7 +85,9 @@ class Sea(Troubled):
         self.known.update(outcome.touched)
         if outcome.journal:
             self.counts["batches"] += 1
-            self._brought(outcome)
+            body: Any = decode_command(data).body
+            if tuple(body.ops) != (api.Release(()),):  # else it asks what became of a mutation, which may have failed
+                self._brought(outcome)
             for ino in outcome.touched:
                 for key in (ino, (ino, DATA), (ino, SIZE)):
                     value = self._now(key)
