@@ -19,6 +19,7 @@ import msgspec
 import trio
 
 from fusefs.client.files import File, Files
+from fusefs.client.newest import keep_newest
 from fusefs.client.session import Session
 from fusefs.client.unwritten import Unwritten
 from metadata.api import Attr, AttrResult, GetAttr, Release
@@ -42,7 +43,7 @@ class Holds:
         self._nursery = nursery
         self._hints: OrderedDict[tuple[int, bytes], int] = OrderedDict()  # names as last seen; may be wrong
         self._removing: dict[int, trio.Event] = {}
-        self._doubted: dict[int, None] = {}  # vouched for in removals that were not answered
+        self._doubted: OrderedDict[int, None] = OrderedDict()  # vouched for in removals that were not answered
         self._released: OrderedDict[int, Optional[Attr]] = OrderedDict()  # gone for this mount; how it was, if known
         self._queue: dict[int, None] = {}
         self._sending = False
@@ -87,9 +88,7 @@ class Holds:
             yield (ino,) if vouches else ()
         except BaseException as error:
             if vouches and (not isinstance(error, FsError) or error.code in (Code.TIMEOUT, Code.NO_SPACE)):
-                self._doubted[ino] = None
-                if len(self._doubted) > RELEASED_MAX:
-                    del self._doubted[next(iter(self._doubted))]
+                keep_newest(self._doubted, ino, None, RELEASED_MAX)
             raise
         finally:
             self.on_unlinked(ino, True)

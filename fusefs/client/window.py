@@ -11,6 +11,7 @@ from collections import OrderedDict, deque
 
 import trio
 
+from fusefs.client.newest import keep_newest
 from node.wire.limits import RESULT_WINDOW
 
 ARRIVAL_S = 0.005  # for an answer to reach who asked, through the kernel
@@ -22,7 +23,7 @@ class Window:
     def __init__(self) -> None:
         self._unacked: OrderedDict[int, None] = OrderedDict()  # sent and not answered, in order
         self._fresh: deque[tuple[float, int]] = deque()  # until when, number: answered a moment ago
-        self.given_up: dict[int, None] = {}  # never answered: they may still come to be executed
+        self.given_up: OrderedDict[int, None] = OrderedDict()  # never answered: they may still come to be executed
         self._room = trio.lowlevel.ParkingLot()
         self.newest = 0
 
@@ -47,9 +48,7 @@ class Window:
 
     def give_up(self, number: int) -> None:
         """It was not answered. No more of them than the window has can be admitted still."""
-        self.given_up[number] = None
-        if len(self.given_up) > RESULT_WINDOW:
-            del self.given_up[next(iter(self.given_up))]
+        keep_newest(self.given_up, number, None, RESULT_WINDOW)
 
     def leave(self, number: int) -> None:
         """Nobody asks for this one again."""
