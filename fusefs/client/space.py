@@ -104,15 +104,16 @@ class Space:
         attr = session.leases.attr(file.ino, session.now_s())
         if attr is None or (not erases and length > session.room_bytes):
             return False
-        end = offset + length
-        grows = not mode & KEEP_SIZE and max(attr.size, file.dirty.end) < end
-        result = None
-        if grows or not erases:
-            wanted = SetAttr(file.ino, size=end) if grows else SetAttr(file.ino, mtime_ns=TIME_NOW)
-            result = self._closing.erase(file, end, end, lambda gone: self._local.set_attr(wanted))
-        if erases and (result is not None or not grows):
+        end, size = offset + length, max(attr.size, file.dirty.end)
+        grows = not mode & KEEP_SIZE and size < end
+        if erases and grows and offset < size:
+            return False  # here that would be two steps, of which the first stays where the second fails
+        if erases and not grows:
             hole = PunchHole(file.ino, offset, length)
             result = self._closing.erase(file, offset, end, lambda gone: self._local.punch(hole, gone))
+        else:
+            wanted = SetAttr(file.ino, size=end) if grows else SetAttr(file.ino, mtime_ns=TIME_NOW)
+            result = self._closing.erase(file, end, end, lambda gone: self._local.set_attr(wanted))
         if result is not None:
             self._changed(file, result.attr)
         return result is not None

@@ -127,6 +127,21 @@ def test_a_file_is_what_some_of_the_calls_that_failed_would_have_made_it() -> No
         run_seeded(number, live, number)
 
 
+async def test_a_range_that_is_zeroed_across_the_end_is_one_change(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount(write_through=True) as volume:
+        handle, _ = await volume.create(await own_directory(volume), b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"abcd")
+        await volume.fsync(handle)
+        await volume.write(handle, 0, b"A")
+        volume._session.leases.facts.put_layout(handle.ino, None)  # so the hole cannot be made here
+        world.member.before.append(losing(submits(api.PunchHole)))
+        with pytest.raises(FsError):
+            await volume.allocate(handle, ZERO_RANGE, 2, 4)
+        world.member.before.clear()
+        assert await contents(volume, handle.ino) == b"Abcd"
+
+
 async def test_an_append_finds_the_end_that_an_unanswered_cut_has_left(autojump_clock: object) -> None:
     world = World(alone=True)
     async with world.mount(write_through=True) as volume:
