@@ -19,7 +19,7 @@ from fusefs.cli.create import Flags, check_flags, check_same, create_cluster
 from fusefs.cli.layout import Layout, can_do_without, layout_of, names_of
 from fusefs.cli.options import as_addresses, as_size, client_keys, output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress, count
-from fusefs.cli.starting import Cluster, asked_to_stop, check_not_running, check_ports
+from fusefs.cli.starting import Cluster, asked_to_stop, check_not_running, check_ports, stopping_anyway
 from fusefs.mount import table
 from fusefs.mount.launch import MountRequest
 from node.host.cluster import ClusterConfig, load_cluster
@@ -93,9 +93,10 @@ def up(
     _introduce(layout, config, output)
     private_directory(layout.run)
     if wish.only:
-        trio.run(_run, layout, config, names, wish, output)
+        with stopping_anyway():
+            trio.run(_run, layout, config, names, wish, output)
     else:
-        with LivenessLock(layout.up_lock, str(layout.directory)):
+        with LivenessLock(layout.up_lock, str(layout.directory)), stopping_anyway():
             if not trio.run(_run, layout, config, names, wish, output):
                 context.exit(Exit.FINDINGS)
 

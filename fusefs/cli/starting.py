@@ -9,7 +9,7 @@ import signal
 import socket
 import time
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import trio
@@ -224,6 +224,19 @@ async def _wait_ended(child: Child) -> int:
 
 def _with_status(child: Child) -> str:
     return f"{child.name} ({child.status})" if child.status else child.name
+
+
+@contextlib.contextmanager
+def stopping_anyway() -> Iterator[None]:
+    """Within this, only ``asked_to_stop`` hears of SIGTERM and SIGHUP. They come in numbers where timeout(1), make(1) or
+    a shell passes them on, and one that ended us while we stop would leave the servers behind."""
+    numbers = [number for number in stop_signals() if number != signal.SIGINT]
+    before = [signal.signal(number, lambda *_: None) for number in numbers]  # children would inherit SIG_IGN
+    try:
+        yield
+    finally:
+        for number, handler in zip(numbers, before):
+            signal.signal(number, handler)
 
 
 @contextlib.asynccontextmanager

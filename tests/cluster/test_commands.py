@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import pty
@@ -137,6 +138,19 @@ def test_a_second_ctrl_c_says_what_it_leaves(cluster: Cluster, tmp_path: Path) -
         assert f"fusefs down {cluster.directory}" in process.communicate(timeout=30)[1] and process.returncode == 130
     cluster.start("storage-1")
     cluster.down()
+    assert cluster.pids() == []
+
+
+def test_more_signals_to_end_do_not_cut_the_stop_short(cluster: Cluster) -> None:
+    """timeout(1) sends one to its child and one to the group, and make(1) passes its own on."""
+    with subprocess.Popen([FUSEFS, "up", str(cluster.directory)], stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        read_until(process.stdout, "ready")
+        for number in itertools.cycle([signal.SIGTERM, signal.SIGHUP]):
+            process.send_signal(number)
+            if process.poll() is not None:
+                break
+            time.sleep(0.002)
     assert cluster.pids() == []
 
 
