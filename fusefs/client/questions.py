@@ -68,8 +68,7 @@ class Questions(Registration):
             except FsError as error:
                 if error.code not in ENDED:
                     raise
-                if error.code is Code.UNKNOWN_SESSION or not self._refence(asked, error):
-                    self._lost(asked)
+                self._goes_on(asked, error)  # if not, the next session asks
                 continue
             reply: api.ReadReply = answer.body if merge is None else merge.known(answer.body)
             results = self._whole(reply, queries)

@@ -164,9 +164,7 @@ class Registration(ABC):
         except FsError as error:
             if error.code not in ENDED:
                 raise
-            if error.code is Code.UNKNOWN_SESSION or not self._refence(asked, error):
-                self._lost(asked)
-            else:
+            if self._goes_on(asked, error):
                 self._wake.set()  # to renew with the new fence
             return
         reply = answer.body
@@ -225,6 +223,15 @@ class Registration(ABC):
         self.journal.clear()
         self.exclusive.term = 0
         self._relied = session if self.on_lost(relied) or relied else self._relied
+
+    def _goes_on(self, session: int, error: FsError) -> bool:
+        """A request of this session has failed. Return whether it may be sent again, because only its fence was old.
+        Where the error says that the session has ended, it is lost."""
+        if error.code is Code.FENCED and self._refence(session, error):
+            return True
+        if error.code in ENDED:
+            self._lost(session)
+        return False
 
     def _refence(self, session: int, error: FsError) -> bool:
         """Leases were broken while this mount was not heard of, and its locks ended. Where it had none, and has brought

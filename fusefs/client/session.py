@@ -160,12 +160,9 @@ class Session(Questions):
                 answer = await self._ask(request, deadline, misses, tickets, changing=not mutation.doubtful)
                 return cast(api.SubmitReply, answer.body)
             except FsError as error:
-                if error.code is Code.FENCED and self._refence(mutation.session, error):
-                    continue
-                mutation.doubtful = mutation.doubtful or bool(misses)
-                if error.code in ENDED:
-                    self._lost(mutation.session)
-                raise
+                if not self._goes_on(mutation.session, error):
+                    mutation.doubtful = mutation.doubtful or bool(misses)
+                    raise
 
     async def outcome(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
         """The results of one that was kept. Its number is sent with nothing to do: where it was not executed, that is
@@ -177,11 +174,8 @@ class Session(Questions):
             try:
                 return cast(api.SubmitReply, (await self._leader.call(request, deadline)).body).results
             except FsError as error:
-                if error.code is Code.FENCED and self._refence(mutation.session, error):
-                    continue
-                if error.code in ENDED:
-                    self._lost(mutation.session)
-                raise
+                if not self._goes_on(mutation.session, error):
+                    raise
 
     async def shut_out(self, deadline: float) -> None:
         """Return when each mutation that was given up has been executed, or never will be."""
