@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 
 from node.host.lock import LivenessLock, lock_holder
-from node.host.paths import open_plain, private_directory, replace_file
+from node.host.paths import is_ours, login_directory, open_plain, private_directory, replace_file
 from node.wire.limits import SOCKET_PATH_BYTES_MAX
 
 LABEL_MAX = 150
@@ -44,23 +44,16 @@ def label_of(mount: str) -> str:
 
 def runtime_directories() -> list[Path]:
     """Return where state may go when there is no writable ``run`` beside cluster.toml, the best first. They may not
-    exist yet. XDG_RUNTIME_DIR may have gone with a logout, or be another user's after su(1)."""
+    exist yet."""
     if os.geteuid() == 0:
         return [Path("/run/fusefs")]
-    base = os.environ.get("XDG_RUNTIME_DIR")
-    return [*([Path(base, "fusefs")] if base and _ours(Path(base)) else []), Path(f"/tmp/fusefs-{os.geteuid()}")]
-
-
-def _ours(directory: Path) -> bool:
-    try:
-        return directory.lstat().st_uid == os.geteuid()
-    except OSError:
-        return False
+    base = login_directory()
+    return [*([base / "fusefs"] if base else []), Path(f"/tmp/fusefs-{os.geteuid()}")]
 
 
 def state_directories(cluster_path: Path) -> list[Path]:
     """Return where mounts of this cluster.toml may have left their state."""
-    return [cluster_path.parent / "run", *filter(_ours, runtime_directories())]
+    return [cluster_path.parent / "run", *filter(is_ours, runtime_directories())]
 
 
 def _read(path: Path) -> bytes | None:

@@ -114,10 +114,23 @@ def restore_socket_directory(address: str) -> None:
         private_directory(directory)
 
 
+def is_ours(path: Path) -> bool:
+    """Whether it is there and this user's; a link is not followed."""
+    try:
+        return path.lstat().st_uid == os.geteuid()
+    except OSError:
+        return False
+
+
+def login_directory() -> Path | None:
+    """XDG_RUNTIME_DIR; None where that has gone with a logout, or is another user's after su(1)."""
+    given = os.environ.get("XDG_RUNTIME_DIR")
+    return Path(given) if given and is_ours(Path(given)) else None
+
+
 def _runtime_base() -> Path:
     """A directory with a short name in which others cannot replace ours: /run for root, the user's own, or /tmp."""
-    given = os.environ.get("XDG_RUNTIME_DIR", "")
-    for candidate in (given, "/run" if os.geteuid() == 0 else "", "/tmp"):
-        if candidate and len(candidate) < 40 and os.access(candidate, os.W_OK | os.X_OK):
-            return Path(candidate)
+    for candidate in (login_directory(), Path("/run") if os.geteuid() == 0 else None, Path("/tmp")):
+        if candidate and len(str(candidate)) < 40 and os.access(candidate, os.W_OK | os.X_OK):
+            return candidate
     raise FsError(Code.PERMISSION, "no place for sockets: set XDG_RUNTIME_DIR")

@@ -263,6 +263,9 @@ def test_sockets_lie_beside_the_data_or_where_their_path_fits(tmp_path: Path, mo
         assert stat.S_IMODE(Path(address[6:]).parent.stat().st_mode) == 0o700
         assert paths.ipc_address(deep, "metadata-1") == address
         assert paths.ipc_address(other, "metadata-1") != address
+        if os.geteuid() == 0:  # after su(1): its owner could put sockets of his own there
+            os.chown(runtime, 65534, 65534)
+            assert paths.login_directory() is None
     finally:
         for directory in runtime.iterdir():
             directory.rmdir()
