@@ -3,6 +3,8 @@
 A slice is digested by every member when it applies the AUDIT entry (``metadata.state.audit``). The others tell the
 leader what they got; the next AUDIT entry carries what a majority of the voters got, so that a leader whose own state
 is the odd one stops like anybody else. Where no majority agrees nobody is judged, and the log says so.
+
+Each entry costs every member a sync. So a state that nothing changes is gone through once, and then daily.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from metadata.server.node import Node
 from metadata.state.command import Audit
 from metadata.state.machine import Machine
 from node.host.logging import get_logger
-from node.wire.limits import AUDIT_IDLE_S, AUDIT_ROWS, AUDIT_S
+from node.wire.limits import AUDIT_IDLE_S, AUDIT_REST_S, AUDIT_ROWS, AUDIT_S
 
 log = get_logger(__name__)
 
@@ -45,6 +47,8 @@ class Audits:
         self._about = 0  # the entry that digests are gathered for, 0: none
         self._got: dict[int, bytes] = {}
         self._last_s = 0.0
+        self._place = (0, b"")  # rounds and key behind that slice
+        self._rest_at = (0, b"")  # there all has been digested since the last change, or the last rest
         self.compared = 0  # slices that a majority agreed on
         self.disputed = 0  # slices on which members differed
 
@@ -58,6 +62,9 @@ class Audits:
         """This member has digested a slice: keep it where it leads, else tell the leader."""
         last = self._machine.audited
         if self._node.settled:
+            if last.index != self._about + 1 or self._rest_at <= self._place:
+                self._rest_at = last.rounds + 1, last.following
+            self._place = last.rounds, last.following
             self._about = last.index
             self._got = {self._node.member: last.digest}
         elif self._node.leader:
@@ -75,7 +82,8 @@ class Audits:
             return None
         idle = self._machine.applied == self._about
         unsettled = len(set(self._got.values())) > 1
-        if now_s - self._last_s < (self._idle_s if idle and not unsettled else self._every_s):
+        idle_s = AUDIT_REST_S if self._rest_at <= self._place else self._idle_s
+        if now_s - self._last_s < (idle_s if idle and not unsettled else self._every_s):
             return None
         self._last_s = now_s
         verdict = majority(self._got, conf)

@@ -265,6 +265,7 @@ GC_CALL_S = 10.0
 GC_COUNT_MAX = 65_536  # candidates that are counted for people
 AUDIT_S = 2.0  # the leader has all members digest a slice of their state this often, while the state changes
 AUDIT_IDLE_S = 10.0  # and this often while nothing else is in the log
+AUDIT_REST_S = 86_400.0  # and not for this long once all of it was digested so: disks may stand still
 AUDIT_ROWS = 2048  # of a slice: about a millisecond
 AUDIT_ROWS_MAX = 16_384
 SESSIONS_SKIPPED = 1_000_000  # where a member goes on alone: numbers that lost entries may have given to living mounts
