@@ -7,6 +7,7 @@ import shlex
 import shutil
 import sys
 from collections.abc import Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,7 +20,7 @@ from fusefs.cli.create import Flags, check_flags, check_same, create_cluster
 from fusefs.cli.layout import Layout, can_do_without, layout_of, names_of
 from fusefs.cli.options import as_addresses, as_size, client_keys, output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress, count
-from fusefs.cli.starting import Cluster, asked_to_stop, check_not_running, check_ports, stopping_anyway
+from fusefs.cli.starting import Cluster, asked_to_stop, check_not_running, check_ports, listening
 from fusefs.mount import table
 from fusefs.mount.launch import MountRequest
 from node.host.cluster import ClusterConfig, load_cluster
@@ -93,10 +94,9 @@ def up(
     _introduce(layout, config, output)
     private_directory(layout.run)
     if wish.only:
-        with stopping_anyway():
-            trio.run(_run, layout, config, names, wish, output)
+        trio.run(_run, layout, config, names, wish, output)
     else:
-        with LivenessLock(layout.up_lock, str(layout.directory)), stopping_anyway():
+        with LivenessLock(layout.up_lock, str(layout.directory)):
             if not trio.run(_run, layout, config, names, wish, output):
                 context.exit(Exit.FINDINGS)
 
@@ -134,28 +134,31 @@ async def _run(layout: Layout, config: ClusterConfig, names: list[str], wish: Wi
     was to be started served."""
     check_ports(config, names)
     cluster = Cluster(layout, config, client_keys(config, layout.config_path, None))
-    started = False
-    try:
-        async with asked_to_stop() as asked:
+    with asked_to_stop() as asked, ExitStack() as at_the_end:
+        async with listening(asked):
             mount_pid = await _start(cluster, layout, names, wish, asked)
-            started = True
+            # Also when the announcement fails because nobody reads it: what is in the foreground does not outlive us.
+            if asked.is_set() or not wish.detach:
+                at_the_end.callback(_stop, cluster, layout, wish, output)
+            if asked.is_set():
+                raise click.Abort
             _announce(layout, config, cluster, mount_pid, wish, output)
             if not wish.detach:
                 await _watch(cluster, mount_pid, wish, asked, output)
-    finally:
-        # Also when the announcement failed because nobody reads it: what is in the foreground does not outlive us.
-        if started and not wish.detach:
-            try:
-                if wish.only is None:
-                    bring_down(layout, output)
-                else:
-                    cluster.stop_started()
-            except KeyboardInterrupt:
-                output.warning(f"interrupted: what still runs is stopped by: {layout.down_command}")
-                raise
-    if started and not wish.detach and not asked.is_set() and cluster.failed:
+    if not wish.detach and not asked.is_set() and cluster.failed:
         raise Failure("no server is left running")
     return not cluster.refused
+
+
+def _stop(cluster: Cluster, layout: Layout, wish: Wish, output: Output) -> None:
+    try:
+        if wish.only is None:
+            bring_down(layout, output)
+        else:
+            cluster.stop_started()
+    except KeyboardInterrupt:
+        output.warning(f"interrupted: what still runs is stopped by: {layout.down_command}")
+        raise
 
 
 async def _watch(cluster: Cluster, mount_pid: int | None, wish: Wish, asked: trio.Event, output: Output) -> None:
@@ -169,7 +172,8 @@ async def _watch(cluster: Cluster, mount_pid: int | None, wish: Wish, asked: tri
 
 
 async def _start(cluster: Cluster, layout: Layout, names: list[str], wish: Wish, asked: trio.Event) -> int | None:
-    """Start everything; return the pid of the mount. When told to stop meanwhile, nothing is left running."""
+    """Start everything; return the pid of the mount. Where that fails or is cut short, nothing is left running."""
+    started = False
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_cancel_when, asked, nursery.cancel_scope)
         await cluster.start(names)
@@ -186,8 +190,9 @@ async def _start(cluster: Cluster, layout: Layout, names: list[str], wish: Wish,
         except BaseException:
             cluster.stop_started()
             raise
+        started = True
         nursery.cancel_scope.cancel()
-    if asked.is_set():
+    if not started:
         raise click.Abort
     return mount_pid
 

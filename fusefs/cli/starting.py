@@ -227,22 +227,23 @@ def _with_status(child: Child) -> str:
 
 
 @contextlib.contextmanager
-def stopping_anyway() -> Iterator[None]:
-    """Within this, only ``asked_to_stop`` hears of SIGTERM and SIGHUP. They come in numbers where timeout(1), make(1) or
-    a shell passes them on, and one that ended us while we stop would leave the servers behind."""
+def asked_to_stop() -> Iterator[trio.Event]:
+    """Yield an event that SIGTERM and SIGHUP set, instead of ending us. They come in numbers where timeout(1), make(1)
+    or a shell passes them on, and one that ended us while we stop would leave the servers behind. Tasks may wait for it
+    only while ``listening``."""
+    asked = trio.Event()
     numbers = [number for number in stop_signals() if number != signal.SIGINT]
-    before = [signal.signal(number, lambda *_: None) for number in numbers]  # children would inherit SIG_IGN
+    before = [signal.signal(number, lambda *_: asked.set()) for number in numbers]
     try:
-        yield
+        yield asked
     finally:
         for number, handler in zip(numbers, before):
             signal.signal(number, handler)
 
 
 @contextlib.asynccontextmanager
-async def asked_to_stop() -> AsyncIterator[trio.Event]:
-    """Yield an event that is set when this command is asked to stop."""
-    asked = trio.Event()
+async def listening(asked: trio.Event) -> AsyncIterator[None]:
+    """Meanwhile the signals set ``asked`` from a task, and so does Ctrl-C."""
 
     async def listen() -> None:
         async for _ in signals:
@@ -251,5 +252,5 @@ async def asked_to_stop() -> AsyncIterator[trio.Event]:
     with trio.open_signal_receiver(*stop_signals()) as signals:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(listen)
-            yield asked
+            yield
             nursery.cancel_scope.cancel()

@@ -154,6 +154,17 @@ def test_more_signals_to_end_do_not_cut_the_stop_short(cluster: Cluster) -> None
     assert cluster.pids() == []
 
 
+def test_a_stop_while_it_mounts_leaves_nothing(cluster: Cluster, tmp_path: Path) -> None:
+    need_fuse()
+    mount = tmp_path / "mnt"
+    mount.mkdir()
+    with subprocess.Popen([FUSEFS, "up", str(cluster.directory), "--mount", str(mount)]) as process:
+        wait_for((cluster.directory / "log" / f"{label_of(str(mount))}.log").exists, 30, "the mount to begin")
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(60) in (0, 130)
+    assert not is_mounted(mount) and cluster.pids() == []
+
+
 def test_a_stop_during_the_start_leaves_nothing(cluster: Cluster) -> None:
     with subprocess.Popen([FUSEFS, "up", str(cluster.directory)], stdout=subprocess.PIPE, text=True) as process:
         wait_for((cluster.directory / "run" / "metadata-1.pid").exists, 30, "the first server")
