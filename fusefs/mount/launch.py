@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -47,7 +48,7 @@ class MountFailed(Exception):
 
 
 def start_background(request: MountRequest) -> subprocess.Popen[bytes]:
-    """Start the mount and return when it serves. Raises MountFailed.
+    """Start the mount and return when it serves; what it warns of is printed. Raises MountFailed.
 
     The child stays in this process group until it has mounted: on an automount point the kernel lets only the
     group of the helper through.
@@ -63,7 +64,10 @@ def start_background(request: MountRequest) -> subprocess.Popen[bytes]:
         os.close(write_fd)
     with open(read_fd, "rb") as pipe:
         answer = pipe.read()
-    if answer == SERVING:
+    if answer.startswith(SERVING):
+        if warning := answer.removeprefix(SERVING).decode(errors="replace"):
+            with contextlib.suppress(OSError):
+                print(f"{request.mount}: {warning}", file=sys.stderr)
         return process
     code = process.wait()
     text = answer.removeprefix(_FAILED).decode(errors="replace").strip()
@@ -86,8 +90,8 @@ class Announcer:
     def __init__(self, fd: int | None) -> None:
         self._fd = fd
 
-    def serving(self) -> None:
-        self._tell(SERVING)
+    def serving(self, warning: str = "") -> None:
+        self._tell(SERVING + warning.encode(errors="replace"))
 
     def failed(self, text: str) -> None:
         self._tell(_FAILED + text.encode(errors="replace") + b"\n")

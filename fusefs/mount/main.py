@@ -74,10 +74,10 @@ class _Detacher(Announcer):
         super().__init__(None)
         self._announcer = announcer
 
-    def serving(self) -> None:
+    def serving(self, warning: str = "") -> None:
         os.setsid()
         os.chdir("/")
-        self._announcer.serving()
+        self._announcer.serving(warning)
 
 
 def _see(log_path: str) -> str:

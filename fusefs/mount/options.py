@@ -35,7 +35,7 @@ class MountOptions:
     key: Path | None = None
     timeout_s: float | None = None
     leases: bool | None = None
-    local_locks: bool = False
+    local_locks: bool | None = None
     cache_names: bool = True
     cache_pages: bool = True
     statahead: bool = True
@@ -141,7 +141,7 @@ class _Found:
             key=self.key,
             timeout_s=self.timeout_s,
             leases=self.leases != "off" if self.leases else None,
-            local_locks=self.locks == "local",
+            local_locks=self.locks == "local" if self.locks else None,
             cache_names=self.leases != "attributes",
             cache_pages=self.pages != "off",
             statahead=self.statahead != "off",

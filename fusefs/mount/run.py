@@ -156,7 +156,7 @@ async def _serve_volume(
         watch.cancel()
         log.info("mount serves", mount=plan.mount, cluster=str(plan.cluster_path))
         life.ready(f"serving {plan.mount}")
-        announcer.serving()
+        announcer.serving(kernel.warning)
 
     async def stop_starting() -> None:
         with watch:
@@ -218,6 +218,7 @@ class _Kernel:
         self._notifier: Notifier | None = None
         self._pruner: Pruner | None = None
         self._device = ""
+        self.warning = ""  # for who mounts
         self.lost = ""  # what the kernel could not hand over at the end
         self._guard: Guard | None = None
         self._lister: Lister | None = None
@@ -304,8 +305,11 @@ class _Kernel:
     def _take_requests(self, nursery: trio.Nursery) -> None:
         """Answer what pyfuse3 has no handler for too, where the extension has found its place."""
         if extension is None or not extension.serving():
-            reason = missing or "libfuse was not asked through it"
-            log.warning("locks hold between the programs of this mount only: no extension", reason=reason)
+            reason = f"no extension ({missing or 'libfuse was not asked through it'})"
+            if self._plan.options.local_locks is False:
+                raise FsError(Code.NOT_SUPPORTED, f"-o locks=cluster: {reason}")
+            self.warning = f"this mount is slow, and its locks keep out no other mount: {reason}"
+            log.warning(self.warning)
             return
         operations = self._operations
         requests = KernelRequests(

@@ -56,6 +56,19 @@ def test_locks_hold_within_the_mount_and_the_log_says_so(plain: tuple[Path, Path
     assert (work / "g").stat().st_mode & 0o777 == 0o640
 
 
+def test_who_mounts_is_warned_or_refused(volume: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['fusefs.mount._fuseops'] = None")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    path = tmp_path / "mnt"
+    path.mkdir()
+    try:
+        refused = run(FUSEFS, "mount", volume.config, path, "-o", "locks=cluster", check=False)
+        assert refused.returncode and "no extension" in refused.stderr and not os.path.ismount(path)
+        assert "its locks keep out no other mount" in run(FUSEFS, "mount", volume.config, path).stderr
+    finally:
+        run(FUSEFS, "umount", path, check=False)
+
+
 def test_a_mount_that_keeps_its_locks_to_itself(volume: Cluster, work: Path, tmp_path: Path) -> None:
     path = volume.mount(tmp_path / "own", "-o", "locks=local")
     (work / "f").write_bytes(b"x")
