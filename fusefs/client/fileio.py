@@ -175,7 +175,7 @@ class FileIO:
     async def flush(self, handle: Handle) -> None:
         """Have what was written made durable."""
         await self._arrive(handle.file, partial(self._writeback.told, handle), durable=True)
-        self._writeback.check(handle)
+        self._writeback.check_syncing(handle)
         self._writeback.losses.tell(handle.ino)
 
     async def _arrive(self, file: File, told: Callable[[], None], *, durable: bool) -> None:

@@ -55,7 +55,8 @@ class Handle:
     ``thread``, who opened it."""
 
     __slots__ = (
-        "ino", "flags", "append", "direct", "uid", "thread", "file", "seen", "seen_closing", "stream", "closed",
+        "ino", "flags", "append", "direct", "uid", "thread", "file", "seen", "seen_closing", "seen_writing", "stream",
+        "closed",
     )  # fmt: skip
 
     def __init__(self, file: File, flags: int) -> None:
@@ -67,6 +68,6 @@ class Handle:
         self.file = file
         file.writable |= bool(flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC))
         self.seen = file.ledger.mark()  # errors of write-back that this handle has been told of
-        self.seen_closing = self.seen  # or a close of it
+        self.seen_closing = self.seen_writing = self.seen  # or such a call of it, maybe in vain
         self.stream = Stream()
         self.closed = False

@@ -1,7 +1,10 @@
 """Errors of write-back of one file, and who has been told of them. Pure.
 
-Each open handle hears of each error once, at its next write or fsync; and at one close before that. An error that a
-later attempt made good is withdrawn, because nothing was lost; a loss never is.
+Each open handle hears of each error once, at its next write or fsync. An error that a later attempt made good is
+withdrawn, because nothing was lost; a loss never is.
+
+Linux drops some errors, so these calls fail without using one up: a close (and the mount adds those of the writer), and
+for a loss a write, because in the middle of a large write(2) an error becomes a short count.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ class Ledger(Struct, eq=False):
     _count: int = 0
     _error: Optional[FsError] = None
     _lost: Optional[FsError] = None
-    heard: bool = False  # a handle was told of an error since everything was written last
+    _lost_at: int = 0  # its number
+    heard: bool = False  # a handle was told of an error, and nothing was written since
     closed: bool = False  # a close was, whose result the kernel may have dropped
 
     @property
@@ -39,7 +43,7 @@ class Ledger(Struct, eq=False):
         self._count += 1
         self._error = error
         if lost:
-            self._lost = error
+            self._lost, self._lost_at = error, self._count
 
     def resolve(self) -> None:
         """Everything is written now."""
@@ -47,4 +51,8 @@ class Ledger(Struct, eq=False):
 
     def pending(self, seen: int) -> Optional[FsError]:
         """Return the error that a handle must still be told, or None. The caller then stores ``mark()``."""
-        return self._error if seen < self._count else None
+        return self._error if seen < (self._lost_at if self._error is self._lost else self._count) else None
+
+    def lost_since(self, seen: int) -> bool:
+        """Whether a loss is among what a handle must still be told."""
+        return seen < self._lost_at

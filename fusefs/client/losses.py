@@ -5,8 +5,8 @@ programs open a file or a directory anew to sync it. As Linux does since 4.17, a
 to who comes next, once. And who unmounts is told where no call has failed for it: else a script whose every command has
 succeeded would go on to remove the originals.
 
-That a close was told is not enough for who syncs: Linux drops its result at exit(2), dup2(2) and execve(2), which is
-how `echo > file` ends, and does not say which it is.
+That a close was told is not enough for who syncs or unmounts: Linux drops its result at exit(2), dup2(2) and execve(2),
+which is how `echo > file` ends, and does not say which it is.
 """
 
 from __future__ import annotations
@@ -57,9 +57,8 @@ class Losses:
         if not loss.heard:
             self._count += 1
             self._unsynced[ino] = self._count
-        if not loss.heard and not loss.closed:
             self._silent.add(ino)
-            if loss.error.code is Code.IO:
+            if not loss.closed and loss.error.code is Code.IO:
                 self.on_unheard(ino)
         if len(self._losses) > LOSSES_MAX:
             self.forget(next(iter(self._losses)))
@@ -74,7 +73,6 @@ class Losses:
         """A close of this file fails."""
         if ino in self._losses:
             self._losses[ino] = self._losses[ino]._replace(closed=True)
-            self._silent.discard(ino)
 
     def told(self) -> None:
         """A program is told that something was not written."""

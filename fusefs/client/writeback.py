@@ -135,7 +135,7 @@ class WriteBack:
     def takes(self, handle: Handle) -> bool:
         """The same for a first one that is no append, where it is known that it ``stays``."""
         file = handle.file
-        return file.append_base is None and file.ledger.pending(handle.seen) is None and self._unhindered(file)
+        return file.append_base is None and not file.ledger.pending(handle.seen_writing) and self._unhindered(file)
 
     def _unhindered(self, file: File) -> bool:
         waits = file.late or file.recalls or self._unwritten.full or self._closing.ahead(file) or not file.placed
@@ -158,6 +158,7 @@ class WriteBack:
             file.behind = file.behind or offset < file.position
         file.exclusive = self.stays(file, paged)
         file.mtime_ns = self._now_ns()
+        file.ledger.heard = False  # who writes on may have been given a short count instead
         self._unwritten.account(file)
 
     def _stream(self, file: File, offset: int, end: int) -> None:
@@ -210,7 +211,7 @@ class WriteBack:
             except FsError:
                 if written and not file.running:  # it has not come to the file's task
                     self._unwritten.refused(file, written)
-                self.told(handle)
+                self._told_writing(handle)
                 raise
 
     async def _page(self, file: File) -> None:
@@ -232,26 +233,35 @@ class WriteBack:
         await self._turns.until_changed((file,), deadline)
 
     def check(self, handle: Handle, paged: Optional[bool] = False) -> None:
-        """Raise an error of write-back that this handle has not been told of. Not instead of taking mapped pages: no
-        program would hear of it, and the kernel does not bring them again."""
-        file = handle.file
+        """Raise an error of write-back that no write of this handle has been told of. Not instead of taking mapped
+        pages: no program would hear of it, and the kernel does not bring them again."""
         if paged:
-            file.check()
-            return
-        error = file.dead or file.ledger.pending(handle.seen)
-        if error is not None:
-            self.told(handle)
-            raise FsError(error.code, error.detail)
-        handle.seen = file.ledger.mark()
+            handle.file.check()
+        else:
+            self._check(handle, handle.seen_writing, self._told_writing)
 
     def check_closing(self, handle: Handle) -> None:
-        """The same for a close, which may be that of a child, or one whose result nobody sees: the error stays
-        for writes and syncs."""
-        file = handle.file
-        error = file.dead or file.ledger.pending(max(handle.seen, handle.seen_closing))
+        """The same for a close."""
+        self._check(handle, handle.seen_closing, self.told_closing)
+
+    def check_syncing(self, handle: Handle) -> None:
+        """And for a sync."""
+        self._check(handle, handle.seen, self.told)
+
+    @staticmethod
+    def _check(handle: Handle, seen: int, told: Callable[[Handle], None]) -> None:
+        error = handle.file.dead or handle.file.ledger.pending(seen)
         if error is not None:
-            self.told_closing(handle)
+            told(handle)
             raise FsError(error.code, error.detail)
+
+    def _told_writing(self, handle: Handle) -> None:
+        """A write fails now."""
+        file = handle.file
+        if file.dead is None and file.ledger.lost_since(handle.seen):
+            handle.seen_writing = file.ledger.mark()
+        else:
+            self.told(handle)
 
     def told_closing(self, handle: Handle) -> None:
         """A close fails now. That of a reader tells no writer anything."""
@@ -263,7 +273,8 @@ class WriteBack:
     def told(self, handle: Handle) -> None:
         """A handle is told of an error of write-back now, and so of all before."""
         ledger = handle.file.ledger
-        handle.seen, ledger.heard = ledger.mark(), True
+        handle.seen = handle.seen_closing = handle.seen_writing = ledger.mark()
+        ledger.heard = True
         self.losses.forget(handle.ino)
         self.losses.told()
 

@@ -623,7 +623,7 @@ async def test_a_file_has_its_size_while_a_full_disk_refuses_its_data_and_afterw
         handle, attr = await filled_up(world, volume)
         await volume.setattr(attr.ino, size=0)
         for size in (10, 20, 30):
-            handle.seen = handle.file.ledger.mark()  # it has been told of what was before
+            handle.seen_writing = handle.file.ledger.mark()  # it has been told of what was before
             await volume.write(handle, size - 10, b"x" * 10)
             if changed and size == 30:
                 assert (await volume.setattr(attr.ino, mode=0o600)).size == size

@@ -69,6 +69,36 @@ async def test_who_appends_behind_the_gap_hears_of_it(sync: bool, autojump_clock
         assert [await attempt(volume, ino, flags, sync=sync) for _ in range(2)] == [Code.NO_SPACE, None]
 
 
+@pytest.mark.parametrize("then", ["fsync", "flush", "release"])
+async def test_a_loss_outlasts_the_write_that_fails_for_it(then: str, autojump_clock: object) -> None:
+    """The kernel cuts a large write(2) into several. Where a later one fails, the program gets a count and no error."""
+    world = World()
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_WRONLY, 0, 0)
+        await volume.write(handle, 0, b"1234")
+        volume._unwritten.lose(handle.file, FsError(Code.NO_SPACE))  # as for a recall
+        with pytest.raises(FsError):
+            await volume.write(handle, 4, b"5678")
+        await volume.write(handle, 4, b"5678")
+        with nullcontext() if then == "release" else pytest.raises(FsError):
+            await getattr(volume, then)(handle)
+        assert bool(volume.untold()) == (then != "fsync")
+
+
+async def test_who_writes_on_after_an_error_has_not_heard_of_the_loss(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount(flush_after_s=1.0) as volume:
+        handle, _ = await filled_up(world, volume)
+        await volume.write(handle, 3, b"lost")
+        await trio.sleep(3)
+        with pytest.raises(FsError):
+            await volume.write(handle, 7, b"too")
+        await volume.write(handle, 7, b"too")
+        await volume.release(handle)
+        await trio.sleep(10)
+        assert volume.untold()
+
+
 async def test_who_writes_the_file_anew_need_not(autojump_clock: object) -> None:
     async with lost() as (volume, ino):
         assert await attempt(volume, ino, os.O_WRONLY | os.O_TRUNC, sync=True) is None
@@ -125,6 +155,24 @@ async def test_who_syncs_everything_is_not_told_what_who_synced_the_file_was(aut
     async with lost() as (volume, ino):
         await attempt(volume, ino, os.O_RDONLY, sync=True)
         volume.losses.tell_all(heard=True)
+
+
+@pytest.mark.parametrize("whose", ["the writer's", "a later one"])
+async def test_who_unmounts_hears_of_it_although_a_close_was_told(whose: str, autojump_clock: object) -> None:
+    """As in ``echo data > mnt/f && fusefs umount mnt``."""
+    if whose == "a later one":
+        async with lost() as (volume, ino):
+            assert await attempt(volume, ino, os.O_WRONLY) is Code.NO_SPACE
+            assert "but by close(2)" in volume.untold()
+        return
+    world = World()
+    async with world.mount() as volume:
+        handle, _ = await filled_up(world, volume)
+        await volume.write(handle, 3, b"lost")
+        with pytest.raises(FsError):
+            await volume.flush(handle)
+        await volume.release(handle)
+        assert "but by close(2)" in volume.untold()
 
 
 async def test_who_unmounts_is_not_told_what_the_writer_was(autojump_clock: object) -> None:
