@@ -82,6 +82,33 @@ def test_capacity_reached(tmp_path: Path) -> None:
         made.clean()
 
 
+def test_what_a_full_disk_does_to_open_files(tmp_path: Path) -> None:
+    need_fuse()
+    with cluster(tmp_path / "data", capacity="64MiB") as made:
+        a, b = made.mount(tmp_path / "a"), made.mount(tmp_path / "b")
+        before = os.urandom(MIB)
+        (a / "own").mkdir()
+        with open(a / "shared", "w+b", buffering=0) as file, open(b / "shared", "rb") as theirs:
+            file.write(before)
+            os.fsync(file.fileno())
+            assert fill(a, MIB // 2)[1] == errno.ENOSPC
+            assert theirs.read() == before
+            for _ in range(2):  # until its pages stay
+                time.sleep(1)
+                assert os.pread(file.fileno(), MIB, 0) == before
+            with pytest.raises(OSError, match="No space"):
+                os.pwrite(file.fileno(), os.urandom(MIB - 6), 3)
+            refused_is_gone = os.pread(file.fileno(), MIB, 0) == before
+            assert refused_is_gone
+        descriptor = os.open(a / "own" / "log", os.O_WRONLY | os.O_CREAT)
+        os.write(descriptor, os.urandom(MIB))
+        assert not (b / "own" / "log").stat().st_size, "lost, because it had to be given back"
+        run("true")  # whose close of it, before execve(2), is told first
+        with pytest.raises(OSError, match="No space"):
+            os.close(descriptor)
+        (a / "own" / "log").unlink()
+
+
 def test_disk_full(tmpfs: Path, tmp_path: Path) -> None:
     made = Cluster(tmpfs / "data", capacity="10GiB")
     try:

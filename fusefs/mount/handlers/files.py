@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, Any
 import pyfuse3
 import trio
 
+from fusefs.client.askers import Killed
 from fusefs.mount.arrival import LOOK_S, LOOKS_MAX, pauses
 from fusefs.mount.attributes import permitted
 from fusefs.mount.errors import handler, locked
 from fusefs.mount.groups import is_member
 from fusefs.mount.handlers.base import Handlers
 from fusefs.mount.mapped import Held
+from fusefs.mount.misled import process_of
 from fusefs.mount.rights import check_access, wanted_by
 from fusefs.mount.sizes import Sizes
 from metadata.api import ATTR_ACCESS_ACL, Attr
@@ -223,11 +225,7 @@ class FileHandlers(Handlers):
     async def write(self, fh: int, off: int, buf: bytes) -> int:
         handle = self.files[fh]
         paged = self.paged is not None and self.paged()  # before anything is awaited
-        if not paged:  # nobody has waited for those, and the kernel does not bring them again
-            self.complaints.endured.again(handle.ino)
         uid, thread, flags = (handle.uid, 0, handle.flags) if self.writer is None else self.writer()
-        if not (handle.direct or paged) and self._clearings.spoil(handle.ino, off, buf, thread):
-            raise FsError(Code.INTERRUPTED, "the file was given another size meanwhile")
         held = None if handle.direct or paged else self.mappable.holds(handle.ino, off, off + len(buf), fills=False)
         written, mapped = 0, paged or self.paged is None
         if mapped:
@@ -235,6 +233,10 @@ class FileHandlers(Handlers):
         else:
             self.askers.serves(thread)
         try:
+            if not paged:  # nobody has waited for those, and the kernel does not bring them again
+                self.complaints.endured.again(handle.ino)
+            if held is not None and self._clearings.spoil(handle.ino, off, buf, thread):
+                raise FsError(Code.INTERRUPTED, "the file was given another size meanwhile")
             strips = not paged and (handle.direct or self.paged is not None)  # else it may hold up a recall
             if strips:
                 await self.strip(handle, uid, thread, before=True)
@@ -262,8 +264,10 @@ class FileHandlers(Handlers):
             self.kernel.grown(handle.ino, off + written, paged=not handle.direct)  # nothing is awaited from here on
             if not paged and ((sizes := self.kernel.sizes(handle.ino)).lags or misplaced):
                 sizes.crosses(thread, self._crossings.now_s())
-        except FsError as error:
+        except (FsError, Killed) as error:
             self.complaints.gaps.failed(handle.thread, error)
+            if held is not None:  # the kernel has put the bytes there first: they would be read, and come with a store
+                await self._forget_written(handle.ino, held)
             raise
         finally:
             if held is not None:
@@ -342,12 +346,19 @@ class FileHandlers(Handlers):
         if commit is not None and thread == writer:
             self.volume.leased.shown(commit)
 
+    def _may_have_written(self, ino: int, thread: int) -> bool:
+        """Whether a thread's process has opened a file for writing, or written to it last; or nobody knows."""
+        process, _ = process_of(thread)
+        return not process or any([process_of(writer)[0] == process for writer in self.mappable.writers(ino)])
+
     @handler
     async def flush(self, fh: int) -> None:
         owner = self.flusher()  # before anything is awaited
         self._has_written(thread := self.thread())
         self.askers.serves(thread)
         handle = self.files[fh]
+        if handle.seen_closing > handle.seen and self._may_have_written(handle.ino, thread):
+            handle.seen_closing = handle.seen  # the close that was told may have been a child's, of which nobody heard
         try:
             await self.volume.flush(handle, owner)
         except FsError as error:
