@@ -44,7 +44,7 @@ def bring_down(layout: Layout, output: Output) -> dict[str, list[str]]:
         _warn_of_dead_servers(layout, output)
     for mount in mounts:
         try:
-            _end_mount(mount, output)
+            end_mount(mount, output)
         except (Failure, OSError) as error:
             failures.append(error.message if isinstance(error, Failure) else f"{mount.path}: {error.strerror}")
     stopped = _stop_servers(layout, failures)
@@ -72,7 +72,7 @@ def _warn_of_dead_servers(layout: Layout, output: Output) -> None:
                            f"{STOP_FLUSH_S:g}s: {layout.start_command(name)}")
 
 
-def _end_mount(mount: LocalMount, output: Output) -> None:
+def end_mount(mount: LocalMount, output: Output) -> None:
     """Unmount; one that is in use is flushed and then taken away from its users."""
     if not mount.on_top:
         detach(mount)  # mostly it is unmounted already, and its process is still flushing

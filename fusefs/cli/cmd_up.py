@@ -14,13 +14,14 @@ from typing import Any
 import click
 import trio
 
-from fusefs.cli.cmd_down import bring_down
+from fusefs.cli.cmd_down import bring_down, end_mount
 from fusefs.cli.cmd_mount import start as start_mount
 from fusefs.cli.create import Flags, check_flags, check_same, create_cluster
 from fusefs.cli.layout import Layout, can_do_without, layout_of, names_of
 from fusefs.cli.options import as_addresses, as_size, client_keys, output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress, count
 from fusefs.cli.starting import Cluster, asked_to_stop, check_not_running, check_ports, listening
+from fusefs.cli.unmounting import mounts_here
 from fusefs.mount import table
 from fusefs.mount.launch import MountRequest
 from node.host.cluster import ClusterConfig, load_cluster
@@ -139,7 +140,7 @@ async def _run(layout: Layout, config: ClusterConfig, names: list[str], wish: Wi
             mount_pid = await _start(cluster, layout, names, wish, asked)
             # Also when the announcement fails because nobody reads it: what is in the foreground does not outlive us.
             if asked.is_set() or not wish.detach:
-                at_the_end.callback(_stop, cluster, layout, wish, output)
+                at_the_end.callback(_stop, cluster, layout, wish, output, everything=not (asked.is_set() or wish.only))
             if asked.is_set():
                 raise click.Abort
             _announce(layout, config, cluster, mount_pid, wish, output)
@@ -150,11 +151,17 @@ async def _run(layout: Layout, config: ClusterConfig, names: list[str], wish: Wi
     return not cluster.refused
 
 
-def _stop(cluster: Cluster, layout: Layout, wish: Wish, output: Output) -> None:
+def _stop(cluster: Cluster, layout: Layout, wish: Wish, output: Output, *, everything: bool) -> None:
+    """Stop all of the cluster that runs here, or only what this command has started."""
     try:
-        if wish.only is None:
+        if everything:
             bring_down(layout, output)
-        else:
+            return
+        try:
+            for mount in mounts_here(layout.config_path):
+                if mount.path == wish.mount:
+                    end_mount(mount, output)
+        finally:
             cluster.stop_started()
     except KeyboardInterrupt:
         output.warning(f"interrupted: what still runs is stopped by: {layout.down_command}")
