@@ -71,3 +71,7 @@ class Handle:
         self.seen_closing = self.seen_writing = self.seen  # or such a call of it, maybe in vain
         self.stream = Stream()
         self.closed = False
+
+    def see_all(self) -> None:
+        """No call of it has to fail for an error so far."""
+        self.seen = self.seen_closing = self.seen_writing = self.file.ledger.mark()

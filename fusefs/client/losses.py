@@ -99,9 +99,8 @@ class Losses:
     def _line(self, inos: set[int]) -> str:
         ino, more = min(inos), len(inos) - 1
         others = f" and {more} more have" if more else " has"
-        loss = self._losses[ino]
-        but = " but by close(2)" if loss.closed else ""
-        return f"inode {ino}{others} lost changes, and no program was told{but}: {loss.error.detail}"
+        why = self._losses[ino].error.detail
+        return f"inode {ino}{others} lost changes, and no program was told for certain: {why}"
 
     def written(self, ino: int) -> None:
         """A file is written to again: who has heard of the loss is making it good."""

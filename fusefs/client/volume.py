@@ -531,9 +531,9 @@ class Volume:
         await self._closing.sync(self._session.deadline(), patient=patient)
         await self._writeback.flush_all()
 
-    def untold(self) -> str:
-        """What was lost without any call having failed for it since, in a line; empty where nothing was."""
-        return self.losses.untold()
+    def has_room(self) -> bool:
+        """Whether more may be written without waiting for what is unwritten; else mapped pages may be refused."""
+        return not self._unwritten.full
 
     # --- what the mount asks and tells --------------------------------------------------------------------------
 

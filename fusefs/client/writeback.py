@@ -256,12 +256,15 @@ class WriteBack:
             raise FsError(error.code, error.detail)
 
     def _told_writing(self, handle: Handle) -> None:
-        """A write fails now."""
-        file = handle.file
-        if file.dead is None and file.ledger.lost_since(handle.seen):
-            handle.seen_writing = file.ledger.mark()
-        else:
+        """A write fails now, which the program may never hear of: no loss counts as told."""
+        ledger = handle.file.ledger
+        if handle.file.dead is not None:  # its next one fails too
             self.told(handle)
+        elif ledger.lost_since(handle.seen):
+            handle.seen_writing = ledger.mark()
+        else:
+            handle.see_all()
+            ledger.heard = True
 
     def told_closing(self, handle: Handle) -> None:
         """A close fails now. That of a reader tells no writer anything."""
@@ -272,9 +275,8 @@ class WriteBack:
 
     def told(self, handle: Handle) -> None:
         """A handle is told of an error of write-back now, and so of all before."""
-        ledger = handle.file.ledger
-        handle.seen = handle.seen_closing = handle.seen_writing = ledger.mark()
-        ledger.heard = True
+        handle.see_all()
+        handle.file.ledger.heard = True
         self.losses.forget(handle.ino)
         self.losses.told()
 

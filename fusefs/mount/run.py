@@ -174,7 +174,7 @@ async def _serve_volume(
             life.ending = True
             log.info("unmounted, flushing", mount=plan.mount)
             await flush(volume)
-            untold = volume.untold() or kernel.lost
+            untold = volume.losses.untold() or kernel.lost
     if untold:  # for who unmounts; the process has not failed, and is not to be started again
         log.error("the session is closed, but something was lost before", mount=plan.mount, reason=untold)
         state.leave_failure(untold)

@@ -266,8 +266,9 @@ class FileHandlers(Handlers):
                 sizes.crosses(thread, self._crossings.now_s())
         except (FsError, Killed) as error:
             self.complaints.gaps.failed(handle.thread, error)
-            if held is not None:  # the kernel has put the bytes there first: they would be read, and come with a store
-                await self._forget_written(handle.ino, held)
+            # The kernel has the bytes in its pages already. To drop those writes back what was stored to a mapping
+            if held is not None and (self.volume.has_room() or not self.mappable.stored_to(handle.ino)):
+                await self._forget_written(handle.ino, held)  # noqa: ASYNC120  cancelled, the mount ends
             raise
         finally:
             if held is not None:

@@ -82,7 +82,7 @@ async def test_a_loss_outlasts_the_write_that_fails_for_it(then: str, autojump_c
         await volume.write(handle, 4, b"5678")
         with nullcontext() if then == "release" else pytest.raises(FsError):
             await getattr(volume, then)(handle)
-        assert bool(volume.untold()) == (then != "fsync")
+        assert bool(volume.losses.untold()) == (then != "fsync")
 
 
 async def test_who_writes_on_after_an_error_has_not_heard_of_the_loss(autojump_clock: object) -> None:
@@ -96,7 +96,17 @@ async def test_who_writes_on_after_an_error_has_not_heard_of_the_loss(autojump_c
         await volume.write(handle, 7, b"too")
         await volume.release(handle)
         await trio.sleep(10)
-        assert volume.untold()
+        assert volume.losses.untold()
+
+
+async def test_a_write_that_fails_for_another_error_tells_of_no_loss(autojump_clock: object) -> None:
+    async with lost() as (volume, ino):
+        handle = await volume.open(ino, os.O_WRONLY)
+        handle.file.ledger.record(FsError(Code.TIMEOUT))
+        with pytest.raises(FsError):
+            await volume.write(handle, 7, b"more")
+        with pytest.raises(FsError, match="NO_SPACE"):
+            await volume.fsync(handle)
 
 
 async def test_who_writes_the_file_anew_need_not(autojump_clock: object) -> None:
@@ -128,7 +138,8 @@ async def test_who_unmounts_hears_of_it_where_nobody_has(then: str, autojump_clo
         elif then != "nothing":
             await attempt(volume, ino, os.O_WRONLY | os.O_TRUNC if then == "emptied" else os.O_RDONLY, sync=True)
         await volume.syncfs()
-        assert volume.untold().startswith(f"inode {ino} has lost") if then == "nothing" else not volume.untold()
+        untold = volume.losses.untold()
+        assert untold.startswith(f"inode {ino} has lost") if then == "nothing" else not untold
 
 
 async def test_who_syncs_everything_hears_of_it_whatever_else_was_told(autojump_clock: object) -> None:
@@ -144,7 +155,7 @@ async def test_who_syncs_everything_hears_of_it_whatever_else_was_told(autojump_
 async def test_another_user_who_syncs_everything_hears_of_it_only_for_himself(autojump_clock: object) -> None:
     async with lost() as (volume, ino):
         for user in (1000, 1001, None):
-            assert volume.untold()
+            assert volume.losses.untold()
             with pytest.raises(FsError, match=f"inode {ino} has lost"):
                 volume.losses.tell_all(heard=True, user=user)
             volume.losses.tell_all(heard=True, user=user)
@@ -163,7 +174,7 @@ async def test_who_unmounts_hears_of_it_although_a_close_was_told(whose: str, au
     if whose == "a later one":
         async with lost() as (volume, ino):
             assert await attempt(volume, ino, os.O_WRONLY) is Code.NO_SPACE
-            assert "but by close(2)" in volume.untold()
+            assert "for certain" in volume.losses.untold()
         return
     world = World()
     async with world.mount() as volume:
@@ -172,12 +183,12 @@ async def test_who_unmounts_hears_of_it_although_a_close_was_told(whose: str, au
         with pytest.raises(FsError):
             await volume.flush(handle)
         await volume.release(handle)
-        assert "but by close(2)" in volume.untold()
+        assert "for certain" in volume.losses.untold()
 
 
 async def test_who_unmounts_is_not_told_what_the_writer_was(autojump_clock: object) -> None:
     async with lost(heard=True) as (volume, _):
-        assert not volume.untold()
+        assert not volume.losses.untold()
 
 
 async def test_who_opens_a_directory_to_sync_it_hears_of_names_that_were_lost(autojump_clock: object) -> None:
@@ -193,12 +204,12 @@ async def test_who_opens_a_directory_to_sync_it_hears_of_names_that_were_lost(au
         gate.opened.set()
         await trio.sleep(10)
         await volume.fsyncdir(volume.opendir(ROOT_INO))
-        assert "and 1 more have lost" in volume.untold()
+        assert "and 1 more have lost" in volume.losses.untold()
         with pytest.raises(FsError) as raised:
             await volume.fsyncdir(volume.opendir(directory))
         assert raised.value.code is Code.IO
         await volume.fsyncdir(volume.opendir(directory))
-        assert not volume.untold()
+        assert not volume.losses.untold()
 
 
 @pytest.mark.parametrize("who", ["the same descriptor", "another one", "everything"])

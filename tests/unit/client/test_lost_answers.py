@@ -347,5 +347,5 @@ async def test_mapped_pages_are_taken_after_an_error_or_their_loss_is_told(room:
             await volume.write(handle, 4096, b"b" * 4096, paged=True)
         world.store.before.clear()
         await trio.sleep(40)
-        assert bool(volume.untold()) != room
+        assert bool(volume.losses.untold()) != room
         assert await contents(volume, handle.ino) == b"a" * 4096 + b"b" * 4096 * room
