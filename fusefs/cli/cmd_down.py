@@ -36,17 +36,24 @@ def down(context: click.Context, directory: str) -> None:
 
 
 def bring_down(layout: Layout, output: Output) -> dict[str, list[str]]:
-    """Stop everything; return what was stopped. What fails is reported after all else has been stopped. Idempotent."""
+    """Stop everything; return what was stopped. What fails is reported after all else has been stopped, but
+    for the servers of a mount that cannot be unmounted. Idempotent."""
     failures: list[str] = []
     _servers(layout)  # the mounts need them to flush: one that was suspended goes on now
     mounts = mounts_here(layout.config_path)
     if any(mount.traced for mount in mounts):
         _warn_of_dead_servers(layout, output)
+    needed = False
     for mount in mounts:
         try:
             end_mount(mount, output)
-        except (Failure, OSError) as error:
-            failures.append(error.message if isinstance(error, Failure) else f"{mount.path}: {error.strerror}")
+        except Failure as error:
+            failures.append(error.message)
+        except OSError as error:
+            failures.append(f"{mount.path}: {error.strerror}")
+            needed = needed or mount.traced
+    if needed:
+        raise Failure("; ".join([*failures, "the servers are left running for what is still mounted"]))
     stopped = _stop_servers(layout, failures)
     if failures:
         raise Failure("; ".join(failures))

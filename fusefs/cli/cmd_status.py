@@ -142,8 +142,9 @@ def _member_cells(row: dict[str, Any]) -> tuple[object, ...]:
 
 
 def _server_cells(row: dict[str, Any]) -> tuple[object, ...]:
-    sizes = format_size(row["used_bytes"]), format_size(row["capacity_bytes"])
-    return row["name"], row["state"], *sizes, row["blocks"], row["address"]
+    unknown = row["state"] == DOWN and not row["blocks"]  # 0 would read as if its data were gone
+    used, blocks = (None, None) if unknown else (format_size(row["used_bytes"]), row["blocks"])
+    return row["name"], row["state"], used, format_size(row["capacity_bytes"]), blocks, row["address"]
 
 
 def _print(output: Output, report: dict[str, Any]) -> None:

@@ -26,6 +26,7 @@ FUSE_TYPE = "fuse.fusefs"
 LINKS_MAX = 40  # as the kernel follows
 KEPT_S = 1.0  # a mount namespace that has a mount for longer after its unmount is taken for one that stays
 
+MTAB = "/etc/mtab"
 _MNT_DETACH = 2
 _CONNECTIONS = "/sys/fs/fuse/connections"
 _SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT = 430, 431, 432  # the same on every architecture
@@ -299,6 +300,8 @@ def unmount(path: str, *, lazy: bool = False) -> None:
     if done.returncode:
         text = done.stderr.strip()
         busy = "busy" in text
+        if MTAB in text and not os.path.exists(MTAB):  # as on a minimal system without systemd
+            text += f"; as root: ln -s ../proc/self/mounts {MTAB}"
         raise OSError(errno.EBUSY if busy else errno.EPERM, text or os.strerror(errno.EPERM), path)
 
 

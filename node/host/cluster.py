@@ -171,13 +171,16 @@ def load_cluster(path: Path) -> ClusterConfig:
     """Read a cluster.toml.
 
     ConfigError where its text is wrong (with the path of the key), FsError NOT_FOUND where there is none,
-    UNSUPPORTED_VERSION where a newer release wrote it. Relative ipc paths become absolute.
+    UNAUTHORIZED where it is closed to us, UNSUPPORTED_VERSION where a newer release wrote it. Relative ipc paths become
+    absolute.
     """
     try:
         text = path.read_bytes().decode()
         raw = tomllib.loads(text)
     except FileNotFoundError:
         raise FsError(Code.NOT_FOUND, f"{path}: no such cluster") from None
+    except PermissionError as error:
+        raise FsError(Code.UNAUTHORIZED, f"{path}: {error.strerror}") from None
     except IsADirectoryError:
         raise ConfigError(f"{path}: is a directory, name the cluster.toml in it") from None
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
