@@ -88,6 +88,10 @@ def test_what_a_full_disk_does_to_open_files(tmp_path: Path) -> None:
         a, b = made.mount(tmp_path / "a"), made.mount(tmp_path / "b")
         before = os.urandom(MIB)
         (a / "own").mkdir()
+        (b / "grown").write_bytes(b"a" * 4096)
+        direct = os.open(a / "grown", os.O_RDWR | os.O_DIRECT)
+        with open(b / "grown", "ab") as theirs:
+            theirs.write(b"b" * 4096)
         with open(a / "shared", "w+b", buffering=0) as file, open(b / "shared", "rb") as theirs:
             file.write(before)
             os.fsync(file.fileno())
@@ -100,6 +104,12 @@ def test_what_a_full_disk_does_to_open_files(tmp_path: Path) -> None:
                 os.pwrite(file.fileno(), os.urandom(MIB - 6), 3)
             refused_is_gone = os.pread(file.fileno(), MIB, 0) == before
             assert refused_is_gone
+        with pytest.raises(OSError, match="No space"):
+            os.pwrite(direct, os.urandom(MIB), 8192)
+        assert (b / "grown").stat().st_size == 8192, "the kernel takes that write back, to the size that it knows"
+        os.ftruncate(direct, 4096)
+        assert (b / "grown").stat().st_size == 4096
+        os.close(direct)
         descriptor = os.open(a / "own" / "log", os.O_WRONLY | os.O_CREAT)
         os.write(descriptor, os.urandom(MIB))
         assert not (b / "own" / "log").stat().st_size, "lost, because it had to be given back"

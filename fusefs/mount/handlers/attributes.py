@@ -11,6 +11,7 @@ from typing import TypeVar
 import pyfuse3
 
 from fusefs.client.fileio import CAPABILITY, is_setid
+from fusefs.client.handles import Handle
 from fusefs.mount.attributes import entry_of, permitted, storable_time
 from fusefs.mount.errors import handler
 from fusefs.mount.groups import is_member, may_override
@@ -86,6 +87,7 @@ class AttributeHandlers(Handlers):
         handle = self.files[fh] if fields.update_size and fh is not None else None
         mode = await self._mode(inode, attr.st_mode & 0o7777, ctx) if fields.update_mode else None
         with self.mappable.truncating(inode, fields.update_size):
+            resizes = fields.update_size and not (handle is not None and await self._takes_back(handle, attr.st_size))
             if fields.update_size and fh is None and self.kernel.disputed(inode):
                 await check_access(self.volume, inode, os.W_OK, ctx)
             change = partial(
@@ -94,7 +96,7 @@ class AttributeHandlers(Handlers):
                 mode=mode,
                 uid=attr.st_uid if fields.update_uid else None,
                 gid=attr.st_gid if fields.update_gid else None,
-                size=attr.st_size if fields.update_size else None,
+                size=attr.st_size if resizes else None,
                 atime_ns=storable_time(attr.st_atime_ns) if fields.update_atime else None,
                 mtime_ns=storable_time(attr.st_mtime_ns) if fields.update_mtime else None,
                 # chown(2) to nobody else comes without any field, and is a change all the same.
@@ -117,8 +119,21 @@ class AttributeHandlers(Handlers):
             if handle is not None:
                 await self.strip(handle, ctx.uid, ctx.pid)
             elif fields.update_size:
-                await self._drop_capabilities(inode)
+                with self._behind_change(inode):
+                    await self._drop_capabilities(inode)
         return entry_of(changed)
+
+    async def _takes_back(self, handle: Handle, size: int) -> bool:
+        """After a direct write behind the end has failed, Linux truncates the file to the size that it believes in
+        (``fuse_do_truncate``), just as ftruncate(2) would. That must not cut off what other mounts have appended.
+        Return whether this may be that request, and the file is so long; where it is not, raise the write's error."""
+        code, sizes = handle.failure, self.kernel.sizes(handle.ino)
+        if code is None or not sizes.least <= size <= sizes.shown:
+            return False
+        handle.failure = None
+        if (await self.volume.getattr(handle.ino)).size != size:
+            raise FsError(code, f"a failed write is not taken back: the file does not end at {size}")
+        return True
 
     async def _drop_capabilities(self, inode: int) -> None:
         """A file was cut by name. The kernel does not ask again for what it has once found missing."""

@@ -5,14 +5,15 @@ from __future__ import annotations
 import mmap
 import stat
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
 import pyfuse3
 import trio
 
-from fusefs.client.askers import Askers
+from fusefs.client.askers import Askers, Killed
 from fusefs.mount.arrival import LOOK_S, LOOKS_MAX
 from fusefs.mount.attributes import entry_of
 from fusefs.mount.clearing import Clearings
@@ -32,6 +33,7 @@ from fusefs.mount.reopening import Reopening
 from fusefs.mount.whereabouts import Whereabouts
 from metadata.api import Attr, Settled
 from node.host.identity import is_killed
+from node.wire.errors import FsError
 from node.wire.limits import READDIR_PAGE_MAX, REQUEST_TIMEOUT_S
 from node.wire.types import Buffer
 
@@ -292,4 +294,15 @@ class Handlers(pyfuse3.Operations):
         does not know yet what another mount has made of the file. ``before``: he is about to. What is known
         goes then, or another mount could run his bytes with it; of the rest we hear by the change."""
         if self.volume.privileged(handle, uid, before):
-            await self.volume.strip(handle, uid, partial(is_member, thread))
+            with nullcontext() if before else self._behind_change(handle.ino):
+                await self.volume.strip(handle, uid, partial(is_member, thread))
+
+    @contextmanager
+    def _behind_change(self, ino: int) -> Iterator[None]:
+        """A file's bytes are changed, and its request goes on. Where that fails the kernel keeps what was before."""
+        try:
+            yield
+        except (FsError, Killed):
+            self.doubt(ino)
+            self._dropper.drop(ino)
+            raise

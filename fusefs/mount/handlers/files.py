@@ -266,6 +266,8 @@ class FileHandlers(Handlers):
                 sizes.crosses(thread, self._crossings.now_s())
         except (FsError, Killed) as error:
             self.complaints.gaps.failed(handle.thread, error)
+            if not paged and (handle.direct or flags & os.O_DIRECT):
+                handle.failure = error.code if isinstance(error, FsError) else Code.INTERRUPTED
             # The kernel has the bytes in its pages already. To drop those writes back what was stored to a mapping
             if held is not None and (self.volume.has_room() or not self.mappable.stored_to(handle.ino)):
                 await self._forget_written(handle.ino, held)  # noqa: ASYNC120  cancelled, the mount ends

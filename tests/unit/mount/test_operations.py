@@ -45,6 +45,9 @@ class FakeVolume:
     def privileged(self, handle: Any, uid: int, before: bool) -> bool:
         return not before
 
+    def has_room(self) -> bool:
+        return True
+
     def opendir(self, ino: int) -> Any:
         self.calls.append(("opendir", ino))
         return self.answers.get("opendir")
@@ -351,6 +354,13 @@ async def test_nothing_is_asked_while_a_mapped_page_is_written_back(paged: bool,
     asked = [call[0] for call in volume.calls]
     assert asked == (["write"] if paged and told else ["write", "strip"])
     assert volume.calls[0][-1]["paged"] == (paged if told else None)
+
+
+async def test_pages_go_where_a_request_fails_after_its_change() -> None:
+    operations, _ = mounted(strip=FsError(Code.TIMEOUT))
+    with pytest.raises(FsError):
+        await operations.strip(handle(5), 0, 0)
+    assert operations._dropper.soon == [5]  # type: ignore[attr-defined]
 
 
 async def test_a_page_is_locked_until_its_write_is_answered() -> None:
