@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from node.wire.errors import Code
 from node.wire.limits import BLOCK_BYTES_MAX, PIECE_BYTES
 
 if TYPE_CHECKING:
@@ -53,11 +52,11 @@ class Stream(Struct, eq=False, gc=False):
 class Handle:
     """One open file description: ``ino`` and the flags it was opened with. Opaque to the mount otherwise, but for
     what is the mount's own: ``direct``, the kernel caches nothing that is read or written with it; ``uid`` and
-    ``thread``, who opened it; ``failure``, of a direct write that the kernel may try to take back."""
+    ``thread``, who opened it."""
 
     __slots__ = (
         "ino", "flags", "append", "direct", "uid", "thread", "file", "seen", "seen_closing", "seen_writing", "stream",
-        "closed", "failure",
+        "closed",
     )  # fmt: skip
 
     def __init__(self, file: File, flags: int) -> None:
@@ -66,7 +65,6 @@ class Handle:
         self.append = bool(flags & os.O_APPEND)
         self.direct = False
         self.uid = self.thread = 0
-        self.failure: Code | None = None
         self.file = file
         file.writable |= bool(flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC))
         self.seen = file.ledger.mark()  # errors of write-back that this handle has been told of

@@ -11,7 +11,6 @@ from typing import TypeVar
 import pyfuse3
 
 from fusefs.client.fileio import CAPABILITY, is_setid
-from fusefs.client.handles import Handle
 from fusefs.mount.attributes import entry_of, permitted, storable_time
 from fusefs.mount.errors import handler
 from fusefs.mount.groups import is_member, may_override
@@ -87,7 +86,9 @@ class AttributeHandlers(Handlers):
         handle = self.files[fh] if fields.update_size and fh is not None else None
         mode = await self._mode(inode, attr.st_mode & 0o7777, ctx) if fields.update_mode else None
         with self.mappable.truncating(inode, fields.update_size):
-            resizes = fields.update_size and not (handle is not None and await self._takes_back(handle, attr.st_size))
+            resizes = fields.update_size
+            if handle is not None:
+                resizes = await self._rollbacks.cuts(handle, ctx.pid, attr.st_size, self.kernel.sizes(inode))
             if fields.update_size and fh is None and self.kernel.disputed(inode):
                 await check_access(self.volume, inode, os.W_OK, ctx)
             change = partial(
@@ -122,18 +123,6 @@ class AttributeHandlers(Handlers):
                 with self._behind_change(inode):
                     await self._drop_capabilities(inode)
         return entry_of(changed)
-
-    async def _takes_back(self, handle: Handle, size: int) -> bool:
-        """After a direct write behind the end has failed, Linux truncates the file to the size that it believes in
-        (``fuse_do_truncate``), just as ftruncate(2) would. That must not cut off what other mounts have appended.
-        Return whether this may be that request, and the file is so long; where it is not, raise the write's error."""
-        code, sizes = handle.failure, self.kernel.sizes(handle.ino)
-        if code is None or not sizes.least <= size <= sizes.shown:
-            return False
-        handle.failure = None
-        if (await self.volume.getattr(handle.ino)).size != size:
-            raise FsError(code, f"a failed write is not taken back: the file does not end at {size}")
-        return True
 
     async def _drop_capabilities(self, inode: int) -> None:
         """A file was cut by name. The kernel does not ask again for what it has once found missing."""

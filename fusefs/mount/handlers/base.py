@@ -30,6 +30,7 @@ from fusefs.mount.misled import Misled
 from fusefs.mount.names import Busy
 from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
+from fusefs.mount.rollback import Rollbacks
 from fusefs.mount.whereabouts import Whereabouts
 from metadata.api import Attr, Settled
 from node.host.identity import is_killed
@@ -96,6 +97,7 @@ class Handlers(pyfuse3.Operations):
         self.cache_pages = True  # else every file is opened for direct I/O
         self.timeout_s = REQUEST_TIMEOUT_S
         self.misled = Misled()
+        self._rollbacks = Rollbacks(volume)
         self.whereabouts = Whereabouts()
         self.reopening = Reopening(volume, self._crossings.now_s)
 

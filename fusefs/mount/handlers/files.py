@@ -246,6 +246,8 @@ class FileHandlers(Handlers):
             self._past_pages(handle)
             written = await self.volume.write(handle, off, buf, flags=flags, paged=told)
             self._past_pages(handle)
+            if flags & os.O_DIRECT and not paged:
+                self._rollbacks.wrote(handle, off, off + written)
             misplaced = flags & os.O_APPEND and not self.volume.ends(handle, off + written)
             if not paged:
                 pages = held or Held(off, off + written, fills=False)
@@ -267,7 +269,7 @@ class FileHandlers(Handlers):
         except (FsError, Killed) as error:
             self.complaints.gaps.failed(handle.thread, error)
             if not paged and (handle.direct or flags & os.O_DIRECT):
-                handle.failure = error.code if isinstance(error, FsError) else Code.INTERRUPTED
+                self._rollbacks.failed(handle, error.code if isinstance(error, FsError) else Code.INTERRUPTED)
             # The kernel has the bytes in its pages already. To drop those writes back what was stored to a mapping
             if held is not None and (self.volume.has_room() or not self.mappable.stored_to(handle.ino)):
                 await self._forget_written(handle.ino, held)  # noqa: ASYNC120  cancelled, the mount ends
@@ -338,6 +340,9 @@ class FileHandlers(Handlers):
         self.volume.take(handle, pieces)
         if not handle.direct:
             self.mappable.fill(handle.ino)  # somebody may have opened it since the handled one began
+        elif handle.flags & os.O_DIRECT:
+            for offset, data in pieces:
+                self._rollbacks.wrote(handle, offset, offset + len(data))
         self._past_pages(handle)
         self.grown(handle.ino, max([offset + len(data) for offset, data in pieces]), 0)
         self.profile.operations["write"].add_quick(count, sum([len(data) for _, data in pieces]))
@@ -383,4 +388,5 @@ class FileHandlers(Handlers):
     async def release(self, fh: int) -> None:
         handle = self.files.remove(fh)
         self.mappable.released(handle)
+        self._rollbacks.forget(handle)
         await self.volume.release(handle)
