@@ -71,10 +71,15 @@ class Leased:
     def owned_since(self, attr: Attr) -> int:
         """Names the time since when nobody else could change the inode that these attributes were just returned of; 0:
         somebody may have."""
-        record = self._session.leases.facts.peek(attr.ino) if self.alone(attr.ino) else None
+        record = self._session.leases.facts.peek(attr.ino)
         if record is None or record.attr is None or record.attr.version != attr.version:
             return 0
-        return record.owned_at or -1  # it was made here
+        return self.alone_since(attr.ino)
+
+    def alone_since(self, ino: int) -> int:
+        """The same as of now."""
+        record = self._session.leases.facts.peek(ino) if self.alone(ino) else None
+        return 0 if record is None else record.owned_at or -1  # it was made here
 
     def name_known(self, parent: int, name: bytes) -> bool:
         """Whether it is known under a lease what a name means, or that it means nothing."""

@@ -158,6 +158,10 @@ class Mappable:
         """All that they have."""
         return list(self._written)
 
+    def keeps(self, ino: int) -> bool:
+        """Whether programs may be reading pages of it, or have them mapped: a direct handle will do for that."""
+        return ino in self._filled
+
     def shows(self, ino: int) -> bool:
         """Whether programs may be reading pages of it by read(2)."""
         return ino in self._filled and not all([handle.direct for handle in self._readable[ino]])

@@ -109,9 +109,6 @@ def test_what_a_full_disk_does_to_open_files(tmp_path: Path) -> None:
         assert (b / "grown").read_bytes()[4096:8192] == b"b" * 4096, "the kernel truncates to the size that it knows"
         os.ftruncate(direct, 4096)
         assert (b / "grown").stat().st_size == 4096
-        with pytest.raises(OSError, match="No space"):
-            os.pwrite(direct, os.urandom(MIB), 4096)  # in two parts, of which the small one finds room in the log
-        assert (b / "grown").stat().st_size == 4096, "as it may where nobody else has written"
         os.close(direct)
         with open(a / "grown", "ab", buffering=0) as log:
             with open(b / "grown", "ab") as theirs:

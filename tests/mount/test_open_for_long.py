@@ -6,6 +6,7 @@ that had ended before to the last that had begun after; at the end nothing may b
 
 from __future__ import annotations
 
+import mmap
 import os
 import random
 import threading
@@ -200,6 +201,26 @@ def test_a_file_that_is_cut_and_grows_in_turns(grows: str, cutter: str, work: Pa
             assert os.pread(checking, len(long), 0) == long, f"turn {turn}"
             os.ftruncate(cutting, len(short))
     assert len(wrong) <= TURNS // 25, sorted(wrong)
+
+
+@pytest.mark.parametrize("grows", ["fallocate", "write"])
+def test_a_mapping_of_a_direct_descriptor_keeps_what_others_have_appended(grows: str, work: Path, other: Path) -> None:
+    (other / "f").write_bytes(b"a" * 100)
+    with open(os.open(work / "f", os.O_WRONLY), "wb", buffering=0) as writer:
+        (work / "f").read_bytes()
+        with open(other / "f", "r+b") as theirs:
+            theirs.write(b"a")  # so what is opened next bypasses the pages
+        with open(work / "f", "r+b") as file, mmap.mmap(file.fileno(), 100) as mapped:
+            with open(other / "f", "ab") as theirs:
+                theirs.write(b"b" * 100)
+            assert mapped[0] == ord("a")
+            if grows == "fallocate":
+                os.posix_fallocate(file.fileno(), 0, 9000)
+            else:
+                os.pwrite(writer.fileno(), b"w", 9000)
+            mapped[0] = ord("x")
+            mapped.flush()
+    assert (other / "f").read_bytes()[:200] == b"x" + b"a" * 99 + b"b" * 100
 
 
 def test_fallocate_does_not_bring_back_the_end_that_another_mount_has_cut_off(work: Path, other: Path) -> None:

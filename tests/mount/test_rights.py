@@ -52,6 +52,13 @@ def test_setgid_goes_by_the_group_that_was_given_elsewhere(fd: int, work: Path, 
     assert (other / "f").stat().st_mode & 0o7777 == 0o755
 
 
+def test_a_group_that_was_taken_elsewhere_does_not_come_back(fd: int, work: Path, other: Path) -> None:
+    os.fchown(fd, -1, 42)
+    assert as_user(USER, USER, (), work, lambda _: os.fchown(fd, -1, 42)) == "None"
+    os.chown(other / "f", -1, 43)
+    assert as_user(USER, USER, (), work, lambda _: os.fchown(fd, -1, 42)) == "Operation not permitted"
+
+
 def test_a_user_with_the_capability_changes_what_is_not_his(fd: int, work: Path) -> None:
     capable = ("setpriv", "--reuid=7", "--regid=7", "--clear-groups", "--inh-caps=+fowner", "--ambient-caps=+fowner")
     subprocess.run([*capable, "chmod", "640", "f"], cwd=work, check=True)

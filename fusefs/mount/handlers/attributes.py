@@ -79,6 +79,8 @@ class AttributeHandlers(Handlers):
         ctx: pyfuse3.RequestContext,
     ) -> pyfuse3.EntryAttributes:
         self._changes(ctx, inode)
+        if fields.update_gid:
+            await self._check_group(inode, attr.st_gid, ctx)
         if fields.update_mtime and not fields.update_size:  # while it truncates, the kernel holds back writes of pages
             await self.bring(inode)  # else what was stored before would set the time again
         drop_setid = await self._drops_setid(inode, fields, ctx.uid)
@@ -151,6 +153,13 @@ class AttributeHandlers(Handlers):
         if not strips and not may_override(ctx.pid, attr.uid):
             raise FsError(Code.PERMISSION, f"inode {inode} belongs to another user")
         return await change(owner=attr.uid)
+
+    async def _check_group(self, inode: int, gid: int, ctx: pyfuse3.RequestContext) -> None:
+        """The kernel lets an owner name the group that it was told last, which another mount may have changed since."""
+        if ctx.uid and gid != ctx.gid and not is_member(ctx.pid, gid):
+            attr = await self.volume.getattr(inode)
+            if attr.gid != gid and not may_override(ctx.pid, attr.uid, attr.gid):
+                raise FsError(Code.PERMISSION, f"group {gid} is not that of inode {inode}, nor of who asks")
 
     async def _mode(self, inode: int, mode: int, ctx: pyfuse3.RequestContext) -> int:
         """What becomes of a mode that is asked for. The kernel leaves setgid by the group that it was told last."""

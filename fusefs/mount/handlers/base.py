@@ -14,6 +14,7 @@ import pyfuse3
 import trio
 
 from fusefs.client.askers import Askers, Killed
+from fusefs.mount.appends import Appends
 from fusefs.mount.arrival import LOOK_S, LOOKS_MAX
 from fusefs.mount.attributes import entry_of
 from fusefs.mount.clearing import Clearings
@@ -97,6 +98,7 @@ class Handlers(pyfuse3.Operations):
         self.cache_pages = True  # else every file is opened for direct I/O
         self.timeout_s = REQUEST_TIMEOUT_S
         self.misled = Misled()
+        self._appends = Appends()
         self._rollbacks = Rollbacks(volume)
         self.whereabouts = Whereabouts()
         self.reopening = Reopening(volume, self._crossings.now_s)
@@ -164,7 +166,7 @@ class Handlers(pyfuse3.Operations):
         clears what is behind the end that it knows, where others may have appended: so it is given the size before."""
         sizes = self.kernel.sizes(ino)
         hole, cuts, extend = sizes.hole(end), sizes.cuts, self.extend
-        if hole == end or extend is None or not self.mappable.shows(ino):
+        if hole == end or extend is None or not self.mappable.keeps(ino):
             return
         await self._forget_written(ino, Held(hole, min(end, max(hole, sizes.shown) + 1), fills=False))
         self.doubt(ino)  # to the kernel the answer then changes no size, and so it drops no pages for that

@@ -226,6 +226,19 @@ class FileHandlers(Handlers):
         handle = self.files[fh]
         paged = self.paged is not None and self.paged()  # before anything is awaited
         uid, thread, flags = (handle.uid, 0, handle.flags) if self.writer is None else self.writer()
+        if paged or not flags & os.O_APPEND:
+            written = await self._write(handle, off, buf, paged, uid, thread, flags)
+        else:
+            append = partial(self._write, handle, off, buf, paged, uid, thread, flags)
+            written = await self._appends.in_turn(handle, append)
+        self.profile.operations["write"].bytes += written
+        if self.follow is not None and not paged and handle not in self._appends and self.volume.follows(handle, flags):
+            ino = handle.ino
+            if not (self._passes_stores(handle) or self._clearings.impend(ino) or self._hides_bytes(ino)):
+                self.follow(fh, uid, flags)
+        return written
+
+    async def _write(self, handle: Handle, off: int, buf: bytes, paged: bool, uid: int, thread: int, flags: int) -> int:
         held = None if handle.direct or paged else self.mappable.holds(handle.ino, off, off + len(buf), fills=False)
         written, mapped = 0, paged or self.paged is None
         if mapped:
@@ -252,7 +265,7 @@ class FileHandlers(Handlers):
             if not paged:
                 pages = held or Held(off, off + written, fills=False)
                 refilled, hole = self.mappable.wrote(handle, pages, thread), self.kernel.sizes(handle.ino).hole(off)
-                if hole < off and self.mappable.shows(handle.ino):  # this answer lets readers see what is there
+                if hole < off and self.mappable.keeps(handle.ino):  # this answer lets readers see what is there
                     await self._forget_written(handle.ino, Held(hole, off + written, fills=False))
                 elif refilled:
                     await self._forget_written(handle.ino, pages)
@@ -279,11 +292,6 @@ class FileHandlers(Handlers):
                 self.mappable.gives(handle.ino, held)
             if mapped:
                 self._handover.came(taken=written > 0)
-        self.profile.operations["write"].bytes += written
-        if self.follow is not None and not paged and self.volume.follows(handle, flags):
-            ino = handle.ino
-            if not (self._passes_stores(handle) or self._clearings.impend(ino) or self._hides_bytes(ino)):
-                self.follow(fh, uid, flags)
         return written
 
     def _passes_stores(self, handle: Handle) -> bool:
@@ -295,7 +303,7 @@ class FileHandlers(Handlers):
         """Whether a write behind the kernel's end may have it clear what others have written there, in a page that is
         shown. Only a handler has that page dropped."""
         sizes = self.kernel.sizes(ino)
-        if not sizes.lags or not self.mappable.shows(ino):
+        if not sizes.lags or not self.mappable.keeps(ino):
             return False
         size = self.volume.leased.size(ino)
         return size is None or sizes.hole(size) < size
