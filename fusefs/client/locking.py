@@ -398,8 +398,7 @@ class Locking:
         when nobody is there to unlock, and replace what he has locked since."""
         deadline = max(deadline, trio.current_time() + TELL_S)
         left = set() if known is None else set(known.left)
-        if left:
-            await self._session.shut_out(deadline)  # or the request might come after its withdrawal
+        await self._session.shut_out(deadline)  # or a request comes after its withdrawal, an unlock after the next lock
         ops = (*[api.CancelLock(handle.ino, ticket) for ticket in left], *ops)
         results = await self._session.submit(*ops, incarnation=handle.file.incarnation, deadline=deadline)
         if known is not None:
@@ -472,7 +471,7 @@ class Locking:
         return state.waiting
 
     async def _withdraw(self, handle: Handle, op: api.Lock, known: _Owner) -> bool:
-        """Wait no more. True: the turn had come before."""
+        """Wait no more. True: the turn had come before. FsError: it may have, or may still."""
         if self._tables.cancel(op.ino, op.ticket):
             return False
         cancel = api.CancelLock(op.ino, op.ticket)
@@ -482,7 +481,7 @@ class Locking:
         except FsError as error:
             log.warning("inode %d: a wait for a lock could not be withdrawn: %s", op.ino, error)
             self._leave(known, op.ticket)
-            return False
+            raise
 
     def _asks(self, handle: Handle, key: _Key, pid: int) -> _Owner:
         """Note who asks for a lock."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from typing import Any, NoReturn
 
 import pytest
@@ -266,6 +267,24 @@ async def test_locks_end_with_the_session_and_the_files_are_dead(autojump_clock:
         assert caught.value.code is Code.IO
         await second.release(two)
     world.check()
+
+
+async def test_an_unlock_that_was_given_up_cannot_follow_the_next_lock(autojump_clock: trio.testing.MockClock) -> None:
+    world, sent = World(), list[api.Submit]()
+    async with world.mount(request_timeout_s=1.0) as first, world.mount() as second:
+        one, two = await both(world, first, second)
+        await lock(first, one)
+        older = first._session._window.next()  # as that of an append in doubt: no later number shuts anything out
+        world.member.before.append(Gate(lambda request: submits(api.Unlock)(request) and not sent.append(request)))
+        with pytest.raises(FsError):
+            await unlock(first, one)
+        world.member.before.clear()
+        await lock(first, one)
+        with suppress(FsError):
+            world.serve(sent[0])
+        with pytest.raises(FsError, match="LOCKED"):
+            await lock(second, two)
+        first._session._window.leave(older)
 
 
 @pytest.mark.parametrize("flock", [False, True])
