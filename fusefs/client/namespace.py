@@ -196,8 +196,6 @@ class Namespace:
     async def rename(self, op: api.Rename, whiteout: Optional[tuple[int, int]]) -> None:
         parent, name, new_parent, new_name = op.parent, op.name, op.new_parent, op.new_name
         under = self._session.standing
-        if self._writeback.losses:
-            self._writeback.losses.tell_renamer(await self._source(parent, name))
         if whiteout is None:
             if self._rename_here(op):
                 return
@@ -252,8 +250,8 @@ class Namespace:
     # --- changed here -------------------------------------------------------------------------------------------
 
     def _sealed(self, file: Optional[File]) -> bool:
-        """Whether the data of a file is in the journal, or nowhere but at the service."""
-        return file is None or _at_rest(file) or self._closing.seal(file)
+        """Whether the data of a file is in the journal, with room for it, or nowhere but at the service."""
+        return file is None or _at_rest(file) or (self._closing.has_room and self._closing.seal(file))
 
     def _set_here(self, op: api.SetAttr, file: Optional[File]) -> Optional[api.AttrResult]:
         """Attributes may be set before data that the journal has not; a size may not."""
@@ -306,6 +304,7 @@ class Namespace:
         ino, other = leases.name(parent, name, now_s), leases.name(new_parent, new_name, now_s)
         if not ino or other is None or not self._sealed(self._files.get(ino)):
             return False
+        self._writeback.losses.tell_renamer(ino)
         not_held = self._vouched(other) if other else ()
         if not_held is None:
             return False
@@ -338,11 +337,13 @@ class Namespace:
 
     async def _flush_source(self, parent: int, name: bytes) -> None:
         """Rule 11: a name moves only after its data is committed."""
-        if not self._writeback.dirty:
+        if not self._writeback.dirty and not self._writeback.losses:
             return
-        file = self._files.get(await self._source(parent, name))
+        ino = await self._source(parent, name)
+        file = self._files.get(ino)
         if file is not None and not file.idle_data and file.dead is None and not file.removed:
             await self._writeback.flush(file)
+        self._writeback.losses.tell_renamer(ino)  # only now: the journal gives bytes up without failing who waits
 
     async def _changed(self, ino: int) -> None:
         """Return when no truncation or the like of this inode is under way: it would find the inode gone."""

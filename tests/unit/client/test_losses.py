@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import Optional
 
 import pytest
@@ -107,6 +107,37 @@ async def test_a_write_that_fails_for_another_error_tells_of_no_loss(autojump_cl
             await volume.write(handle, 7, b"more")
         with pytest.raises(FsError, match="NO_SPACE"):
             await volume.fsync(handle)
+
+
+@pytest.mark.parametrize("size", [10, 9 << 20])
+@pytest.mark.parametrize("closed", [True, False])
+@pytest.mark.parametrize("known", [True, False])
+async def test_what_has_no_room_replaces_nothing(known: bool, closed: bool, size: int, autojump_clock: object) -> None:
+    """As with ``sed -i``, also where the disk has been filled so suddenly that the mount knows nothing of it."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        directory = await own_directory(volume)
+        old, _ = await volume.create(directory, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(old, 0, b"old")
+        await volume.fsync(old)
+        await volume.release(old)
+        world.store.full = True
+        new, _ = await volume.create(directory, b"new", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(new, 0, os.urandom(size))
+        if closed:
+            await volume.flush(new)
+            await volume.release(new)
+        if known:
+            volume._session.room_bytes = 0
+        with pytest.raises(FsError) if known else nullcontext():
+            await volume.rename(directory, b"new", directory, b"f")
+        await volume.mkdir(directory, b"later", 0o755, 0, 0)
+        with suppress(FsError) if known else pytest.raises(FsError):
+            await volume.syncfs()
+        async with world.mount() as other:
+            for mount in (volume, other):
+                assert await contents(mount, (await mount.lookup(directory, b"f")).ino) == b"old"
+            await other.lookup(directory, b"later")
 
 
 async def test_who_writes_the_file_anew_need_not(autojump_clock: object) -> None:
