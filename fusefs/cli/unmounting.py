@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fusefs.cli.mounted import interruptibly
-from fusefs.cli.output import Failure, Progress
+from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Ending
 from fusefs.mount import syncing, table, utab
 from fusefs.mount.plan import STOP_S
@@ -162,6 +162,8 @@ def _wait_flushed(mount: LocalMount, process: Ending) -> None:
     if mount.state is None:
         return
     mount.state.clear()  # what a killed process could not
+    if warning := mount.state.take_warning():
+        Output().warning(f"{mount.path}: {warning}")
     failure = mount.state.take_failure()
     if failure:
         raise Failure(f"{mount.path} is unmounted, but not everything was flushed: {failure}")

@@ -27,7 +27,7 @@ class Ledger(Struct, eq=False):
     _lost: Optional[FsError] = None
     _lost_at: int = 0  # its number
     heard: bool = False  # a handle was told of an error, and nothing was written since
-    closed: bool = False  # a close was, whose result the kernel may have dropped
+    offered: bool = False  # a close or a write was, whose result the kernel may have dropped
 
     @property
     def last(self) -> Optional[FsError]:
@@ -47,7 +47,7 @@ class Ledger(Struct, eq=False):
 
     def resolve(self) -> None:
         """Everything is written now."""
-        self._error, self.heard, self.closed = self._lost, False, False
+        self._error, self.heard, self.offered = self._lost, False, False
 
     def pending(self, seen: int) -> Optional[FsError]:
         """Return the error that a handle must still be told, or None. The caller then stores ``mark()``."""

@@ -5,8 +5,9 @@ programs open a file or a directory anew to sync it. As Linux does since 4.17, a
 to who comes next, once. And who unmounts is told where no call has failed for it: else a script whose every command has
 succeeded would go on to remove the originals.
 
-That a close was told is not enough for who syncs or unmounts: Linux drops its result at exit(2), dup2(2) and execve(2),
-which is how `echo > file` ends, and does not say which it is.
+That a close or a write has failed is not enough for who syncs, and who unmounts is warned. Linux drops the result of a
+close at exit(2), dup2(2) and execve(2), which is how `echo > file` ends, and does not say which it is; of an error in
+the middle of a large write(2) it makes a short count.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ class _Loss(NamedTuple):
     error: FsError
     of_bytes: bool
     heard: bool  # a program has been told that these bytes could not be written
-    closed: bool = False  # a close has, whose result a program may have seen
+    offered: bool = False  # a call has failed for it, which a program may have seen
 
 
 class Losses:
@@ -41,9 +42,9 @@ class Losses:
     def __bool__(self) -> bool:
         return bool(self._losses)
 
-    def of_bytes(self, ino: int, error: FsError, *, heard: bool, closed: bool = False) -> None:
+    def of_bytes(self, ino: int, error: FsError, *, heard: bool, offered: bool = False) -> None:
         """What was written to a file is given up."""
-        self._note(ino, _Loss(error, True, heard, closed))
+        self._note(ino, _Loss(error, True, heard, offered))
 
     def of_changes(self, inos: Iterable[int], why: str) -> None:
         """Changes of these, or of names in them, have returned and will never arrive."""
@@ -57,8 +58,9 @@ class Losses:
         if not loss.heard:
             self._count += 1
             self._unsynced[ino] = self._count
+        if not loss.heard and not loss.offered:
             self._silent.add(ino)
-            if not loss.closed and loss.error.code is Code.IO:
+            if loss.error.code is Code.IO:
                 self.on_unheard(ino)
         if len(self._losses) > LOSSES_MAX:
             self.forget(next(iter(self._losses)))
@@ -69,10 +71,11 @@ class Losses:
         self._silent.discard(ino)
         self._unsynced.pop(ino, None)
 
-    def closed(self, ino: int) -> None:
-        """A close of this file fails."""
+    def offer(self, ino: int) -> None:
+        """A close or a write of this file fails."""
         if ino in self._losses:
-            self._losses[ino] = self._losses[ino]._replace(closed=True)
+            self._losses[ino] = self._losses[ino]._replace(offered=True)
+            self._silent.discard(ino)
 
     def told(self) -> None:
         """A program is told that something was not written."""
@@ -81,6 +84,10 @@ class Losses:
     def untold(self) -> str:
         """For who unmounts: what was lost since a program was last told of anything; empty where nothing was."""
         return self._line(self._silent) if self._silent else ""
+
+    def uncertain(self) -> str:
+        """To warn him of: all losses of which their writers may not have heard."""
+        return self._line(set(self._unsynced)) if self._unsynced else ""
 
     def tell_all(self, *, heard: bool, user: int | None = None) -> None:
         """Everything is synced: raise IO for the losses that nobody has heard of, whatever else was told since. Once,
@@ -115,8 +122,8 @@ class Losses:
     def tell_closer(self, ino: int) -> None:
         """It is closed by a writer: raise what not even a close has."""
         loss = self._losses.get(ino)
-        if loss is not None and not loss.heard and not loss.closed:
-            self.closed(ino)
+        if loss is not None and not loss.heard and not loss.offered:
+            self.offer(ino)
             raise _told(ino, loss)
 
     def tell_renamer(self, ino: int) -> None:

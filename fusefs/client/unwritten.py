@@ -127,7 +127,7 @@ class Unwritten:
             self.lost_bytes += file.dirty.bytes
             file.ledger.record(error, lost=True)
             self.drop(file)
-            self.losses.of_bytes(file.ino, error, heard=file.ledger.heard, closed=file.ledger.closed)
+            self.losses.of_bytes(file.ino, error, heard=file.ledger.heard, offered=file.ledger.offered)
             self.on_lost(file.ino)
 
     def drop(self, file: File) -> None:

@@ -262,16 +262,17 @@ class WriteBack:
             self.told(handle)
         elif ledger.lost_since(handle.seen):
             handle.seen_writing = ledger.mark()
+            self.losses.offer(handle.ino)
         else:
             handle.see_all()
-            ledger.heard = True
+            ledger.heard = ledger.offered = True
 
     def told_closing(self, handle: Handle) -> None:
         """A close fails now. That of a reader tells no writer anything."""
         handle.seen_closing = handle.file.ledger.mark()
         if handle.flags & os.O_ACCMODE:
-            handle.file.ledger.closed = True
-            self.losses.closed(handle.ino)
+            handle.file.ledger.offered = True
+            self.losses.offer(handle.ino)
 
     def told(self, handle: Handle) -> None:
         """A handle is told of an error of write-back now, and so of all before."""
@@ -294,6 +295,7 @@ class WriteBack:
         while self._unwritten.full:
             failed = self._press()
             if failed is not None:
+                handle.file.ledger.offered |= not paged
                 raise FsError(failed.code, failed.detail)
             in_time = await self._unwritten.wait(deadline)
             self.check(handle, paged)

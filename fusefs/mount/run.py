@@ -178,6 +178,9 @@ async def _serve_volume(
     if untold:  # for who unmounts; the process has not failed, and is not to be started again
         log.error("the session is closed, but something was lost before", mount=plan.mount, reason=untold)
         state.leave_failure(untold)
+    elif uncertain := volume.losses.uncertain():
+        log.warning("the session is closed, but something was lost before", mount=plan.mount, reason=uncertain)
+        state.leave_warning(uncertain)
     else:
         log.info("everything is durable, the session is closed", mount=plan.mount)
 

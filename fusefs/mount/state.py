@@ -65,6 +65,18 @@ def _read(path: Path) -> bytes | None:
     return None
 
 
+def _take(path: Path) -> str | None:
+    """Read and remove a file; None where it is not there, or somebody else has been faster."""
+    text = _read(path)
+    if text is None:
+        return None
+    try:
+        path.unlink()
+    except OSError:
+        return None
+    return text.decode(errors="replace").strip()
+
+
 @dataclass(frozen=True, slots=True)
 class MountState:
     """The state files of one mount point in one directory."""
@@ -83,6 +95,10 @@ class MountState:
     @property
     def info_path(self) -> Path:
         return self.directory / f"{self.label}.json"
+
+    @property
+    def warning_path(self) -> Path:
+        return self.directory / f"{self.label}.warning"
 
     @property
     def socket_path(self) -> Path:
@@ -112,16 +128,19 @@ class MountState:
         with contextlib.suppress(OSError):
             self.failure_path.write_text(text)
 
+    def leave_warning(self, text: str) -> None:
+        """The same for what programs have probably been told of."""
+        with contextlib.suppress(OSError):
+            self.warning_path.write_text(text)
+
     def take_failure(self) -> str | None:
         """Return and remove what ``leave_failure`` wrote; None where it was not called."""
-        text = _read(self.failure_path)
-        if text is None:
-            return None
-        try:
-            self.failure_path.unlink()
-        except OSError:
-            return None
-        return text.decode(errors="replace").strip() or "there was no room to write down why"
+        text = _take(self.failure_path)
+        return None if text is None else text or "there was no room to write down why"
+
+    def take_warning(self) -> str:
+        """The same for ``leave_warning``; empty where there is none."""
+        return _take(self.warning_path) or ""
 
     def clear(self) -> None:
         """Remove what told about the mount. The lock file stays: removing it would let two processes hold it."""
@@ -140,6 +159,7 @@ def claim(cluster_path: Path, mount: str, log: str) -> tuple[MountState, Livenes
     lock = LivenessLock(state.lock_path, f"mount point {mount}")
     lock.acquire()
     state.failure_path.unlink(missing_ok=True)
+    state.warning_path.unlink(missing_ok=True)
     info = MountInfo(mount=mount, cluster=str(cluster_path), log=log)
     replace_file(state.info_path, msgspec.json.encode(info))
     replace_file(state.pid_path, f"{os.getpid()}\n".encode())

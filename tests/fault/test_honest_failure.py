@@ -123,7 +123,9 @@ def test_what_a_full_disk_does_to_open_files(tmp_path: Path) -> None:
         run("true")  # whose close of it, before execve(2), is told first
         with pytest.raises(OSError, match="No space"):
             os.close(descriptor)
-        (a / "own" / "log").unlink()
+        done = run(FUSEFS, "umount", a)
+        made.mounts.remove(a)
+        assert "no program was told for certain" in done.stderr and done.stderr.count("\n") == 1
 
 
 def test_disk_full(tmpfs: Path, tmp_path: Path) -> None:

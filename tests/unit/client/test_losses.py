@@ -82,7 +82,7 @@ async def test_a_loss_outlasts_the_write_that_fails_for_it(then: str, autojump_c
         await volume.write(handle, 4, b"5678")
         with nullcontext() if then == "release" else pytest.raises(FsError):
             await getattr(volume, then)(handle)
-        assert bool(volume.losses.untold()) == (then != "fsync")
+        assert bool(volume.losses.uncertain()) == (then != "fsync") and not volume.losses.untold()
 
 
 async def test_who_writes_on_after_an_error_has_not_heard_of_the_loss(autojump_clock: object) -> None:
@@ -96,7 +96,7 @@ async def test_who_writes_on_after_an_error_has_not_heard_of_the_loss(autojump_c
         await volume.write(handle, 7, b"too")
         await volume.release(handle)
         await trio.sleep(10)
-        assert volume.losses.untold()
+        assert volume.losses.uncertain()
 
 
 async def test_a_write_that_fails_for_another_error_tells_of_no_loss(autojump_clock: object) -> None:
@@ -200,12 +200,12 @@ async def test_who_syncs_everything_is_not_told_what_who_synced_the_file_was(aut
 
 
 @pytest.mark.parametrize("whose", ["the writer's", "a later one"])
-async def test_who_unmounts_hears_of_it_although_a_close_was_told(whose: str, autojump_clock: object) -> None:
+async def test_who_unmounts_is_warned_where_a_close_was_told(whose: str, autojump_clock: object) -> None:
     """As in ``echo data > mnt/f && fusefs umount mnt``."""
     if whose == "a later one":
         async with lost() as (volume, ino):
             assert await attempt(volume, ino, os.O_WRONLY) is Code.NO_SPACE
-            assert "for certain" in volume.losses.untold()
+            assert volume.losses.uncertain() and not volume.losses.untold()
         return
     world = World()
     async with world.mount() as volume:
@@ -214,7 +214,7 @@ async def test_who_unmounts_hears_of_it_although_a_close_was_told(whose: str, au
         with pytest.raises(FsError):
             await volume.flush(handle)
         await volume.release(handle)
-        assert "for certain" in volume.losses.untold()
+        assert volume.losses.uncertain() and not volume.losses.untold()
 
 
 async def test_who_unmounts_is_not_told_what_the_writer_was(autojump_clock: object) -> None:

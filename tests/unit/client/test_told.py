@@ -109,8 +109,8 @@ async def live(number: int) -> None:
         nursery.cancel_scope.cancel()
     missing = {word for word, (ino, _) in life.taken.items() if word not in stored[ino]}
     assert not missing & life.synced, ("synced", missing & life.synced, life.story)
-    assert missing <= life.excused or volume.losses.untold(), ("untold", missing - life.excused, life.story)
-    assert volume._unwritten.lost_bytes or not volume.losses.untold(), ("alarm", life.story)
+    assert missing <= life.excused or volume.losses.uncertain(), ("untold", missing - life.excused, life.story)
+    assert volume._unwritten.lost_bytes or not volume.losses.uncertain(), ("alarm", life.story)
 
 
 @pytest.mark.timeout(3600)
