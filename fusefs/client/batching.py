@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
 from msgspec import Struct
 
 from metadata import api
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code
 from node.wire.limits import BATCH_ORPHANS_MAX, LOG_DATA_ENTRY_BYTES, SUBMIT_EXTENTS_MAX
 
 if TYPE_CHECKING:
@@ -42,12 +42,6 @@ class Entry(Struct, eq=False):
     carry: bool = False  # little data may travel with its commit: somebody waits for it
     group: Optional[Group] = None  # on its way to the chunk servers, to be committed in a batch
     number: int = 0
-    seen: int = 0  # errors of the file's write-back before these bytes came in here (``Ledger.mark``)
-    refusal: Optional[FsError] = None  # why the operation is not to be sent after all
-
-    def replaces_by(self, ino: int) -> bool:
-        """Whether it puts this file in the place of another: a rename is about two directories and then these two."""
-        return isinstance(self.op, api.Rename) and self.inos[2:-1] == (ino,)
 
 
 class Unit(NamedTuple):

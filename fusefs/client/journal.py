@@ -24,7 +24,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import islice, takewhile
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Optional, Protocol
 
 import trio
@@ -162,7 +162,7 @@ class Journal:
     def add_data(self, file: File, time_ns: int, *, carry: bool = False, growth: Optional[Growth] = None) -> None:
         """The dirty bytes of a file shall be committed, as of now. ``carry``: somebody waits for that, so where they
         are few they may travel with the commit. ``growth``: where it is known."""
-        entry = Entry(None, time_ns, (file.ino,), growth, file, file.dirty.seal(), carry, seen=file.ledger.mark())
+        entry = Entry(None, time_ns, (file.ino,), growth, file, file.dirty.seal(), carry)
         file.written, file.sealed = 0, entry.generation
         file.journaled += 1
         if file.reserved == file.journaled - 1:  # else an earlier entry has still to take its bytes
@@ -382,11 +382,7 @@ class Journal:
             self._wants_inos = trio.Event()
 
     async def _send_some(self) -> None:
-        if (refusal := self._entries[0].refusal) is not None:
-            self._fail(self._entries[0], refusal)
-            self._answered.unpark_all()
-            return
-        head = list(takewhile(lambda entry: entry.refusal is None, islice(self._entries, SUBMIT_OPS_MAX)))
+        head = list(islice(self._entries, SUBMIT_OPS_MAX))
         batch = await gather(head, iter(list(self._units)), self.data, lambda: self._waiting > 0, self.sessions)
         if not self._first(head[0]):
             return
@@ -440,7 +436,6 @@ class Journal:
         """Write a file back outside a batch: much data, an append, or one that failed."""
         file = entry.file
         assert file is not None
-        refused = False
         for other in self._entries:  # those behind it too: nobody else writes the file back until all are released
             if other.file is file and other.group is not None:
                 other.group = None
@@ -451,22 +446,13 @@ class Journal:
                     await self.data.flush_for_journal(file, entry.generation, entry.carry)
             except FsError as error:
                 log.warning("data of inode %d is not written back: %s", file.ino, error)
-                refused = error.code not in PASSING
                 if file.dirty and file.dead is None:
                     file.exclusive = True  # also where the lease was to be given back with it
                     if error.code in PASSING:
                         file.written = file.dirty.bytes  # names need not wait for it any longer, but a recall does
         if self._first(entry):
-            if refused or file.ledger.lost_since(entry.seen):
-                self._keep_replaced(file)
             self._leave(entry)
             self._answered.unpark_all()
-
-    def _keep_replaced(self, file: File) -> None:
-        """A file lacks bytes. Where it was to replace another, better that is not done than both lost (rule 11)."""
-        for entry in self._entries:
-            if entry.replaces_by(file.ino):
-                entry.refusal = FsError(Code.NO_SPACE, f"inode {file.ino} replaces nothing: {file.ledger.last}")
 
     async def _fell(self, entry: Entry, result: api.Failed) -> None:
         """An operation that was answered as done failed at the service; what follows it goes on."""
@@ -485,10 +471,7 @@ class Journal:
             if not await self.data.put_again(entry.file, entry.group, error.code, behind) and self._first(entry):
                 await self._bring_data(entry)  # once more, with everything that can be done about it
             return
-        self._fail(entry, error)
-
-    def _fail(self, entry: Entry, error: FsError) -> None:
-        log.error("a change of inodes %s that was made here has failed: %s", list(entry.inos), error)
+        log.error("a change of inodes %s that was made here failed at the service: %s", list(entry.inos), error)
         self._lost += 1
         for ino in entry.inos:
             self._versions.pop(ino, None)

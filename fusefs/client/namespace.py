@@ -197,6 +197,9 @@ class Namespace:
         parent, name, new_parent, new_name = op.parent, op.name, op.new_parent, op.new_name
         under = self._session.standing
         if whiteout is None:
+            if self._replaces_early(op):
+                await self._flush_source(parent, name)
+                self._session.believe(under)
             if self._rename_here(op):
                 return
             # Who replaces files by new ones, as sed -i does, goes through the names that are replaced
@@ -298,11 +301,20 @@ class Namespace:
         self._holds.removed(removed.ino, removed.nlink, removed.held, last, unseen=unseen)
         return True
 
+    def _replaces_early(self, op: api.Rename) -> bool:
+        """Whether a file would be replaced by one whose bytes are not stored yet. The order of the journal is not
+        enough then: where chunk servers refuse them it goes on, and both would be lost."""
+        leases, now_s = self._session.leases, self._session.now_s()
+        if not self._writeback.dirty or op.flags or not leases.name(op.new_parent, op.new_name, now_s):
+            return False
+        file = self._files.get(leases.name(op.parent, op.name, now_s) or 0)
+        return file is not None and not _at_rest(file)
+
     def _rename_here(self, op: api.Rename) -> bool:
         parent, name, new_parent, new_name = op.parent, op.name, op.new_parent, op.new_name
         leases, now_s = self._session.leases, self._session.now_s()
         ino, other = leases.name(parent, name, now_s), leases.name(new_parent, new_name, now_s)
-        if not ino or other is None or not self._sealed(self._files.get(ino)):
+        if not ino or other is None or self._replaces_early(op) or not self._sealed(self._files.get(ino)):
             return False
         self._writeback.losses.tell_renamer(ino)
         not_held = self._vouched(other) if other else ()
@@ -342,7 +354,7 @@ class Namespace:
         ino = await self._source(parent, name)
         file = self._files.get(ino)
         if file is not None and not file.idle_data and file.dead is None and not file.removed:
-            await self._writeback.flush(file)
+            await self._writeback.flush(file, carry=True)
         self._writeback.losses.tell_renamer(ino)  # only now: the journal gives bytes up without failing who waits
 
     async def _changed(self, ino: int) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, nullcontext
 from typing import Optional
 
 import pytest
@@ -129,15 +129,11 @@ async def test_what_has_no_room_replaces_nothing(known: bool, closed: bool, size
             await volume.release(new)
         if known:
             volume._session.room_bytes = 0
-        with pytest.raises(FsError) if known else nullcontext():
+        with pytest.raises(FsError, match="NO_SPACE"):
             await volume.rename(directory, b"new", directory, b"f")
-        await volume.mkdir(directory, b"later", 0o755, 0, 0)
-        with suppress(FsError) if known else pytest.raises(FsError):
-            await volume.syncfs()
         async with world.mount() as other:
             for mount in (volume, other):
                 assert await contents(mount, (await mount.lookup(directory, b"f")).ino) == b"old"
-            await other.lookup(directory, b"later")
 
 
 async def test_who_writes_the_file_anew_need_not(autojump_clock: object) -> None:
