@@ -66,6 +66,10 @@ class _Task:
         self.done = trio.Event()
         self.patience = trio.current_time() + SURRENDER_S_MAX  # until then others wait for what is brought
 
+    def spares(self, written: int) -> bool:
+        """As in ``Recalls.quiet``."""
+        return bool(written and self.inos) and written not in self.inos and not self.forgotten.is_set()
+
 
 async def _happens(event: trio.Event, deadline: float) -> None:
     with killable(), trio.move_on_at(deadline):
@@ -164,11 +168,17 @@ class Recalls:
                     await task.done.wait()
             await trio.sleep(HELD_S)
 
-    async def quiet(self, deadline: float) -> None:
-        """Wait for what is under way now, and as ``forgotten``. TIMEOUT at the deadline."""
+    async def quiet(self, deadline: float, written: int = 0) -> None:
+        """Wait for what is under way now, and as ``forgotten``. TIMEOUT at the deadline.
+
+        Who only commits bytes of one file (``written``) does not wait while the kernel forgets other inodes:
+        it has only so many requests under way, and may need the place of that write to hand over mapped pages. For the
+        service it is as if the commit had crossed the recall."""
         for task in list(self._running.values()):
-            await _happens(task.done, deadline)
-        await self.forgotten(deadline)
+            if not task.spares(written):
+                await _happens(task.done, deadline)
+        while (event := self._holds_up((), written)) is not None:
+            await _happens(event, deadline)
 
     async def forgotten(self, deadline: float, held: Collection[int] = ()) -> None:
         """Return when the kernel has nothing left to forget, not of recalls that came meanwhile either: whoever asks
@@ -176,7 +186,8 @@ class Recalls:
         taken longer than others have to wait for it. TIMEOUT at the deadline.
 
         A recall of what is ``held`` is not waited for: it waits for a page that the kernel does not give back before it
-        has the answer. Of others' changes that page may show a part, for a moment, before the rest of the file does."""
+        has the answer. Of others' changes that page may show a part, for a moment, before the rest of the file does.
+        Nor is that of other inodes, as in ``quiet``."""
         while (event := self._holds_up(held)) is not None:
             await _happens(event, deadline)
 
@@ -188,11 +199,11 @@ class Recalls:
             if not task.inos:
                 await _happens(task.forgotten, deadline)
 
-    def _holds_up(self, held: Collection[int]) -> Optional[trio.Event]:
+    def _holds_up(self, held: Collection[int], written: int = 0) -> Optional[trio.Event]:
         now_s = trio.current_time()
         for task in self._running.values():
             if not task.forgotten.is_set():
-                if not any(ino in task.inos for ino in held):
+                if not (held and task.inos) and not task.spares(written):
                     return task.forgotten
             elif now_s >= task.patience:
                 return task.done

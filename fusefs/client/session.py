@@ -94,7 +94,7 @@ class Session(Questions):
             return await self._bring(mutation, deadline)
         first = not mutation.sequence  # else it has had its turn behind the journal
         if first and not self.journal.open:  # as while a recall is served
-            await self.recalls.quiet(deadline)
+            await self.recalls.quiet(deadline, _written(mutation.ops))
         self._check_session(mutation)
         # What a name leads to may not be known here, and must not be changed by ourselves while it is taken away
         unnames = any(isinstance(op, (api.Remove, api.Rename)) for op in mutation.ops)
@@ -154,10 +154,10 @@ class Session(Questions):
     async def _send(self, mutation: Mutation, lowest: int, deadline: float, tickets: list[Ticket]) -> api.SubmitReply:
         """One that may have arrived waits for no recall any more, which may wait for the journal."""
         misses: list[FsError] = []
-        request = partial(self._submission, mutation, lowest)
+        request, written = partial(self._submission, mutation, lowest), _written(mutation.ops)
         while True:
             try:
-                answer = await self._ask(request, deadline, misses, tickets, changing=not mutation.doubtful)
+                answer = await self._ask(request, deadline, misses, tickets, not mutation.doubtful, written=written)
                 return cast(api.SubmitReply, answer.body)
             except FsError as error:
                 if not self._goes_on(mutation.session, error):
@@ -317,6 +317,12 @@ class Session(Questions):
 
     def _guess(self, parent: int, name: bytes) -> int:
         return self.leases.name(parent, name, self.now_s()) or self.guess(parent, name)
+
+
+def _written(ops: Sequence[api.Op]) -> int:
+    """The file whose bytes these commit, where they do nothing else; or 0."""
+    inos = {op.ino if type(op) is api.Commit else 0 for op in ops}
+    return inos.pop() if len(inos) == 1 else 0
 
 
 def _resized(ops: Sequence[api.Op]) -> tuple[int, ...]:

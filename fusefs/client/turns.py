@@ -73,6 +73,19 @@ class Turns:
         """Wait for writes that are committing now, whatever becomes of them. TIMEOUT: they still do."""
         await self._until(lambda: not file.through, "what is being written could not be committed")
 
+    async def until_shown(self, file: File) -> None:
+        """The same for who wants to see the file. No new ones begin meanwhile: asynchronous writes overlap for ever."""
+        file.lookers += 1
+        try:
+            await self.until_written_through(file)
+        finally:
+            file.lookers -= 1
+            self._moved.unpark_all()
+
+    async def until_looked(self, file: File) -> None:
+        """Wait until those have had their turn. TIMEOUT."""
+        await self._until(lambda: not file.lookers, "what was written before could not be committed")
+
     async def _until(self, over: Callable[[], bool], story: str) -> None:
         with killable(), trio.move_on_after(self._wait_max_s):
             while not over():

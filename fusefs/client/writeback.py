@@ -172,9 +172,14 @@ class WriteBack:
     async def _turn(self, handle: Handle, append: bool, offset: int, paged: Optional[bool]) -> None:
         """Return when a write may go into the buffer: no recall waits for the file, and the buffer holds its kind."""
         file, program = handle.file, paged is False
-        while file.recalls or (file.late and program) or (file.append_base is not None) != append:
+        if program and file.through and self._closing.size(file.ino) is not None:
+            await self._turns.until_written_through(file)  # it is ours again, but nothing may stay beside those
+            self.check(handle)
+        while file.recalls or ((file.late or file.lookers) and program) or (file.append_base is not None) != append:
             if file.recalls:  # else who writes on and on could never give it back
                 await self._turns.until_given_back(file)
+            elif file.lookers and program:
+                await self._turns.until_looked(file)
             elif file.late and program:
                 await self._bring_late(file)
             elif file.dirty or file.running or file.requests:
@@ -226,7 +231,7 @@ class WriteBack:
 
     async def written_through(self, file: File) -> None:
         """Wait for writes that are committing now, whatever becomes of them. TIMEOUT: they still do."""
-        await self._turns.until_written_through(file)
+        await self._turns.until_shown(file)
 
     async def changed(self, file: File, deadline: float) -> None:
         """Return when no wish that changes the file is under way. TIMEOUT at the deadline."""

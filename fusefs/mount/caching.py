@@ -145,7 +145,7 @@ class KernelCache:
         self.names.on_renamed = lambda: self._wake.set()
         self._notifier = notifier
         self._mapped = mapped or Mappable()
-        self._pages = Pages(view, self._mapped, notifier)
+        self.pages = Pages(view, self._mapped, notifier)
         self._incapable = incapable
         self._shown = shown
         self._listings: dict[int, float] = {}  # directories whose listing the kernel keeps, and until when
@@ -404,7 +404,7 @@ class KernelCache:
 
     async def bring(self, ino: int) -> None:
         """Return when the kernel has written back what programs have changed in mapped pages of an inode."""
-        await self._pages.drop(self._mapped.filled(self._mapped.among((ino,))), CHANGED)
+        await self.pages.drop(self._mapped.filled(self._mapped.among((ino,))), CHANGED)
 
     async def forget(self, inos: Collection[int]) -> None:
         """Return when nothing of these inodes is believed any more."""
@@ -420,7 +420,7 @@ class KernelCache:
         await self._forget_attrs(told)
         await self._forget_read(inos, told)
         if self._open:
-            await self._pages.drop([ino for ino in inos if ino in self._open], READ)
+            await self.pages.drop([ino for ino in inos if ino in self._open], READ)
 
     async def _forget_read(self, inos: Collection[int], told: Collection[int] = ()) -> None:
         """Drop pages that no program can have changed. Where attributes are not believed the kernel asks before it
@@ -437,7 +437,7 @@ class KernelCache:
         """Drop pages of open files; what is left stays in doubt. Others keep theirs until somebody opens them."""
         if inos:
             self._view.doubt(inos)
-            await self._pages.drop(inos, patience)
+            await self.pages.drop(inos, patience)
 
     def _readers(self, inos: Collection[int]) -> list[int]:
         """Those of these that may be mapped for reading, and may have pages."""
@@ -504,6 +504,6 @@ class KernelCache:
             "recalled": len(self._recalled),
             **self.names.statistics(),
             **self._counts,
-            **self._pages.counts,
+            **self.pages.counts,
             **{f"forgotten_{name}": count for name, count in self._notifier.counts.items()},
         }

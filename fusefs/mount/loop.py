@@ -11,6 +11,8 @@ answer from memory and the next request is there already. Here
   program that was answered is likely to ask again, and a turn of the loop takes longer than that;
 * after ``BUDGET`` requests without a pause, or ``TURN_S``, the loop gets its turn, for the tasks that talk to the
   servers;
+* no more is read while ``busy_max`` requests wait in handlers, each with its buffer; but for a while where the kernel
+  is to hand over mapped pages, because those may wait for that (``admitting``);
 * requests may be answered that nobody here has been told of (``gather``): that is made good before anything else runs.
 
 The kernel takes a request back when who asks is killed before it was read. Read(2) would then wait for the next one,
@@ -27,8 +29,8 @@ import select
 import time
 import types
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, Optional, TypeVar
 
 import pyfuse3
@@ -49,8 +51,10 @@ def _nothing() -> None:
 class _Lock:
     """Held by the worker that waits for a request. Not handed over."""
 
-    def __init__(self) -> None:
+    def __init__(self, busy_max: int) -> None:
         self.workers = 0
+        self.admitting = 0
+        self._busy_max = busy_max
         self._held = False
         self._parked: deque[trio.lowlevel.Task] = deque()
         self.closing = False
@@ -61,7 +65,7 @@ class _Lock:
         return self.workers > len(self._parked) + 1
 
     async def __aenter__(self) -> None:
-        while self._held:
+        while self._held or (self.workers > self._busy_max and self._crowded(len(self._parked))):
             await self._park()
         self._held = True
 
@@ -69,6 +73,9 @@ class _Lock:
         self._held = False
         if self.closing:
             self.kick()  # each worker has to see it, one after the other
+
+    def _crowded(self, parked: int) -> bool:
+        return self.workers - parked > self._busy_max and not (self.admitting or self.closing)
 
     async def _park(self) -> None:
         task = trio.lowlevel.current_task()
@@ -81,8 +88,8 @@ class _Lock:
         await trio.lowlevel.wait_task_rescheduled(abort)
 
     def kick(self) -> None:
-        """Have another worker read, if none does."""
-        if not self._held and self._parked:
+        """Have another worker read, if none does and one may."""
+        if not self._held and self._parked and not self._crowded(len(self._parked) - 1):
             trio.lowlevel.reschedule(self._parked.popleft())
 
 
@@ -152,8 +159,8 @@ class Loop:
 
     ClosedResourceError = trio.ClosedResourceError
 
-    def __init__(self, budget: int = BUDGET) -> None:
-        self._lock = _Lock()
+    def __init__(self, busy_max: int, budget: int = BUDGET) -> None:
+        self._lock = _Lock(busy_max)
         self._hand_over: Callable[[], None] = _nothing
         self._nursery: trio.Nursery
         self.lowlevel = _LowLevel(self._lock, budget)
@@ -185,11 +192,22 @@ class Loop:
                 await trio.lowlevel.checkpoint()
         finally:
             self._lock.workers -= 1
+            self._lock.kick()
 
     def _leaves(self) -> None:
         """A worker suspends or ends. Where it has read the end, it is the only one to know of that."""
         self._hand_over()
         self._lock.kick()
+
+    @contextmanager
+    def admitting(self) -> Iterator[None]:
+        """Meanwhile requests are read for as many workers as pyfuse3 may begin."""
+        self._lock.admitting += 1
+        self._lock.kick()
+        try:
+            yield
+        finally:
+            self._lock.admitting -= 1
 
     def gather(self, hand_over: Callable[[], None]) -> None:
         """Requests are answered that nobody has been told of; ``hand_over`` tells, before anything else can run."""

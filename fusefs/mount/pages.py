@@ -15,7 +15,8 @@ back then, and does not say which these are. They come later, with all that lie 
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 
 import trio
@@ -24,7 +25,10 @@ from fusefs.mount.arrival import ARRIVAL_S
 from fusefs.mount.kernel import KernelView
 from fusefs.mount.mapped import Mappable, Piece
 from fusefs.mount.notify import Notifier
+from node.host.logging import get_logger
 from node.threads import in_thread
+
+log = get_logger(__name__)
 
 PAGES_S = 1.0  # for the kernel to write back what programs have changed in mapped pages
 READ_S = 0.05  # the same where pages are being read: who reads may wait for a mount that waits for such a one
@@ -97,6 +101,7 @@ class Pages:
         self._mapped = mapped
         self._notifier = notifier
         self._threads = trio.CapacityLimiter(THREADS_MAX)
+        self.admitting: Callable[[], AbstractContextManager[None]] = nullcontext  # as ``Loop.admitting``
         self.counts = {"pages_around": 0, "pages_late": 0}
 
     async def drop(self, inos: Collection[int], patience: Patience) -> None:
@@ -104,9 +109,10 @@ class Pages:
         stays in doubt. No file waits for another one."""
         if not inos:
             return
-        async with trio.open_nursery() as nursery:
-            for ino in inos:
-                nursery.start_soon(self._drop, ino, patience)
+        with self.admitting() if patience is CHANGED else nullcontext():
+            async with trio.open_nursery() as nursery:
+                for ino in inos:
+                    nursery.start_soon(self._drop, ino, patience)
 
     async def _let_read(self, ino: int, patience: Patience) -> Patience:
         """Return when what is being read now has arrived, as far as it can be waited for, and what is left for that."""
@@ -145,6 +151,8 @@ class Pages:
             left = replace(patience, all_s=left.all_s)
         self._mapped.fill(ino)
         self.counts["pages_late"] += 1
+        if patience is CHANGED and left.all_s <= 0:
+            log.warning("what programs have stored to mapped pages may come late", ino=ino)
 
     async def _pieces(self, ino: int, pieces: list[Piece], left: Patience) -> bool:
         """Drop all pieces at once; return whether what is not locked of them is gone."""

@@ -65,6 +65,7 @@ log = get_logger(__name__)
 
 DEVICE = "/dev/fuse"
 WORKERS_MIN, WORKERS_MAX = 8, 32  # each holds a buffer of 1 MiB
+WORKERS_ADMITTED_MAX = 512  # while a recall waits for mapped pages, which come behind what waits for the recall
 READ_AHEAD_KIB = 1024  # of the kernel: reads then come in requests of 1 MiB
 FLUSH_PAUSE_S = 1.0
 CLAIM_PAUSE_S = 0.05
@@ -225,7 +226,7 @@ class _Kernel:
         self.lost = ""  # what the kernel could not hand over at the end
         self._guard: Guard | None = None
         self._lister: Lister | None = None
-        self._loop_of_ours = Loop() if plan.options.fast_loop else None
+        self._loop_of_ours = Loop(WORKERS_MAX) if plan.options.fast_loop else None
         if self._loop_of_ours is not None:
             self._crossings.idle_s = self._loop_of_ours.idle_s
         self._began_s = trio.current_time()
@@ -344,7 +345,8 @@ class _Kernel:
             requests.on_begun = self._loop_of_ours.lowlevel.pause
 
     async def _loop(self, done: trio.CancelScope) -> None:
-        await pyfuse3.main(min_tasks=WORKERS_MIN, max_tasks=WORKERS_MAX)
+        workers_max = WORKERS_MAX if self._loop_of_ours is None else WORKERS_ADMITTED_MAX
+        await pyfuse3.main(min_tasks=WORKERS_MIN, max_tasks=workers_max)
         done.cancel()
 
     async def _probe(self) -> None:
@@ -382,6 +384,8 @@ class _Kernel:
                 operations.incapable,
                 extension if operations.incapable is not None else None,
             )
+            if self._loop_of_ours is not None:
+                cache.pages.admitting = self._loop_of_ours.admitting
             self._volume.changes(cache.changed)
             nursery.start_soon(cache.run)
             nursery.start_soon(self._watch_inside, cache.names)

@@ -385,3 +385,16 @@ def test_who_gives_up_a_removal_hears_of_a_file_that_he_did_not_know_it_to_be_ab
         assert (await second.getattr(attr.ino)).nlink == 1
 
     with_two_mounts(scene)
+
+
+async def test_a_write_does_not_wait_for_the_pages_of_another_file(autojump_clock: object) -> None:
+    """The kernel may need its place to hand them over."""
+    async with World().mount(write_through=True) as volume:
+        one, other = [(await volume.create(ROOT_INO, name, 0o644, os.O_RDWR, 0, 0))[0] for name in (b"a", b"b")]
+        recalls = volume._session.recalls
+        number = recalls._begin((other.ino,))
+        with trio.fail_after(1):
+            await volume.write(one, 0, b"x")
+        with pytest.raises(FsError, match="TIMEOUT"):
+            await recalls.quiet(trio.current_time() + 1, other.ino)
+        recalls._end(number)

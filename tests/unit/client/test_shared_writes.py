@@ -187,7 +187,7 @@ def test_fsync_beside_a_write_that_waits_for_the_journal_does_not_have_the_journ
             handle, _ = await volume.create(await own_directory(volume), b"f", 0o600, os.O_RDWR, 0, 0)
             await volume.fsync(handle)
             recalled = trio.Event()
-            with patch.object(volume._session.recalls, "quiet", lambda deadline: recalled.wait()):
+            with patch.object(volume._session.recalls, "quiet", lambda *_: recalled.wait()):
                 with volume._session.journal.suspended():
                     nursery.start_soon(volume.write, handle, 0, b"x")
                     await trio.sleep(0.01)
@@ -712,3 +712,27 @@ def test_a_small_write_is_one_request_and_so_is_the_look_at_it() -> None:
         assert asked == [1, 1, 1]
 
     with_two_mounts(scene)
+
+
+def test_writes_that_overlap_for_ever_let_a_reader_see_the_file() -> None:
+    async def slowly(request: object) -> None:
+        await trio.sleep(0.01)
+
+    async def main() -> None:
+        world = World()
+        async with world.mount(write_through=True) as volume, trio.open_nursery() as nursery:
+            handle, _ = await volume.create(ROOT_INO, b"f", 0o600, os.O_RDWR, 0, 0)
+            world.member.before.append(slowly)
+
+            async def write(offset: int) -> None:
+                while True:
+                    await volume.write(handle, offset, b"x")
+
+            for offset in range(4):
+                nursery.start_soon(write, offset)
+                await trio.sleep(0.1)
+            with trio.fail_after(1):
+                assert bytes(await volume.read(handle, 0, 3)) == b"xxx"
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

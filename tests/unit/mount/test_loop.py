@@ -68,7 +68,28 @@ class Session:
 
 @pytest.fixture
 def loop() -> Iterator[Loop]:
-    yield Loop(budget=8)
+    yield Loop(WORKERS, budget=8)
+
+
+async def test_more_requests_are_read_only_while_they_are_admitted() -> None:
+    loop, begun, over = Loop(2), list[int](), trio.Event()
+
+    async def handler(request: int) -> None:
+        begun.append(request)
+        await over.wait()
+
+    session = Session(loop, handler)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(session.run)
+        for request in range(6):
+            session.theirs.send(bytes([request]))
+        await trio.testing.wait_all_tasks_blocked(0.01)
+        assert len(begun) == 2
+        with loop.admitting():
+            await until(lambda: len(begun) == WORKERS)
+        over.set()
+        await until(lambda: len(begun) == 6)
+        nursery.cancel_scope.cancel()
 
 
 async def test_all_are_answered_and_slow_ones_overlap(loop: Loop) -> None:
@@ -160,7 +181,7 @@ async def test_others_get_their_turn(loop: Loop) -> None:
 
 async def test_nothing_else_runs_before_what_was_gathered_is_handed_over() -> None:
     """Whatever ends a turn of the loop: no request, too many, one that waits, or a worker that is not needed."""
-    loop = Loop(budget=8)
+    loop = Loop(WORKERS, budget=8)
     gathered = served = looks = 0
 
     def hand_over() -> None:
