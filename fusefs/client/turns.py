@@ -70,14 +70,11 @@ class Turns:
             self._moved.unpark_all()
 
     async def until_written_through(self, file: File) -> None:
-        """Wait for writes that are committing now, whatever becomes of them. TIMEOUT: they still do."""
-        await self._until(lambda: not file.through, "what is being written could not be committed")
-
-    async def until_shown(self, file: File) -> None:
-        """The same for who wants to see the file. No new ones begin meanwhile: asynchronous writes overlap for ever."""
+        """Wait for writes that are committing now, whatever becomes of them. TIMEOUT: they still do. No new ones begin
+        meanwhile: asynchronous writes overlap for ever."""
         file.lookers += 1
         try:
-            await self.until_written_through(file)
+            await self._until(lambda: not file.through, "what is being written could not be committed")
         finally:
             file.lookers -= 1
             self._moved.unpark_all()

@@ -33,6 +33,7 @@ from node.wire.limits import FILE_BYTES_MAX, GROUP_BYTES_MAX
 
 log = logging.getLogger(__name__)
 
+THROUGH_WAIT_S = 0.5  # for writes from before a file became ours again: beside those nothing may stay here
 TICK_S = 0.25
 
 OWN_OPS = (Commit, SetAttr, PunchHole)  # operations on nothing but the file itself
@@ -173,7 +174,8 @@ class WriteBack:
         """Return when a write may go into the buffer: no recall waits for the file, and the buffer holds its kind."""
         file, program = handle.file, paged is False
         if program and file.through and self._closing.size(file.ino) is not None:
-            await self._turns.until_written_through(file)  # it is ours again, but nothing may stay beside those
+            with trio.move_on_after(THROUGH_WAIT_S):
+                await self._turns.until_written_through(file)
             self.check(handle)
         while file.recalls or ((file.late or file.lookers) and program) or (file.append_base is not None) != append:
             if file.recalls:  # else who writes on and on could never give it back
@@ -231,7 +233,7 @@ class WriteBack:
 
     async def written_through(self, file: File) -> None:
         """Wait for writes that are committing now, whatever becomes of them. TIMEOUT: they still do."""
-        await self._turns.until_shown(file)
+        await self._turns.until_written_through(file)
 
     async def changed(self, file: File, deadline: float) -> None:
         """Return when no wish that changes the file is under way. TIMEOUT at the deadline."""

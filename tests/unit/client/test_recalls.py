@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -398,3 +399,16 @@ async def test_a_write_does_not_wait_for_the_pages_of_another_file(autojump_cloc
         with pytest.raises(FsError, match="TIMEOUT"):
             await recalls.quiet(trio.current_time() + 1, other.ino)
         recalls._end(number)
+
+
+async def test_but_it_names_no_new_term_before_those_are_gone(autojump_clock: object) -> None:
+    async with World().mount() as volume:
+        recalls = volume._session.recalls
+        recalls.kernel = AsyncMock()
+        number = recalls._begin((INO,))
+        recalls._dropped()
+        with pytest.raises(FsError, match="TIMEOUT"):
+            await recalls.quiet(trio.current_time() + 1, INO + 1)
+        recalls._end(number)
+        await recalls.quiet(trio.current_time() + 1, INO + 1)
+        recalls.kernel = None
