@@ -44,6 +44,14 @@ def seed(name: str) -> int:
     return value
 
 
+def contained(keep: Path, *command: str | Path) -> list[str | Path]:
+    """A command line that runs in a mount namespace of its own. Of fusefs mounts that has only the one with ``keep``,
+    or it would hold up the unmounts of tests that run beside it."""
+    others = 'findmnt -rno TARGET -t fuse.fusefs | while read -r m; do case "$0/" in "$m"/*) ;; *) umount -cnil "$m"'
+    script = f'{others};; esac; done 2>/dev/null; exec "$@"'
+    return ["unshare", "--mount", "--propagation", "private", "sh", "-c", script, keep, *command]
+
+
 def need_fuse() -> None:
     """Skip without root or /dev/fuse; under CI=true fail instead."""
     missing = [what for what, ok in (("root", os.geteuid() == 0), ("/dev/fuse", os.path.exists("/dev/fuse"))) if not ok]

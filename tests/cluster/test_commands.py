@@ -24,7 +24,7 @@ from fusefs.mount import table
 from fusefs.mount.state import label_of, states_of
 from node.host.cluster import load_cluster
 from node.host.lock import lock_holder
-from tests.harness import FUSEFS, Cluster, free_port, need_fuse, run, wait_for, write_synced
+from tests.harness import FUSEFS, Cluster, contained, free_port, need_fuse, run, wait_for, write_synced
 
 STATUS_S_MAX = 20  # it gives up on silent processes after 2 s; the rest is for a busy machine to start Python
 MOUNT_HELPER = str(Path(FUSEFS).with_name("mount.fusefs"))
@@ -316,7 +316,7 @@ def test_a_mount_that_a_container_keeps(cluster: Cluster, tmp_path: Path) -> Non
     need_fuse()
     cluster.up()
     mount = cluster.mount(tmp_path / "mnt")
-    words = ["unshare", "--mount", "--propagation", "private", "sh", "-c", 'echo x > "$0/new"; echo; read what', mount]
+    words = contained(mount, "sh", "-c", 'echo x > "$0/new"; echo; read what', mount)
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as container:
         assert container.stdout is not None and container.stdout.readline() == "\n"
         assert f"({container.pid}) has it still" in refused("umount", mount, code=1)
@@ -333,7 +333,7 @@ def test_a_mount_namespace_that_is_about_to_end_is_no_container(cluster: Cluster
     need_fuse()
     cluster.up()
     mount = cluster.mount(tmp_path / "mnt")
-    words = ["unshare", "--mount", "--propagation", "private", "sh", "-c", "echo; read what; sleep 0.2"]
+    words = contained(mount, "sh", "-c", "echo; read what; sleep 0.2")
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as passing:
         assert passing.stdout is not None and passing.stdout.readline() == "\n"
         with subprocess.Popen([FUSEFS, "umount", mount], stderr=subprocess.PIPE, text=True) as unmounting:

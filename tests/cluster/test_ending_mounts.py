@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from fusefs.mount import table
-from tests.harness import FUSEFS, Cluster, alive, need_fuse, profile, run, wait_for, write_synced
+from tests.harness import FUSEFS, Cluster, alive, contained, need_fuse, profile, run, wait_for, write_synced
 
 SOON_S = 40  # who waits in vain gives up after a minute
 
@@ -149,7 +149,7 @@ def test_ctrl_c_ends_commands_that_wait_for_a_mount(cluster: Cluster, mount: Pat
 def test_a_mount_that_is_told_to_stop_does_not_wait_for_a_container(running: Cluster, mounted: Path) -> None:
     """As by systemd, at a shutdown."""
     process = running.mount_pid(mounted)
-    words = ["unshare", "--mount", "--propagation", "private", "sh", "-c", 'echo x > "$0/new"; echo; cat', mounted]
+    words = contained(mounted, "sh", "-c", 'echo x > "$0/new"; echo; cat', mounted)
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as container:
         assert container.stdout is not None and container.stdout.readline() == "\n"
         os.kill(process, signal.SIGTERM)

@@ -8,7 +8,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from tests.harness import Cluster, profile, requests, wait_for
+from tests.harness import Cluster, contained, profile, requests, wait_for
 
 NAMES = 1500  # which the kernel is made to forget all at once
 
@@ -29,7 +29,7 @@ def test_what_a_container_mounts_inside_stays(work: Path, second_mount: Path) ->
         for number in range(NAMES):
             os.stat(work / "c" / str(number))
     container = subprocess.Popen(
-        ["unshare", "--mount", "--propagation", "private", "sh", "-c", CONTAINER],
+        contained(work, "sh", "-c", CONTAINER),
         cwd=work, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
     )
     with container:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from metadata import acl
-from tests.harness import LONG, seed
+from tests.harness import LONG, contained, seed
 from tests.mount.test_acls import as_user
 
 USER = 1000
@@ -93,7 +93,7 @@ def test_an_overlayfs_of_his_own_gives_no_right_to_what_was_given_away(work: Pat
         exec setpriv --reuid=1 --regid=1 --clear-groups perl -e '
             $| = 1; open F, "<merged/f" or die; print chmod(oct, *F) ? "done\\n" : "$!\\n" while <STDIN>'
     """
-    command = [*inside, "--mount", "sh", "-c", 'echo; read mapped; exec sh -ec "$0"', script]
+    command = contained(work, *inside, "--mount", "sh", "-c", 'echo; read mapped; exec sh -ec "$0"', script)
     with subprocess.Popen(command, cwd=work, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as container:
         container.stdout.readline()
         for table in ("uid_map", "gid_map"):

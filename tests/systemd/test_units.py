@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import CI, need_fuse, run
+from tests.harness import CI, contained, need_fuse, run
 
 UNITS = Path(__file__).parents[2] / "systemd"
 # Exposure as `systemd-analyze security` counts it, 10 is none at all. A client must share the host's mount namespace,
@@ -67,7 +67,7 @@ def test_a_mount_may_see_what_containers_have_mounted_inside(tmp_path: Path) -> 
         (tmp_path / "inside").mkdir()
         script = 'mount -t tmpfs none "$0" && echo mounted && read what'
         with subprocess.Popen(
-            ["unshare", "--mount", "--propagation", "private", "sh", "-c", script, tmp_path / "inside"],
+            contained(tmp_path, "sh", "-c", script, tmp_path / "inside"),
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
         ) as container:
             assert container.stdout is not None and container.stdout.readline() == "mounted\n"
