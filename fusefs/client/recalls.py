@@ -177,18 +177,17 @@ class Recalls:
         for task in list(self._running.values()):
             if not task.spares(written):
                 await _happens(task.done, deadline)
-        while (event := self._holds_up((), written)) is not None:
-            await _happens(event, deadline)
+        await self.forgotten(deadline, written=written)
 
-    async def forgotten(self, deadline: float, held: Collection[int] = ()) -> None:
+    async def forgotten(self, deadline: float, held: Collection[int] = (), written: int = 0) -> None:
         """Return when the kernel has nothing left to forget, not of recalls that came meanwhile either: whoever asks
         next may name a new term, and be told what is newer. For what is still brought it waits only where that has
         taken longer than others have to wait for it. TIMEOUT at the deadline.
 
         A recall of what is ``held`` is not waited for: it waits for a page that the kernel does not give back before it
         has the answer. Of others' changes that page may show a part, for a moment, before the rest of the file does.
-        Nor is that of other inodes, as in ``quiet``."""
-        while (event := self._holds_up(held)) is not None:
+        Nor is that of other inodes; for that and ``written`` see ``quiet``."""
+        while (event := self._holds_up(held, written)) is not None:
             await _happens(event, deadline)
 
     async def lapsed(self, now_s: float, deadline: float) -> None:
@@ -199,7 +198,7 @@ class Recalls:
             if not task.inos:
                 await _happens(task.forgotten, deadline)
 
-    def _holds_up(self, held: Collection[int], written: int = 0) -> Optional[trio.Event]:
+    def _holds_up(self, held: Collection[int], written: int) -> Optional[trio.Event]:
         now_s = trio.current_time()
         for task in self._running.values():
             if not task.forgotten.is_set():

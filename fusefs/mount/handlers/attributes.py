@@ -27,6 +27,11 @@ SETID = stat.S_ISUID | stat.S_ISGID
 R = TypeVar("R")
 
 
+def _belongs(ctx: pyfuse3.RequestContext, gid: int) -> bool:
+    """Whether who asks is of this group."""
+    return gid == ctx.gid or is_member(ctx.pid, gid)
+
+
 class AttributeHandlers(Handlers):
     """They also decide when setuid and setgid go, where the kernel leaves that to us."""
 
@@ -156,7 +161,7 @@ class AttributeHandlers(Handlers):
 
     async def _check_group(self, inode: int, gid: int, ctx: pyfuse3.RequestContext) -> None:
         """The kernel lets an owner name the group that it was told last, which another mount may have changed since."""
-        if ctx.uid and gid != ctx.gid and not is_member(ctx.pid, gid):
+        if ctx.uid and not _belongs(ctx, gid):
             attr = await self.volume.getattr(inode)
             if attr.gid != gid and not may_override(ctx.pid, attr.uid, attr.gid):
                 raise FsError(Code.PERMISSION, f"group {gid} is not that of inode {inode}, nor of who asks")
@@ -165,8 +170,7 @@ class AttributeHandlers(Handlers):
         """What becomes of a mode that is asked for. The kernel leaves setgid by the group that it was told last."""
         if mode & stat.S_ISGID and ctx.uid:
             attr = await self.volume.getattr(inode)
-            member = attr.gid == ctx.gid or is_member(ctx.pid, attr.gid)
-            if not member and not may_override(ctx.pid, attr.uid, attr.gid):
+            if not _belongs(ctx, attr.gid) and not may_override(ctx.pid, attr.uid, attr.gid):
                 return mode & ~stat.S_ISGID
         return mode
 
