@@ -100,14 +100,14 @@ class Closing:
                 await self._journal.advanced()
 
     @property
-    def has_room(self) -> bool:
+    def servers_have_room(self) -> bool:
         """Whether chunk servers had room for all that is unwritten, when they were last heard of."""
         return self._unwritten.bytes <= self._session.room_bytes
 
     def close(self, file: File) -> bool:
         """Have what is dirty committed by the journal, soon; False where the caller has to wait for that himself: it
         is not leased exclusively, the journal is full, or there may be no room for it (rule 13)."""
-        if not self.has_room or (file.unsealed and not self._journal.open):
+        if not self.servers_have_room or (file.unsealed and not self._journal.open):
             return False
         if not self.seal(file, carry=file.watched):
             return False

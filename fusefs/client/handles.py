@@ -72,6 +72,15 @@ class Handle:
         self.stream = Stream()
         self.closed = False
 
+    @property
+    def told_by_close_only(self) -> bool:
+        """Whether there is an error for which a close has failed, and nothing that a program is sure to hear."""
+        return self.seen_closing > self.seen
+
+    def tell_next_close(self) -> None:
+        """Its next close fails for that too."""
+        self.seen_closing = self.seen
+
     def see_all(self) -> None:
         """No call of it has to fail for an error so far."""
         self.seen = self.seen_closing = self.seen_writing = self.file.ledger.mark()

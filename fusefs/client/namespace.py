@@ -254,7 +254,7 @@ class Namespace:
 
     def _sealed(self, file: Optional[File]) -> bool:
         """Whether the data of a file is in the journal, with room for it, or nowhere but at the service."""
-        return file is None or _at_rest(file) or (self._closing.has_room and self._closing.seal(file))
+        return file is None or _at_rest(file) or (self._closing.servers_have_room and self._closing.seal(file))
 
     def _set_here(self, op: api.SetAttr, file: Optional[File]) -> Optional[api.AttrResult]:
         """Attributes may be set before data that the journal has not; a size may not."""

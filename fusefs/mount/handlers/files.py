@@ -373,8 +373,8 @@ class FileHandlers(Handlers):
         self._has_written(thread := self.thread())
         self.askers.serves(thread)
         handle = self.files[fh]
-        if handle.seen_closing > handle.seen and self._may_have_written(handle.ino, thread):
-            handle.seen_closing = handle.seen  # the close that was told may have been a child's, of which nobody heard
+        if handle.told_by_close_only and self._may_have_written(handle.ino, thread):
+            handle.tell_next_close()  # the close that was told may have been a child's, of which nobody heard
         try:
             await self.volume.flush(handle, owner)
         except FsError as error:

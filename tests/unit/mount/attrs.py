@@ -32,7 +32,7 @@ async def until(condition: Callable[[], bool]) -> None:
 class Opened(SimpleNamespace):
     """Like a handle: the same as itself only."""
 
-    seen = seen_closing = 0
+    told_by_close_only = False
     __hash__ = object.__hash__  # type: ignore[assignment]
 
     def __eq__(self, other: object) -> bool:
