@@ -223,7 +223,7 @@ class Recalls:
         self.giving_all += 1
         try:
             await kernel.forget_all()
-            for task in [task for earlier, task in self._running.items() if earlier < number]:
+            for task in [task for task in self._running.values() if task.inos]:
                 await task.forgotten.wait()  # what those have in hand it has left to them, and not all wait for them
         finally:
             self.giving_all -= 1

@@ -401,12 +401,16 @@ async def test_a_write_does_not_wait_for_the_pages_of_another_file(autojump_cloc
         recalls._end(number)
 
 
-async def test_but_it_names_no_new_term_before_those_are_gone(autojump_clock: object) -> None:
+@pytest.mark.parametrize("recall_first", [True, False])
+async def test_but_it_names_no_new_term_before_those_are_gone(recall_first: bool, autojump_clock: object) -> None:
     async with World().mount() as volume:
         recalls = volume._session.recalls
         recalls.kernel = AsyncMock()
-        number = recalls._begin((INO,))
+        if recall_first:
+            number = recalls._begin((INO,))
         recalls._dropped()
+        if not recall_first:
+            number = recalls._begin((INO,))
         with pytest.raises(FsError, match="TIMEOUT"):
             await recalls.quiet(trio.current_time() + 1, INO + 1)
         recalls._end(number)
