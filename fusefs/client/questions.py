@@ -11,6 +11,7 @@ from fusefs.client.askers import killable
 from fusefs.client.learning import heard, named, resolved, subjects
 from fusefs.client.leases import Ticket
 from fusefs.client.merging import merging, older
+from fusefs.client.recalls import NO_FILE
 from fusefs.client.registration import ENDED, Registration
 from fusefs.client.results import data_of, expect, whole
 from metadata import api
@@ -56,6 +57,7 @@ class Questions(Registration):
     ) -> tuple[api.Result, ...]:
         again, last = 0, deadline
         held_inos = tuple(named(queries)) if held else ()
+        only = NO_FILE if held_inos else None
         while True:
             await self.ready(deadline, changing=False)
             merge = merging(self.leases, self.journal, queries, self.now_s(), listing=teach)
@@ -64,7 +66,7 @@ class Questions(Registration):
             asked = self.id
             tickets: list[Ticket] = []
             try:
-                answer = await self._ask(partial(self._reading, queries, own), deadline, None, tickets, held=held_inos)
+                answer = await self._ask(partial(self._reading, queries, own), deadline, None, tickets, only=only)
             except FsError as error:
                 if error.code not in ENDED:
                     raise

@@ -32,6 +32,7 @@ log = logging.getLogger(__name__)
 ACKNOWLEDGE_S = 2.0
 HELD_S, HELD_S_MAX = 0.001, 0.005  # while the kernel holds a page: until the service is asked again
 FORGET_AGAIN_MAX = 16  # pages that are read again and again while they are recalled
+NO_FILE = 0  # as ``only``: no recall names it, so none is waited for
 
 
 class Kernel(Protocol):
@@ -66,9 +67,9 @@ class _Task:
         self.done = trio.Event()
         self.patience = trio.current_time() + SURRENDER_S_MAX  # until then others wait for what is brought
 
-    def spares(self, written: int) -> bool:
-        """As in ``Recalls.quiet``."""
-        return bool(written and self.inos) and written not in self.inos and not self.forgotten.is_set()
+    def spares(self, only: Optional[int]) -> bool:
+        """As in ``Recalls.forgotten``."""
+        return only is not None and bool(self.inos) and only not in self.inos and not self.forgotten.is_set()
 
 
 async def _happens(event: trio.Event, deadline: float) -> None:
@@ -168,26 +169,23 @@ class Recalls:
                     await task.done.wait()
             await trio.sleep(HELD_S)
 
-    async def quiet(self, deadline: float, written: int = 0) -> None:
-        """Wait for what is under way now, and as ``forgotten``. TIMEOUT at the deadline.
-
-        Who only commits bytes of one file (``written``) does not wait while the kernel forgets other inodes:
-        it has only so many requests under way, and may need the place of that write to hand over mapped pages. For the
-        service it is as if the commit had crossed the recall."""
+    async def quiet(self, deadline: float, only: Optional[int] = None) -> None:
+        """Wait for what is under way now, and as ``forgotten``. TIMEOUT at the deadline."""
         for task in list(self._running.values()):
-            if not task.spares(written):
+            if not task.spares(only):
                 await _happens(task.done, deadline)
-        await self.forgotten(deadline, written=written)
+        await self.forgotten(deadline, only)
 
-    async def forgotten(self, deadline: float, held: Collection[int] = (), written: int = 0) -> None:
+    async def forgotten(self, deadline: float, only: Optional[int] = None) -> None:
         """Return when the kernel has nothing left to forget, not of recalls that came meanwhile either: whoever asks
         next may name a new term, and be told what is newer. For what is still brought it waits only where that has
         taken longer than others have to wait for it. TIMEOUT at the deadline.
 
-        A recall of what is ``held`` is not waited for: it waits for a page that the kernel does not give back before it
-        has the answer. Of others' changes that page may show a part, for a moment, before the rest of the file does.
-        Nor is that of other inodes; for that and ``written`` see ``quiet``."""
-        while (event := self._holds_up(held, written)) is not None:
+        Who serves a read or write of the kernel's does not wait while that forgets what is recalled, but for ``only``
+        this file: it may need the place of his request to hand over mapped pages. For the service it is as if he had
+        crossed the recall. Who holds a page says ``NO_FILE``, because the recall of his own waits for that page; of
+        others' changes it may show a part, for a moment, before the rest of the file does."""
+        while (event := self._holds_up(only)) is not None:
             await _happens(event, deadline)
 
     async def lapsed(self, now_s: float, deadline: float) -> None:
@@ -198,11 +196,11 @@ class Recalls:
             if not task.inos:
                 await _happens(task.forgotten, deadline)
 
-    def _holds_up(self, held: Collection[int], written: int) -> Optional[trio.Event]:
+    def _holds_up(self, only: Optional[int]) -> Optional[trio.Event]:
         now_s = trio.current_time()
         for task in self._running.values():
             if not task.forgotten.is_set():
-                if not (held and task.inos) and not task.spares(written):
+                if not task.spares(only):
                     return task.forgotten
             elif now_s >= task.patience:
                 return task.done

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Optional
 
 import msgspec
@@ -321,19 +321,17 @@ class Registration(ABC):
 
     async def _ask(
         self, request: Callable[[], msgspec.Struct], deadline: float, misses: Optional[list[FsError]] = None,
-        tickets: Optional[list[Ticket]] = None, changing: bool = False, held: Collection[int] = (),
-        written: int = 0,
+        tickets: Optional[list[Ticket]] = None, changing: bool = False, only: Optional[int] = None,
     ) -> Answer:
         """Ask the leader, in the name of the term that we know; where that has passed, adopt the new one and ask again.
 
         Naming the term is a promise that nothing is cached under an earlier leader's lease. A new leader waits for it
         from every session before it answers anybody. ``tickets`` gets one for each request sent, the last one for what
-        was answered. ``changing``: not before what is recalled was brought. ``held``: as in ``Recalls.forgotten``;
-        ``written``: as in ``Recalls.quiet``.
+        was answered. ``changing``: not before what is recalled was brought. ``only``: as in ``Recalls.forgotten``.
         """
         while True:
             self.leases.held(self.now_s())  # where they have run out the kernel has to forget, before we ask for more
-            await (self.recalls.quiet(deadline, written) if changing else self.recalls.forgotten(deadline, held))
+            await (self.recalls.quiet if changing else self.recalls.forgotten)(deadline, only)
             named = self.leases.term
             try:
                 if self.exclusive.term not in (0, named):

@@ -157,7 +157,7 @@ class Session(Questions):
         request, written = partial(self._submission, mutation, lowest), _written(mutation.ops)
         while True:
             try:
-                answer = await self._ask(request, deadline, misses, tickets, not mutation.doubtful, written=written)
+                answer = await self._ask(request, deadline, misses, tickets, not mutation.doubtful, only=written)
                 return cast(api.SubmitReply, answer.body)
             except FsError as error:
                 if not self._goes_on(mutation.session, error):
@@ -319,10 +319,10 @@ class Session(Questions):
         return self.leases.name(parent, name, self.now_s()) or self.guess(parent, name)
 
 
-def _written(ops: Sequence[api.Op]) -> int:
-    """The file whose bytes these commit, where they do nothing else; or 0."""
-    inos = {op.ino if type(op) is api.Commit else 0 for op in ops}
-    return inos.pop() if len(inos) == 1 else 0
+def _written(ops: Sequence[api.Op]) -> Optional[int]:
+    """The file whose bytes these commit, where they do nothing else."""
+    inos = {op.ino if type(op) is api.Commit else None for op in ops}
+    return inos.pop() if len(inos) == 1 else None
 
 
 def _resized(ops: Sequence[api.Op]) -> tuple[int, ...]:
