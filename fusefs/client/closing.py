@@ -67,6 +67,14 @@ class Closing:
         file.late_writes += 1
         return True
 
+    def takes_pages(self, file: File) -> bool:
+        """Whether more may come ``late`` for a recall, which a write that is committed now would keep out."""
+        return (file.late or not file.exclusive) and self._session.recalls.giving(file.ino)
+
+    async def pages_taken(self, file: File) -> None:
+        """Wait until that is over, as its commit would have to. TIMEOUT."""
+        await self._session.recalls.quiet(self._session.deadline(), file.ino)
+
     def size(self, ino: int) -> Optional[int]:
         """How long a file is that nobody else changes; None where that cannot be told."""
         record = self._local.owned(ino)

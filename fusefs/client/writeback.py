@@ -177,13 +177,17 @@ class WriteBack:
             with trio.move_on_after(THROUGH_WAIT_S):
                 await self._turns.until_written_through(file)
             self.check(handle)
-        while file.recalls or ((file.late or file.lookers) and program) or (file.append_base is not None) != append:
+        while True:
             if file.recalls:  # else who writes on and on could never give it back
                 await self._turns.until_given_back(file)
-            elif file.lookers and program:
+            elif program and file.lookers:
                 await self._turns.until_looked(file)
-            elif file.late and program:
+            elif program and self._closing.takes_pages(file):
+                await self._closing.pages_taken(file)
+            elif program and file.late:
                 await self._bring_late(file)
+            elif (file.append_base is not None) == append:
+                return
             elif file.dirty or file.running or file.requests:
                 await self.flush(file)  # appends and other writes are not mixed in one buffer
             else:

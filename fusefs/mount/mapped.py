@@ -77,11 +77,13 @@ class Mappable:
     def __init__(self) -> None:
         self.device = ""  # of the mount, as in a process's list of mappings; "": not known
         self._open: dict[int, int] = {}  # inode -> handles for reading and writing
+        self._handed: dict[int, int] = {}  # of those: requests that have brought mapped pages
         self._readable: dict[int, dict[Handle, int]] = {}  # inode -> handles for reading, and who has opened them
         self._written: dict[int, dict[Handle, int]] = {}  # inode -> handles for writing, and who has used them last
         self._refilled: dict[int, _Fills] = {}  # of those: what was filled since the last write to pages
         self._held: dict[int, list[Held]] = {}
         self._filled: set[int] = set()  # open inodes of which the kernel may have pages
+        self._emptying = Busy()  # those of which it is dropping them
         self._truncating = Busy()  # inodes by requests while which the kernel writes no pages back
         self._resizing = Busy()  # by those and others while which it takes no size from any other answer
         self._resized: dict[int, trio.Event] = {}  # of these, which are waited for
@@ -113,17 +115,28 @@ class Mappable:
             self._open[handle.ino] -= 1
             if not self._open[handle.ino]:
                 del self._open[handle.ino]
+                self._handed.pop(handle.ino, None)
         if handle.ino not in self._readable:
-            self.empty(handle.ino)  # what is kept of it is told at the next opening
+            self._filled.discard(handle.ino)  # what is kept of it is told at the next opening
 
     def fill(self, ino: int) -> None:
         """The kernel is about to have pages of this, or has some still."""
         if ino in self._readable:
             self._filled.add(ino)
 
-    def empty(self, ino: int) -> None:
-        """It is about to have none, but for what it fills from now on."""
+    def emptying(self, ino: int) -> AbstractContextManager[None]:
+        """While it drops them. After that it has none, but for what it fills from now on."""
         self._filled.discard(ino)
+        return self._emptying.during(ino)
+
+    def hands_over(self, ino: int) -> None:
+        """It writes back what was stored to some of them."""
+        if ino in self._open:
+            self._handed[ino] = self._handed.get(ino, 0) + 1
+
+    def handed_over(self, ino: int) -> int:
+        """How often it has."""
+        return self._handed.get(ino, 0)
 
     @property
     def has_pages(self) -> bool:
@@ -131,8 +144,8 @@ class Mappable:
         return bool(self._filled)
 
     def filled(self, inos: Collection[int]) -> list[int]:
-        """Those of these open inodes of which it may have some."""
-        return [ino for ino in inos if ino in self._filled]
+        """Those of these open inodes of which it may have some; also where it is dropping them for somebody else."""
+        return [ino for ino in inos if ino in self._filled or self._emptying.any_of((ino,))]
 
     def among(self, inos: Collection[int]) -> list[int]:
         """Those of these inodes whose pages programs may have changed."""

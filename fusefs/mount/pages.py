@@ -133,8 +133,11 @@ class Pages:
 
     async def _drop(self, ino: int, patience: Patience) -> None:
         left = await self._let_read(ino, patience)
+        with self._mapped.emptying(ino):
+            await self._empty(ino, patience, left)
+
+    async def _empty(self, ino: int, patience: Patience, left: Patience) -> None:
         pieces = [WHOLE]
-        self._mapped.empty(ino)
         for _ in range(TRIES_MAX):
             if await self._pieces(ino, pieces, left):
                 self._view.emptied(ino)
@@ -162,11 +165,12 @@ class Pages:
             for one in drops.each:
                 nursery.start_soon(self._in_thread, ino, one, drops)
             while not drops.all_done.is_set():
-                began = trio.current_time()
+                began, handed = trio.current_time(), self._mapped.handed_over(ino)
                 with trio.move_on_after(LOOK_S):
                     await drops.all_done.wait()
                 counted = held if drops.only_held else left
-                locked, read = self._mapped.locked(ino), self._mapped.read(ino)
+                stands = handed == self._mapped.handed_over(ino)  # else it waits for no lock, whatever is held
+                locked, read = stands and self._mapped.locked(ino), stands and self._mapped.read(ino)
                 if not counted.spend(trio.current_time() - began, locked=locked, read=read):
                     break
             nursery.cancel_scope.cancel()  # the threads go on, for nobody

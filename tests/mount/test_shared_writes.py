@@ -330,6 +330,32 @@ def test_two_mounts_store_in_one_mapped_file(work: Path, other: Path) -> None:
         assert (content[0], content[8192]) == (rounds, rounds)
 
 
+@pytest.mark.parametrize("beside", ["lseek", "futimens", "write"])
+def test_stores_are_seen_whatever_else_is_done_to_their_file(beside: str, work: Path, other: Path) -> None:
+    """The first two have the pages written back for themselves, and the last waits for the recall that does."""
+    size, step = 2 << 20, 2 * mmap.PAGESIZE  # a request for each page
+    for trial in range(20 if LONG else 4):
+        (work / str(trial)).mkdir()
+        with open(work / f"{trial}/f", "w+b", buffering=0) as file:
+            fd = file.fileno()
+            file.truncate(size + step)
+            os.fsync(fd)
+            (other / str(trial)).stat()
+            call, *arguments = {
+                "lseek": (os.lseek, fd, 0, os.SEEK_HOLE),
+                "futimens": (os.utime, fd, (5, 5)),
+                "write": (os.pwrite, fd, bytes(mmap.PAGESIZE), size),
+            }[beside]
+            with mmap.mmap(fd, size) as mapping:
+                mapping[::step] = b"x" * (size // step)
+                meanwhile = threading.Timer(0.002 * trial if beside == "write" else 0, call, arguments)
+                meanwhile.start()
+                with open(other / f"{trial}/f", "rb", buffering=0) as theirs:
+                    last = os.pread(theirs.fileno(), 1, size - step)
+                meanwhile.join()
+        assert last == b"x"
+
+
 def test_an_append_to_a_page_that_was_changed_through_a_mapping(work: Path, other: Path) -> None:
     (work / "f").write_bytes(b"abc")
     with open(work / "f", "r+b") as file, mmap.mmap(file.fileno(), 3) as mapped, open(work / "f", "a+b", 0) as end:

@@ -243,6 +243,7 @@ class FileHandlers(Handlers):
         written, mapped = 0, paged or self.paged is None
         if mapped:
             self._handover.comes()
+            self.mappable.hands_over(handle.ino)
         else:
             self.askers.serves(thread)
         try:

@@ -112,10 +112,28 @@ def test_what_is_written_during_a_recall_is_shown_by_nobody_before_all_have_forg
                 await first.write(handle, 0, b"new")
             else:
                 nursery.start_soon(first.write, handle, 0, b"new")
-                await trio.sleep(0.001)
-                assert bytes(await first.read(handle, 0, 3)) == b"new"
+                while bytes(await first.read(handle, 0, 3)) != b"new":  # noqa: ASYNC110
+                    await trio.sleep(0.001)
             assert kernel.forgot and not kernel.at_work, "others are still shown what was there before"
         assert bytes(await second.read(theirs, 0, 5)) == b"new"
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("page_before", [False, True])
+def test_a_write_keeps_no_pages_from_a_recall(page_before: bool) -> None:
+    """Beside its commit they would go after the acknowledgement."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, theirs, _ = await read_by_both(truth, first, second)
+        async with recalled(first, second, handle.ino), trio.open_nursery() as nursery:
+            if page_before:
+                await first.write(handle, 0, b"map", paged=True)
+            nursery.start_soon(first.write, handle, 8, b"!")
+            await trio.sleep(0.01)
+            await first.write(handle, 0, b"new page", paged=True)
+            assert handle.file.late
+        assert bytes(await second.read(theirs, 0, 10)) == b"new page!"
 
     with_two_mounts(scene)
 

@@ -484,12 +484,13 @@ def test_nor_while_a_write_does_when_all_leases_are_gone() -> None:
         handle, theirs = await looked_at(truth, first, second)
         assert bytes(await first.read(handle, 0, 5)) == b"old"
         begin = trio.current_time()
-        async with trio.open_nursery() as nursery, recalled(first, second, handle.ino):
+        async with trio.open_nursery() as nursery:
             first._session.leases.drop_all()
             nursery.start_soon(first.write, handle, 0, b"new")
             await trio.sleep(0.01)
-            assert handle.file.through and first._session.recalls.giving_all
-            await first.write(handle, 3, b" page", paged=True)
+            async with recalled(first, second, handle.ino):
+                assert handle.file.through and first._session.recalls.giving_all
+                await first.write(handle, 3, b" page", paged=True)
         assert trio.current_time() - begin < 5.0
         await first.fsync(handle)
         assert bytes(await second.read(theirs, 0, 10)) == b"new page"

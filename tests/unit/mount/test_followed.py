@@ -494,6 +494,7 @@ async def test_no_writes_are_gathered_where_they_may_clear_what_others_appended(
 async def test_gathered_writes_leave_pages_that_a_recall_has_to_drop(file: Followed) -> None:
     await file.open_for_writing()
     file.volume.take = lambda *what: None  # type: ignore[attr-defined]
-    file.operations.mappable.empty(INO)  # as if the reader had only just come
+    with file.operations.mappable.emptying(INO):
+        pass  # as if the reader had only just come
     file.operations.take(file.writing, [(0, b"y" * 4096)], 1)
     assert file.operations.mappable.filled([INO])

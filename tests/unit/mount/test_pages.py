@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Iterator
@@ -16,6 +17,8 @@ from fusefs.mount.mapped import Mappable, Piece
 from fusefs.mount.notify import Notifier
 from fusefs.mount.pages import CHANGED, LOCKED_S, PAGES_S, READ, Pages, Patience
 from tests.harness import wait_for
+
+from .attrs import Opened
 
 PAGE = 4096
 PAGES = 16
@@ -162,3 +165,18 @@ async def test_what_was_read_anew_is_waited_for_longer(again: int, autojump_cloc
     async with trio.open_nursery() as nursery:
         nursery.start_soon(read)
         assert (await pages._let_read(5, READ) == READ) == (not mapped.read(5)) == bool(again)
+
+
+async def test_a_write_that_waits_ends_no_drop_that_gets_on() -> None:
+    pages, kernel, mapped = made(5)
+    mapped.opened(Opened(ino=5, flags=os.O_RDWR), 1)  # type: ignore[arg-type]
+    mapped.holds(5, PAGES * PAGE, (PAGES + 1) * PAGE, fills=False)
+    async with trio.open_nursery() as nursery:
+        with kernel.locking(5, 3):  # as while it is written back
+            nursery.start_soon(pages.drop, [5], CHANGED)
+            with trio.move_on_after(5 * LOCKED_S):
+                while True:
+                    mapped.hands_over(5)
+                    await trio.lowlevel.checkpoint()
+            assert mapped.filled([5]), "who else wants them gone has to wait too"
+    assert not kernel.shown[5] and not any(pages.counts.values()) and not mapped.filled([5])
