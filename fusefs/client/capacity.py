@@ -1,22 +1,26 @@
 """What statfs(2) tells: the service's word, and what it cannot know yet.
 
 Programs like ``find`` and ``rm -r`` ask each time they begin. What was changed here before counts, but need not be
-durable for that: it is added, where it is known how much it is and that the service has none of it.
+durable for that: it is added, where it is known how much it is and that the service has none of it. Else it is waited
+for, but not where it is stuck: ``df`` is what an operator tries first then.
 """
 
 from __future__ import annotations
 
 from typing import Optional
 
+import trio
+
 from fusefs.client.batching import Growth
 from fusefs.client.journal import Journal
 from fusefs.client.session import Session
 from metadata.api import StatVolume, VolumeStat
 from node.wire.errors import Code, FsError
+from node.wire.limits import STATFS_WAIT_S
 
 
 async def volume_stat(session: Session) -> VolumeStat:
-    """Ask for the whole volume, with all that was changed here before, where there was room for it."""
+    """Ask for the whole volume, with all that was changed here before, unless that cannot be brought."""
     journal, deadline = session.journal, session.deadline()
     still = journal.still
     if still is not None and _growth(journal) is not None:
@@ -27,9 +31,9 @@ async def volume_stat(session: Session) -> VolumeStat:
             files, stored_bytes = told.files + growth.files, told.bytes + growth.stored_bytes
             return VolumeStat(told.total_bytes, free_bytes, files, stored_bytes)
     try:
-        deadline = await session.behind_journal(deadline)
+        deadline = max(deadline, await session.behind_journal(min(deadline, trio.current_time() + STATFS_WAIT_S)))
     except FsError as error:
-        if error.code is not Code.NO_SPACE:  # of which this is to tell
+        if error.code not in (Code.NO_SPACE, Code.TIMEOUT):
             raise
     return await session.query(StatVolume(), VolumeStat, deadline)
 

@@ -130,6 +130,7 @@ LEASE_MARGIN_S = 0.5  # how far two clocks may drift apart in the course of a le
 MOVED_NAMES_MAX = 512  # that a mount looks through to move a tree by itself; with more the service is faster
 JOURNAL_LAG_S = 0.2  # a journal that is behind by more has writers wait
 JOURNAL_STILL_S = 1.0  # but not when nothing has arrived for so long: waiting would not help
+STATFS_WAIT_S = 3.0  # for a journal whose data do not move; then statfs(2) answers without what is in there
 GAP_TOLD_S = 60.0  # who changes something so soon after a loss is at the same work, with a deadline or two in between
 GAP_THREADS_MAX = 4096  # the last ones that have changed something
 SURRENDER_S_MAX = 300.0  # to bring what was changed under exclusive leases and others want, for a mount that lives

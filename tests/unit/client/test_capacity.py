@@ -8,10 +8,12 @@ import random
 import trio.testing
 
 from metadata.api import RENAME_NOREPLACE, StatVolume, VolumeStat
-from node.wire.errors import FsError
+from node.wire.errors import Code, FsError
+from node.wire.limits import REQUEST_TIMEOUT_S
 from node.wire.types import ROOT_INO
+from storage.api import Put
 from tests.harness import seed
-from tests.unit.client.world import World
+from tests.unit.client.world import World, always
 
 
 async def test_how_full_the_volume_is_waits_for_nothing_to_become_durable(
@@ -39,6 +41,24 @@ async def test_how_full_the_volume_is_waits_for_nothing_to_become_durable(
         await volume.unlink(ROOT_INO, b"0")
         assert (await volume.statfs()).bytes == told.bytes - 1000
         assert not journal, "what is free then the service has to say"
+    world.check()
+
+
+async def test_nor_for_chunk_servers_that_are_away(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        await volume.readdir(volume.opendir(ROOT_INO), 0)
+        before = await volume.statfs()
+        world.store.before.append(always(Put, Code.TIMEOUT))
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, world.random_bytes(600_000))
+        await volume.release(handle)
+        while volume._session.journal.still is not None:  # noqa: ASYNC110  until it is unknown what has arrived
+            await trio.sleep(1)
+        with trio.fail_after(REQUEST_TIMEOUT_S / 3):
+            assert (await volume.statfs()).total_bytes == before.total_bytes
+        assert volume._session.journal
+        world.store.before.clear()
     world.check()
 
 
