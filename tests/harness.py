@@ -72,10 +72,10 @@ def write_synced(path: Path, text: str) -> None:
 def run(
     *command: str | Path, check: bool = True, timeout_s: float = 120, **kwargs: Any
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command, its output captured; a failure shows what it printed. In a short run a plain ``fusefs`` command is
-    forked from one that is loaded already."""
+    """Run a command, its output captured; a failure shows what it printed. In a short run of the tests a plain ``fusefs``
+    command is forked from one that is loaded already."""
     words = [str(word) for word in command]
-    if words[0] == FUSEFS and not kwargs and not LONG:
+    if words[0] == FUSEFS and not kwargs and not LONG and "PYTEST_CURRENT_TEST" in os.environ:
         done = forked.run(words, timeout_s)
     else:
         kwargs.setdefault("stdin", subprocess.DEVNULL)

@@ -15,6 +15,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 import msgspec
@@ -41,9 +42,14 @@ from node.wire.types import Buffer
 
 log = logging.getLogger(__name__)
 
-INCARNATION = os.urandom(16)  # this process; a restarted one is another peer
 _HEAP_SLACK = 256
 _TIMER_SLACK_S = 0.001
+
+
+@cache
+def incarnation() -> bytes:
+    """What this process is known by; a restarted one is another peer."""
+    return os.urandom(16)
 
 
 @dataclass(slots=True)
@@ -378,7 +384,7 @@ class Connection:
     def link_up(self) -> None:
         self._hello = next(self._numbers)
         self._version = frames.VERSION_MAX
-        self._put(Kind.HELLO, hello.encode_hello(INCARNATION, known=self._known()), request=self._hello)
+        self._put(Kind.HELLO, hello.encode_hello(incarnation(), known=self._known()), request=self._hello)
 
     def link_down(self, reason: str) -> None:
         self._down(reason)

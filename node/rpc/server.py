@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import trio
 
-from node.rpc.client import INCARNATION
+from node.rpc.client import incarnation
 from node.rpc.link import AnyTransport
 from node.rpc.security import Security
 from node.wire import frames, hello
@@ -241,7 +241,7 @@ class Server:
         if known is not None:
             self._forget(known)
         self._peers[identity] = _Peer(identity, version, trio.current_time(), theirs.known)
-        self._send(identity, Kind.WELCOME, hello.encode_hello(INCARNATION), request=header.request)
+        self._send(identity, Kind.WELCOME, hello.encode_hello(incarnation()), request=header.request)
 
     def _on_request(self, identity: bytes, header: Header, head: bytes, data: list[memoryview]) -> None:
         peer = self._peers.get(identity)
