@@ -52,6 +52,12 @@ def contained(keep: Path, *command: str | Path) -> list[str | Path]:
     return ["unshare", "--mount", "--propagation", "private", "sh", "-c", script, keep, *command]
 
 
+def without(*capabilities: str) -> list[str]:
+    """The beginning of a command line that root runs without these."""
+    dropped = ",".join(f"-{name}" for name in capabilities)
+    return ["setpriv", f"--bounding-set={dropped}", f"--inh-caps={dropped}"]
+
+
 def need_fuse() -> None:
     """Skip without root or /dev/fuse; under CI=true fail instead."""
     missing = [what for what, ok in (("root", os.geteuid() == 0), ("/dev/fuse", os.path.exists("/dev/fuse"))) if not ok]
@@ -72,8 +78,8 @@ def write_synced(path: Path, text: str) -> None:
 def run(
     *command: str | Path, check: bool = True, timeout_s: float = 120, **kwargs: Any
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command, its output captured; a failure shows what it printed. In a short run of the tests a plain ``fusefs``
-    command is forked from one that is loaded already."""
+    """Run a command, its output captured; a failure shows what it printed. In a short run of the tests a plain
+    ``fusefs`` command is forked from one that is loaded already."""
     words = [str(word) for word in command]
     if words[0] == FUSEFS and not kwargs and not LONG and "PYTEST_CURRENT_TEST" in os.environ:
         done = forked.run(words, timeout_s)

@@ -515,7 +515,7 @@ class Volume:
         await self._namespace.removexattr(ino, name, owner)
 
     async def statfs(self) -> VolumeStat:
-        """Capacity and use of the whole volume, with all that was changed here before, unless that cannot be brought."""
+        """Capacity and use of the whole volume, with all that was changed here before, unless that is stuck."""
         return await volume_stat(self._session)
 
     async def syncfs(self) -> None:

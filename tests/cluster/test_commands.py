@@ -24,7 +24,7 @@ from fusefs.mount import table
 from fusefs.mount.state import label_of, states_of
 from node.host.cluster import load_cluster
 from node.host.lock import lock_holder
-from tests.harness import FUSEFS, Cluster, contained, free_port, need_fuse, run, wait_for, write_synced
+from tests.harness import FUSEFS, Cluster, contained, free_port, need_fuse, run, wait_for, without, write_synced
 
 STATUS_S_MAX = 20  # it gives up on silent processes after 2 s; the rest is for a busy machine to start Python
 MOUNT_HELPER = str(Path(FUSEFS).with_name("mount.fusefs"))
@@ -497,7 +497,7 @@ def test_a_mount_that_the_kernel_refuses_says_why(running: Cluster, tmp_path: Pa
     """As in a container; the reason is known to fusermount3 only."""
     need_fuse()
     (tmp_path / "mnt").mkdir()
-    words = ["setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin"]
+    words = without("sys_admin")
     done = run(*words, FUSEFS, "mount", running.config, tmp_path / "mnt", check=False)
     assert done.returncode == 1
     assert "mount failed: Operation not permitted; a container needs" in done.stderr
@@ -888,6 +888,14 @@ def test_configurations_that_cannot_be_read(cluster: Cluster, tmp_path: Path) ->
     assert "newer" in refused("up", cluster.directory, "--detach", code=7)
     assert "no such cluster" in refused("status", tmp_path / "none.toml", code=6)
     assert "no such cluster" in refused("mount", tmp_path / "none.toml", tmp_path, code=6)
+
+
+def test_a_configuration_that_is_closed_to_who_asks(cluster: Cluster) -> None:
+    cluster.up("--no-start")
+    cluster.config.chmod(0)
+    stranger = without("dac_override", "dac_read_search") if os.geteuid() == 0 else []
+    done = run(*stranger, FUSEFS, "status", cluster.config, check=False)
+    assert done.returncode == 5 and "Permission denied" in done.stderr and len(done.stderr.splitlines()) == 1
 
 
 def test_a_port_in_use(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from fusefs.mount import table
-from tests.harness import FUSEFS, Cluster, alive, contained, need_fuse, profile, run, wait_for, write_synced
+from tests.harness import FUSEFS, Cluster, alive, contained, need_fuse, profile, run, wait_for, without, write_synced
 
 SOON_S = 40  # who waits in vain gives up after a minute
 
@@ -112,6 +112,25 @@ def test_down_unmounts_nothing_else(cluster: Cluster, mount: Path) -> None:
         done = run(FUSEFS, "down", cluster.directory, check=False, timeout_s=SOON_S)
         assert done.returncode == 1 and "stays below another filesystem" in done.stderr
         assert (mount / "theirs").read_text() == "nowhere else" and cluster.pids() == []
+
+
+def test_down_leaves_the_servers_to_a_mount_that_it_may_not_unmount(cluster: Cluster, mount: Path) -> None:
+    done = run(*without("sys_admin"), FUSEFS, "down", cluster.directory, check=False, timeout_s=SOON_S)
+    assert done.returncode == 1 and "the servers are left running" in done.stderr
+    only_copy = take_photograph(mount)
+    cluster.down()
+    assert found_again(cluster, mount) == only_copy
+
+
+def test_up_of_one_server_takes_down_only_that(cluster: Cluster, mount: Path) -> None:
+    others = set(cluster.pids()) - {server := cluster.server_pids()["storage-1"]}
+    cluster.kill(server)
+    with subprocess.Popen([FUSEFS, "up", cluster.directory, "--only", "storage-1"]) as up:
+        wait_for(lambda: "storage-1" in cluster.server_pids(), SOON_S, "the server to begin")
+        up.terminate()
+        assert up.wait(SOON_S) in (0, 130)
+    assert set(cluster.pids()) == others and (mount / "photograph").exists()
+    cluster.start("storage-1")
 
 
 def test_down_flushes_a_mount_whose_parent_directory_is_covered(cluster: Cluster, tmp_path: Path) -> None:
