@@ -210,6 +210,7 @@ class Healing:
 
     async def _make_complete(self, key: Key, job: _Sync) -> None:
         """Work until the group is complete, the order is replaced, or a pause is due: then others have their turn."""
+        await self._commit(())  # deletions of a drop that this order has replaced show only once they are durable
         async with trio.open_nursery() as nursery:
             while self._jobs.get(key) is job:
                 job.changed = trio.Event()

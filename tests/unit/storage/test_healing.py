@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from random import Random
 from typing import Any
@@ -449,3 +450,29 @@ async def test_who_was_withdrawn_does_not_go_on_when_it_has_room_again(row: Grou
         two.store.options.capacity_bytes = 0
         await until(lambda: not two.healing.statistics()["orders"])
         assert not two.store.block_count
+
+
+async def test_a_group_that_comes_back_does_not_rest_on_what_is_being_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Deletions show only when the disk has synced them; until then the sums are those of the source."""
+    monkeypatch.setattr("storage.server.committer.INLINE_BYTES_MAX", -1)
+    datas = [plain(seed) for seed in range(8)]
+    async with chunk_servers(2) as (one, two):
+        await fill(one, datas)
+        await fill(two, datas)
+        syncing, synced, sync = threading.Event(), threading.Event(), two.store.journal.segments.sync
+
+        def slowly() -> None:
+            syncing.set()
+            synced.wait(10)
+            sync()
+
+        monkeypatch.setattr(two.store.journal.segments, "sync", slowly)
+        two.healing.take(api.DropGroup(1, 0, 1, 7))
+        await until(syncing.is_set)
+        two.healing.take(api.SyncGroup(2, 0, 1, 8, (1,)))
+        await trio.sleep(0.1)
+        synced.set()
+        await until(lambda: two.finished == 2)
+        (report,) = two.reports()
+        assert isinstance(report, api.GroupReport) and report.complete
+        assert two.store.block_count == len(datas)
