@@ -145,7 +145,7 @@ class Service:
                 table.unpend(request.session, about.inos)
                 if outcome is not None and request.foreseen:
                     self.leasing.unforeseen(request.session, set(outcome.touched).difference(request.foreseen))
-            self._submitted(call, outcome, error)
+            self._submitted(call, outcome, error, about.inos)
 
         try:
             self._propose(call, CommandKind.SUBMIT, applied)
@@ -153,8 +153,10 @@ class Service:
             table.unpend(request.session, about.inos)
             raise
 
-    def _submitted(self, call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
-        """Answer a Submit when nobody sees any more what was before it."""
+    def _submitted(
+        self, call: Call, outcome: Optional[Outcome], error: Optional[FsError], meant: Sequence[int] = ()
+    ) -> None:
+        """Answer a Submit when nobody sees any more what was before it. ``meant``: what it is about, by names too."""
         if outcome is None or isinstance(outcome.reply, FsError):
             answer(call, outcome, error)
             return
@@ -178,7 +180,7 @@ class Service:
         about: Sequence[int] = outcome.touched
         if not about:  # perhaps it was executed before, and those who were recalled for that have not forgotten yet
             about = [ino for op, result in zip(request.ops, reply.results) for ino in api.changed(op, result)]
-            about += api.shown(reply.results)
+            about += [*api.shown(reply.results), *meant]
         if not self.leasing.waits(call, about, request.session, partial(settled, late=True)):
             settled(call)
 

@@ -416,3 +416,40 @@ async def test_but_it_names_no_new_term_before_those_are_gone(recall_first: bool
         recalls._end(number)
         await recalls.quiet(trio.current_time() + 1, INO + 1)
         recalls.kernel = None
+
+
+@pytest.mark.parametrize("case", ["not empty", "repeated exchange"])
+def test_an_answer_that_changes_nothing_waits_for_recalls_of_what_its_names_mean(case: str) -> None:
+    """Or a mount that has not acknowledged yet shows afterwards what was before."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        def ask(request: object) -> Call:
+            truth.serve(call := Call(request, b"0"))
+            return call
+
+        opened = [truth.world.serve(api.OpenSession(bytes([n]) * 16, "h", "/m", "1")).session for n in (7, 8, 9)]
+        changer, holder, other = opened
+        truth.lose_recall = lambda: True
+        made = ask(api.Submit(changer, 1, 1, tuple([api.Make(ROOT_INO, n, 0o40755, 0, 0) for n in (b"a", b"b")])))
+        await made.done.wait()
+        held = made.body.results[1].attr.ino
+        for session in (holder, changer):  # two, so that it is nobody's alone
+            truth.leasing.hear(Call(None, b"0"), session, 0)  # type: ignore[arg-type]
+            assert truth.leasing.table.grant(session, (held,), trio.current_time())
+        if case == "not empty":
+            change = api.Submit(changer, 2, 2, (api.Make(held, b"x", 0o100644, 0, 0),))
+            request = api.Submit(other, 1, 1, (api.Remove(ROOT_INO, b"b", directory=True),))
+        else:
+            exchange = api.Rename(ROOT_INO, b"a", ROOT_INO, b"b", api.RENAME_EXCHANGE)
+            request = change = api.Submit(changer, 2, 2, (exchange,))
+        waiting = ask(change)
+        await trio.sleep(1.0)
+        asked = ask(request)
+        await trio.sleep(1.0)
+        assert not waiting.done.is_set() and not asked.done.is_set(), asked.body
+        for session in (holder, changer):  # the latter may not have its answer yet
+            for _, number, _ in truth.leasing.table.outstanding(session):
+                ask(api.Recalled(session, number))
+        assert waiting.body and asked.body
+
+    with_two_mounts(scene)
