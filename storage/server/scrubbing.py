@@ -26,6 +26,7 @@ class Scrubbing:
         self._bytes_per_s = SCRUB_BYTES_PER_S
         self._ordered = trio.Event()
         self._order: Optional[api.Scrub] = None
+        self._begun = 0  # the order that a step has acted on: until then the state is of an earlier pass
         self._told: Optional[api.ScrubReport] = None
 
     def take(self, order: api.Scrub) -> None:
@@ -45,7 +46,7 @@ class Scrubbing:
         """Return how far the pass is, None where that was told."""
         state = self._scrubber.state
         report = api.ScrubReport(
-            self._order.order if self._order is not None else 0, state.passes + (state.place != (0, 0)),
+            self._begun, state.passes + (state.place != (0, 0)),
             state.done_bytes, self._scrubber.total_bytes, state.damaged, state.passes, self._bytes_per_s,
         )
         return report if report != self._told else None
@@ -58,8 +59,9 @@ class Scrubbing:
         """Scrub until cancelled; a step that has begun is finished."""
         task_status.started()
         while True:
-            passes = self._scrubber.state.passes
+            passes, order = self._scrubber.state.passes, self._order
             read_bytes = await in_thread(self._scrubber.step)
+            self._begun = order.order if order is not None else 0
             if self._scrubber.state.passes != passes:
                 self._finished()
             with trio.move_on_after(read_bytes / self._bytes_per_s if read_bytes else _IDLE_S):

@@ -314,3 +314,32 @@ async def test_rate_and_orders(
         assert report is not None
         assert (report.order, report.passes, report.bytes_per_s) == (2, 2, SCRUB_BYTES_PER_S)
         nursery.cancel_scope.cancel()
+
+
+async def test_an_order_is_not_told_of_before_its_pass_has_begun(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A step between passes may take long, at a bad sector. ``fusefs scrub`` took the last pass for the ordered one."""
+    store = open_store(FaultDisk())
+    fill(store, 4)
+    scrubber = Scrubber(store, clock=Clock())
+    while not scrubber.state.passes:
+        scrubber.step()
+    read = trio.Event()
+
+    async def slowly(work: Callable[[], int]) -> int:
+        done = work()
+        await read.wait()
+        return done
+
+    monkeypatch.setattr("storage.server.scrubbing.in_thread", slowly)
+    scrubbing = Scrubbing(scrubber, finished=lambda: None)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(scrubbing.run)
+        await trio.testing.wait_all_tasks_blocked()
+        scrubbing.take(api.Scrub(1, restart=True))
+        early = scrubbing.report()
+        read.set()
+        await trio.testing.wait_all_tasks_blocked()
+        late = scrubbing.report()
+        nursery.cancel_scope.cancel()
+    assert early is not None and (early.order == 0 or early.number > early.passes), early
+    assert late is not None and (late.order, late.number) == (1, 2)
