@@ -188,6 +188,10 @@ class Leader:
         self._counts["expired"] += 1
         self._propose(("expire", session), CommandKind.EXPIRE_SESSION, ExpireSession(session))
 
+    def expires(self, session: int) -> bool:
+        """Whether the entry that ends a session is on its way."""
+        return ("expire", session) in self._pending
+
     def fence(self, session: int) -> None:
         """Break a session's leases in the log (rule 1)."""
         self._propose(("fence", session), CommandKind.FENCE_SESSION, FenceSession(session))

@@ -48,6 +48,7 @@ class Leasing:
     def __init__(self, node: Node, machine: Machine, notify: Notify) -> None:
         self.table = LeaseTable(SESSION_LEASE_S, LEASE_MARGIN_S, LEASES_PER_SESSION_MAX, fencing=True)
         self._fence: Callable[[int], None] = lambda session: None
+        self.expires: Callable[[int], bool] = lambda session: False  # its end is on its way into the log
         self._awaited = Awaited()
         self._followed = Followed()
         self._node = node
@@ -201,7 +202,7 @@ class Leasing:
     def grant(self, session: int, inos: Sequence[int]) -> Grant:
         """Lease inodes to a session that is answered now: all of them, or none."""
         table, now_s = self.table, self._node.running_s
-        if self._machine.session(session) is None:
+        if self._machine.session(session) is None or self.expires(session):
             return NOTHING  # it has ended: no fence would ever take back what it got now
         if session not in self._peers or not table.grant(session, inos, now_s):
             return NOTHING

@@ -346,6 +346,7 @@ class MetadataMember:
         )
         self.leasing = leasing = Leasing(node, machine, self._push)
         leasing.fences(leader.fence)
+        leasing.expires = leader.expires
         hooks.lead = self._lead
         notices = LockNotices(leasing.push)
 

@@ -472,3 +472,18 @@ async def test_a_chunk_server_is_known_by_the_key_that_it_has_now(tmp_path: Path
         machine = made[1].node is not None and made[1].node.machine
         assert machine and machine.servers()[0].public_key == "n" * 40
         await made.until(lambda: [known.public_key for known in machine.introduced] == ["n" * 40])
+
+
+async def test_a_session_whose_end_is_on_its_way_is_granted_nothing(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That entry ends its leases without a recall."""
+    async with world(tmp_path) as made:
+        session = await Session.open(made)
+        look = api.Read(session.ident, (api.GetAttr(1),), lease=True, lease_term=1, fence=0)
+        assert (await made.ask(look)).lease_term == 1
+        on_its_way: list[object] = []
+        monkeypatch.setattr(made[1].node, "propose", lambda data, done: on_its_way.append(data))
+        await trio.sleep(SESSION_EXPIRY_S + 2)
+        assert on_its_way and made[1].statistics()["expired"]
+        assert (await made.ask(look)).lease_term == 0
