@@ -7,13 +7,14 @@ names the leader; GetStatus is answered by anybody.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Optional
 
 import msgspec
 
 from metadata import api
+from metadata.leases import ANY
 from metadata.raft.core import Role
 from metadata.server.leader import Leader
 from metadata.server.leasing import Leasing, Then, concerned, spoken_of
@@ -137,26 +138,26 @@ class Service:
             about = about._replace(written=())
         if self.leasing.withholds(call, about, request.session, partial(self._submit, told=told)):
             return
-        table.pend(request.session, about.inos)
+        # What is under way may give its names other meanings: then it may be about anything
+        pending = (*about.inos, ANY) if table.applying(about.guessed) else about.inos
+        table.pend(request.session, pending)
         term = table.term
 
         def applied(call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
             if table.term == term:
-                table.unpend(request.session, about.inos)
+                table.unpend(request.session, pending)
                 if outcome is not None and request.foreseen:
                     self.leasing.unforeseen(request.session, set(outcome.touched).difference(request.foreseen))
-            self._submitted(call, outcome, error, about.inos)
+            self._submitted(call, outcome, error)
 
         try:
             self._propose(call, CommandKind.SUBMIT, applied)
         except FsError:
-            table.unpend(request.session, about.inos)
+            table.unpend(request.session, pending)
             raise
 
-    def _submitted(
-        self, call: Call, outcome: Optional[Outcome], error: Optional[FsError], meant: Sequence[int] = ()
-    ) -> None:
-        """Answer a Submit when nobody sees any more what was before it. ``meant``: what it is about, by names too."""
+    def _submitted(self, call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
+        """Answer a Submit when nobody sees any more what was before it, nor before what it depends on."""
         if outcome is None or isinstance(outcome.reply, FsError):
             answer(call, outcome, error)
             return
@@ -177,10 +178,14 @@ class Service:
             settled(call)  # it concerns nobody else
             return
         self.leasing.named(request, outcome)
-        about: Sequence[int] = outcome.touched
+        about = list(outcome.touched)
         if not about:  # perhaps it was executed before, and those who were recalled for that have not forgotten yet
             about = [ino for op, result in zip(request.ops, reply.results) for ino in api.changed(op, result)]
-            about += [*api.shown(reply.results), *meant]
+            about += api.shown(reply.results)
+        about += concerned(request.ops, self.machine.child).inos
+        if any(map(_is_cycle, request.ops, reply.results)):  # any move may have made it one, and it is rare
+            about += self.leasing.table.owed()
+        about = list(dict.fromkeys(about))
         if not self.leasing.waits(call, about, request.session, partial(settled, late=True)):
             settled(call)
 
@@ -345,6 +350,10 @@ class Service:
 
     def statistics(self) -> dict[str, float]:
         return {**self._counts, **self.leasing.statistics()}
+
+
+def _is_cycle(op: api.Op, result: api.Result) -> bool:
+    return isinstance(op, api.Rename) and isinstance(result, api.Failed) and result.code == Code.INVALID
 
 
 def answer(call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:

@@ -1,0 +1,116 @@
+"""Mutations depend on more than they change, and on more than could be told when they were proposed."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from fusefs.client.volume import Volume
+from metadata import api
+from node.wire.errors import Code, FsError
+from node.wire.types import ROOT_INO
+
+from .test_leases import Call, Truth, with_two_mounts
+
+DIRECTORY, FILE = 0o40755, 0o100644
+
+
+class Stranger:
+    """A session without a mount: it acknowledges nothing."""
+
+    def __init__(self, truth: Truth, number: int) -> None:
+        self.truth, self.sequence = truth, 0
+        self.id = truth.world.serve(api.OpenSession(bytes([number]) * 16, "h", "/m", "1")).session
+
+    def submit(self, op: api.Op) -> Call:
+        self.sequence += 1
+        self.truth.serve(call := Call(api.Submit(self.id, self.sequence, self.sequence, (op,)), b"9"))
+        return call
+
+    async def make(self, parent: int, name: bytes, mode: int = DIRECTORY) -> int:
+        call = self.submit(api.Make(parent, name, mode, 0, 0))
+        await call.done.wait()
+        return call.body.results[0].attr.ino
+
+
+def test_nobody_gets_for_himself_what_a_name_will_mean_to_a_removal_on_its_way() -> None:
+    """What he made in it would be lost."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        async def applied_by_hand(term: int) -> None:
+            pass
+
+        def apply() -> None:
+            data, done = truth.node.proposals.popleft()
+            machine = truth.world.machine
+            truth.leasing.applied(outcome := machine.apply(machine.applied + 1, 1, data))
+            done(outcome, None)
+
+        other, session = Stranger(truth, 7), first._session.id
+        truth.leasing.table._cool_s, truth.leasing.table._contend_s = 1.0, 0.3
+        warm = await first.mkdir(ROOT_INO, b"warm", 0o755, 0, 0)
+        await first.mknod(warm.ino, b"f", FILE, 0, 0, 0)  # has inode numbers fetched
+        await trio.sleep(2.0)
+        await first.syncfs()
+        await other.make(ROOT_INO, b"y")
+        await other.submit(api.Remove(warm.ino, b"f")).done.wait()
+        assert not truth.leasing.table.others_own(other.id)
+
+        async def work() -> None:
+            made = await first.mkdir(ROOT_INO, b"x", 0o755, 0, 0)
+            try:
+                await first.mknod(made.ino, b"f", FILE, 0, 0, 0)
+                created.append(made.ino)
+            except FsError as error:
+                assert error.code in (Code.NOT_FOUND, Code.STALE)
+
+        created: list[int] = []
+        truth.node.apply_one = applied_by_hand  # type: ignore[method-assign]
+        truth.nursery.start_soon(work)
+        while not truth.node.proposals:
+            await trio.sleep(0.001)
+        renaming = other.submit(api.Rename(ROOT_INO, b"y", ROOT_INO, b"x"))
+        for _ in range(20):
+            if truth.node.proposals:
+                apply()
+            await trio.sleep(0.5)
+        assert first._session.id == session
+        assert bool(created) == isinstance(renaming.body.results[0], api.Failed), "it replaced what was not empty"
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("case", ["cycle", "clone", "name meant another"])
+def test_an_answer_waits_for_recalls_of_what_it_depends_on(case: str) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        changer, holder, other = [Stranger(truth, number) for number in (7, 8, 9)]
+        truth.lose_recall = lambda: True
+
+        def hold(ino: int) -> None:
+            assert truth.leasing.table.grant(holder.id, (ino,), trio.current_time())
+
+        if case == "cycle":
+            top, moved = await changer.make(ROOT_INO, b"top"), await changer.make(ROOT_INO, b"from")
+            held, inner = await changer.make(top, b"held"), await changer.make(moved, b"p")
+            bottom = await changer.make(inner, b"bottom")
+            hold(held)
+            waiting = changer.submit(api.Rename(moved, b"p", held, b"p"))
+            await trio.sleep(1.0)
+            asked = other.submit(api.Rename(ROOT_INO, b"top", bottom, b"top"))
+        elif case == "clone":
+            source, target = await changer.make(ROOT_INO, b"s", FILE), await changer.make(ROOT_INO, b"t", FILE)
+            hold(source)
+            waiting = changer.submit(api.SetAttr(source, size=5))
+            asked = other.submit(api.CloneRange(source, 0, target, 0, 5))
+        else:
+            hold(held := await changer.make(ROOT_INO, b"a"))
+            waiting = changer.submit(api.Make(held, b"f", FILE, 0, 0))
+            changer.submit(api.Rename(ROOT_INO, b"a", ROOT_INO, b"b"))
+            asked = other.submit(api.Remove(ROOT_INO, b"b", directory=True))
+        await trio.sleep(1.0)
+        assert not waiting.done.is_set() and not asked.done.is_set(), asked.body
+        while recalls := truth.leasing.table.outstanding(holder.id):
+            truth.serve(Call(api.Recalled(*recalls[0][:2]), b"9"))
+        assert waiting.body and asked.body
+
+    with_two_mounts(scene)
