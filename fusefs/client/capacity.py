@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from typing import Optional
 
-import trio
-
 from fusefs.client.batching import Growth
 from fusefs.client.journal import Journal
 from fusefs.client.session import Session
@@ -31,7 +29,7 @@ async def volume_stat(session: Session) -> VolumeStat:
             files, stored_bytes = told.files + growth.files, told.bytes + growth.stored_bytes
             return VolumeStat(told.total_bytes, free_bytes, files, stored_bytes)
     try:
-        deadline = max(deadline, await session.behind_journal(min(deadline, trio.current_time() + STATFS_WAIT_S)))
+        deadline = max(deadline, await session.behind_journal(min(deadline, journal.stuck_at(STATFS_WAIT_S))))
     except FsError as error:
         if error.code not in (Code.NO_SPACE, Code.TIMEOUT):
             raise

@@ -229,7 +229,8 @@ class Closing:
         files = [file for file in self._files if in_journal(file) and (inos is None or file.ino in inos)]
         self._turns.recalled(files)
         try:
-            while True:  # once, but for what waited in a buffer of appends, or was not taken by chunk servers
+            spared = inos is not None and self._brought(inos, files)
+            while not spared:  # once, but for what waited in a buffer of appends, or was not taken by chunk servers
                 for file in filter(_owed, files):
                     self._journal.add_data(file, self._written_ns(file), carry=True)
                 await self._journal.drain(deadline)
@@ -248,6 +249,10 @@ class Closing:
         finally:
             self._turns.given_back(files)
         return left
+
+    def _brought(self, inos: Collection[int], files: Collection[File]) -> bool:
+        """Whether the service has all that was done to these inodes, of which ``files`` are open or were written."""
+        return not self._journal.concerns(inos) and all([file.idle_data and not file.changing for file in files])
 
     def give(self, files: Collection[File]) -> tuple[int, ...]:
         """Of these the journal brings all there is with what it sends next. Give the leases back on those that others

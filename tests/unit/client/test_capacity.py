@@ -57,6 +57,8 @@ async def test_nor_for_chunk_servers_that_are_away(autojump_clock: object) -> No
             await trio.sleep(1)
         with trio.fail_after(REQUEST_TIMEOUT_S / 3):
             assert (await volume.statfs()).total_bytes == before.total_bytes
+        with trio.fail_after(1):  # find(1) asks each time it begins
+            await volume.statfs()
         assert volume._session.journal
         world.store.before.clear()
     world.check()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -154,5 +155,46 @@ def test_meanwhile_the_mount_answers_what_it_can() -> None:
         with trio.fail_after(5.0):
             assert (await first.lookup(other.ino, b"x")).ino
         chunk_servers(truth, away=False)
+
+    with_two_mounts(scene)
+
+
+async def write_many(truth: Truth, volume: Volume, count: int) -> None:
+    """Close files while no chunk server is there."""
+    await write_here(truth, volume)
+    for number in range(count):
+        with pytest.raises(FsError):
+            await volume.lookup(ROOT_INO, b"f%d" % number)
+        handle, _ = await volume.create(ROOT_INO, b"f%d" % number, 0o600, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, DATA)
+        await volume.flush(handle)
+        await volume.release(handle)
+
+
+def test_who_wants_something_else_does_not_wait_for_it() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        other = await first.mkdir(ROOT_INO, b"other", 0o755, 0, 0)
+        await write_many(truth, first, 20)
+        await first.getattr(other.ino)
+        with trio.fail_after(REQUEST_TIMEOUT_S / 3):
+            await second.mknod(other.ino, b"new", 0o100644, 0, 0, 0)
+        chunk_servers(truth, away=False)
+        assert await tries_on(truth, second) == DATA
+
+    with_two_mounts(scene)
+
+
+def test_files_do_not_wait_a_deadline_each() -> None:
+    """Or who looks at their directory once would end the session, and all of them would be lost."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await write_many(truth, first, 20)
+        session = first._session.id
+        with suppress(FsError):
+            await second.getattr(ROOT_INO)
+        await trio.sleep(2 * SURRENDER_S_MAX)
+        chunk_servers(truth, away=False)
+        await first.syncfs()
+        assert first._session.id == session and await tries_on(truth, second) == DATA
 
     with_two_mounts(scene)
