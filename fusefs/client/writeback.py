@@ -96,7 +96,8 @@ class WriteBack:
             written = file.dirty.seal()  # a generation of its own
             if paged:
                 file.paging += 1
-                self._nursery.start_soon(self._page, file)
+                if file.paging == 1:
+                    self._nursery.start_soon(self._page, file)
             else:
                 await self._through(handle, written if paged is False else 0)
             return
@@ -227,13 +228,18 @@ class WriteBack:
 
     async def _page(self, file: File) -> None:
         """Commit what the kernel has written back of mapped pages: it keeps them locked until it is answered, and a
-        recall waits for such. Programs have been shown those bytes before, and are told of an error by fsync."""
+        recall waits for such. Programs have been shown those bytes before, and are told of an error by fsync.
+
+        All that have come meanwhile go together: they come faster than commits end, and a write(2) waits behind."""
         try:
-            await self.flush(file)
-        except FsError as error:
-            log.info("pages of inode %d are not written back yet: %s", file.ino, error)
+            while count := file.paging:
+                try:
+                    await self.flush(file)
+                except FsError as error:
+                    log.info("pages of inode %d are not written back yet: %s", file.ino, error)
+                file.paging -= count
         finally:
-            file.paging -= 1
+            file.paging = 0
 
     async def written_through(self, file: File) -> None:
         """Wait for writes that are committing now, whatever becomes of them. TIMEOUT: they still do."""

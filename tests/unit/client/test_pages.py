@@ -348,3 +348,19 @@ def test_a_recall_that_a_batch_has_answered_lets_no_page_stay(recall: str, monke
         assert bytes(await second.read(theirs, 0, 5)) == b"two"
 
     with_two_mounts(scene)
+
+
+def test_pages_that_come_faster_than_commits_end_go_together() -> None:
+    """Else write(2) waits behind a commit for each, and a page fault behind that until it is SIGBUS."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, theirs, _ = await read_by_both(truth, first, second)
+        before = first._writeback.statistics()["commits"]
+        for number in range(100):
+            await first.write(handle, 0, b"%03d" % number, paged=True)
+            await trio.sleep(0.0001)
+        await first.write(handle, 3, b"!")
+        assert first._writeback.statistics()["commits"] - before < 10
+        assert bytes(await second.read(theirs, 0, 5)) == b"099!"
+
+    with_two_mounts(scene)
