@@ -81,7 +81,7 @@ class KernelNames:
         self._arriving = Arriving(PROOF_S, rests)
         self._listed: dict[int, float] = {}  # directories of which a page was told, when last
         self._renamed: dict[int, dict[bytes, None]] = {}  # names carried over without a lease
-        self._forgetting = 0  # recalls that take names back, which the kernel may still believe
+        self._forgetting: dict[trio.Event, set[int]] = {}  # who takes names back that may be believed, and where
         self._long_s = 0.0  # until when it may believe what it was not told briefly
         self._contended = 0
         self.on_renamed: Callable[[], None] = lambda: None  # ``forget_renamed`` has something to do
@@ -216,7 +216,10 @@ class KernelNames:
                 names.setdefault(parent, []).extend(children)
             return names
 
+        earlier = [done for done, parents in self._forgetting.items() if not parents.isdisjoint(inos)]
         await self._forget(take(), take, NAMES_MAX + len(inos))  # each inode costs such a call anyway
+        for done in earlier:  # what they have in hand was not there to be taken
+            await done.wait()
 
     async def forget_all(self) -> None:
         """Return when no name is."""
@@ -227,9 +230,11 @@ class KernelNames:
         self, names: dict[int, list[bytes]], again: Callable[[], dict[int, list[bytes]]], most: int = NAMES_MAX
     ) -> None:
         """``again``: takes those that a rename has carried over meanwhile. ``most``: of them, to go one by one."""
-        self._forgetting += 1
+        done = trio.Event()
+        parents = self._forgetting[done] = set()
         try:
             while names:
+                parents.update(names)
                 if self._busy.any_of(names) or sum(map(len, names.values())) > most:
                     if await self._void(names):
                         return
@@ -238,7 +243,8 @@ class KernelNames:
                     return
                 names = again()
         finally:
-            self._forgetting -= 1
+            del self._forgetting[done]
+            done.set()
 
     async def _forget_one_by_one(self, names: dict[int, list[bytes]]) -> bool:
         """Returns True when the thread met a lock, and they are void instead."""
@@ -276,9 +282,10 @@ class KernelNames:
         self._contended += 1
         if not await self._raise_epoch():
             return await self._outlive(parents)
-        self._told.take_all(now_s)
-        listed = [at_s for parent in parents if (at_s := self._listed.get(parent)) is not None]
-        if listed and max(listed) + PROOF_S > now_s:  # a page on its way takes the epoch in which it arrives
+        # A page on its way takes the epoch in which it arrives: those of other directories are still to be recalled
+        late = {parent: at_s for parent, at_s in self._listed.items() if at_s + PROOF_S > now_s}
+        self._told.take_all(now_s, but=late.keys() - parents)
+        if listed := [late[parent] for parent in parents if parent in late]:
             await trio.sleep(max(listed) + PROOF_S - now_s)
             return await self._raise_epoch()
         return True

@@ -114,10 +114,10 @@ class ToldNames:
                 taken.setdefault(parent, {}).update(names)
         return {parent: list(names) for parent, names in taken.items()}
 
-    def take_all(self, now_s: float) -> dict[int, list[bytes]]:
-        """All names that may be believed."""
-        taken = self.take([parent for one in self._generations for parent in one.names], now_s)
-        self._generations.clear()
+    def take_all(self, now_s: float, but: Collection[int] = ()) -> dict[int, list[bytes]]:
+        """All names that may be believed, ``but`` those in some directories."""
+        taken = self.take([parent for one in self._generations for parent in one.names if parent not in but], now_s)
+        self._generations = [one for one in self._generations if one.names]
         return taken
 
     def _lighten(self, generation: _Generation, weight: int) -> None:

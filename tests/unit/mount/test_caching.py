@@ -7,6 +7,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from typing import Any, Optional
 
 import pyfuse3
@@ -472,6 +473,49 @@ async def test_a_recall_that_meets_a_lock_does_not_wait(leased: Leased, kernel: 
             cache.names._busy.enter(1)
     assert kernel.epochs == 2
     assert cache._notifier._calls.close(), "or its thread may tell the next test's kernel"
+
+
+async def test_a_page_on_its_way_outlives_the_epoch_that_another_directory_raises(
+    leased: Leased, kernel: Kernel
+) -> None:
+    cache, _ = made(leased, 3)
+    cache.names.name_s(1, b"n", 5)
+    cache.names.listed(2, {b"arrived": attr_of(6)}, 9.0)
+    leased.now_s = 1.0
+    cache.names.listed(3, {b"late": attr_of(7)}, 9.0)
+    with cache.names._busy.during(1):
+        await cache.forget([1])
+    assert kernel.epochs == 2 and cache.names.named(7)
+    await cache.forget([2, 3])
+    assert kernel.names == [b"late"]
+
+
+@pytest.mark.parametrize("renamed", [False, True])
+async def test_a_recall_waits_for_names_that_another_task_has_in_hand(
+    leased: Leased, kernel: Kernel, renamed: bool
+) -> None:
+    """The service knows nothing of that one: what was in doubt, or carried over by a rename."""
+    cache, _ = made(leased, 3)
+    cache.names.name_again_s(1, b"n", 5, threading.get_native_id())  # holds it up
+    leased.unleased = 1
+    cache.names.renamed(1, b"old", 1, b"new")
+
+    async def recall() -> None:
+        await cache.forget([1])
+        assert b"n" in kernel.names
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cache.names.forget_renamed if renamed else partial(cache.forget, [1]))
+        if renamed:  # so that it comes to the other names of the directory
+            cache.names.proven(threading.get_native_id())
+            with kernel.lock:
+                await trio.sleep(0.01)
+                cache.names.name_again_s(1, b"n", 5, threading.get_native_id())
+        await until(lambda: not cache.names.told(1, b"n", 0.0))
+        await cache.forget([2])
+        nursery.start_soon(recall)
+        await trio.sleep(0.01)
+        cache.names.proven(threading.get_native_id())
 
 
 async def test_what_is_mounted_inside_is_not_taken_away(leased: Leased, kernel: Kernel) -> None:
