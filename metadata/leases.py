@@ -98,6 +98,7 @@ class LeaseTable:
         self._unsaid: dict[int, set[Debt]] = {}  # inode -> debts of sessions that may have changed it by themselves
         self._pending: dict[int, list[int]] = {}  # inode -> sessions with mutations of it that are not applied yet
         self._applying: dict[int, list[Fire]] = {}  # inode -> who waits until nothing is pending
+        self._behind: dict[int, int] = {}  # directory in which one of them needs rest -> the inode that he waits at
         self.cooling = Cooling()
         self._turns = Turns()
         self.slices = TimeSlices()
@@ -134,6 +135,7 @@ class LeaseTable:
         self._unsaid.clear()
         self._pending.clear()
         self._applying.clear()
+        self._behind.clear()
         self.cooling.clear()
         self._turns.clear()
         self.slices.clear()
@@ -421,8 +423,10 @@ class LeaseTable:
             pending.remove(session)
             if not pending:
                 del self._pending[ino]
-                for fire in self._applying.pop(ino, ()):
-                    fire()
+                if waiting := self._applying.pop(ino, None):
+                    self._behind = {one: at for one, at in self._behind.items() if at != ino}
+                    for fire in waiting:
+                        fire()
 
     def applying(self, inos: Iterable[int]) -> int:
         """One of the inodes with a mutation under way; 0: there is none."""
@@ -430,9 +434,15 @@ class LeaseTable:
             return 0
         return next((ino for ino in inos if ino in self._pending), 0)
 
-    def wait_applied(self, ino: int, fire: Fire) -> None:
-        """Call ``fire`` when nothing is under way on this inode."""
+    def wait_applied(self, ino: int, fire: Fire, resting: Iterable[int] = ()) -> None:
+        """Call ``fire`` when nothing is under way on this inode. Who comes for one of ``resting`` waits ``behind`` it,
+        or that moment might never come."""
         self._applying.setdefault(ino, []).append(fire)
+        self._behind.update(dict.fromkeys(resting, ino))
+
+    def behind(self, inos: Iterable[int]) -> int:
+        """The inode at which a mutation of these has to wait behind an earlier one; 0: it need not."""
+        return next((self._behind[ino] for ino in inos if ino in self._behind), 0) if self._behind else 0
 
     def others_own(self, session: int) -> bool:
         """Whether anybody else may change anything by itself, or had to say so and has not."""

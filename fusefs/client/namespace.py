@@ -275,10 +275,15 @@ class Namespace:
 
     async def _here(self, ino: int, change: Callable[[], Optional[api.AttrResult]]) -> Optional[api.AttrResult]:
         """Change attributes by ourselves, if need be once others have let go of the inode."""
-        result = change()
-        if result is None and await self._claims.file(ino):
+        result = change() if self._lasts(ino) else None
+        if result is None and await self._claims.file(ino) and self._lasts(ino):
             result = change()
         return result
+
+    def _lasts(self, ino: int) -> bool:
+        """Not so what is removed and not open here: it ends when others let go of it, whatever we have leased."""
+        record = self._local.owned(ino)
+        return record is None or record.attr is None or record.attr.nlink > 0 or self._holds.held(ino)
 
     def _vouched(self, ino: int) -> Optional[tuple[int, ...]]:
         """What a removal says of an inode; None: another removal of it is under way."""

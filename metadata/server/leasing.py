@@ -262,7 +262,8 @@ class Leasing:
 
         def became(call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
             if table.term == term:
-                reply = None if outcome is None else outcome.reply
+                # One that changes nothing was executed before: the session may have got them again since
+                reply = outcome.reply if outcome is not None and outcome.touched else None
                 results = reply.results if isinstance(reply, api.SubmitReply) else None
                 if results is not None and not any(isinstance(result, api.Failed) for result in results):
                     table.given(session, number, inos)
@@ -304,6 +305,9 @@ class Leasing:
         if table.precedence and table.precedence.covers(concerned.inos):
             table.precedence.wait(concerned.inos, self._park(call, then))
             return True
+        if busy := table.behind(concerned.inos):
+            table.wait_applied(busy, self._park(call, then), concerned.guessed)
+            return True
         table.come(concerned.inos, session, self._node.running_s)
         table.contend(concerned.named, session, self._node.running_s)
         self._about_to_change(concerned.inos, heir=session)  # it may turn out to be the first of many
@@ -311,7 +315,7 @@ class Leasing:
         if table.others_own(session):
             busy = table.applying(concerned.guessed)
             if busy:
-                table.wait_applied(busy, self._park(call, then))
+                table.wait_applied(busy, self._park(call, then), concerned.guessed)
                 return True
             for recall in table.seize(concerned.inos, session, self._node.running_s):
                 self._send(*recall)
