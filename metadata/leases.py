@@ -58,8 +58,6 @@ RECALLS_BITS = 32  # of a recall's number; above them is the term
 
 READING_COOLS = 0.1  # of the time for which two who change an inode are kept from having it exclusively
 
-ANY = -1  # as an inode that is pending: it is not known which ones the mutation is about
-
 Fire = Callable[[], None]
 Debt = tuple[int, int]  # (session, number of a recall): what has not been acknowledged
 Recall = tuple[int, int, tuple[int, ...]]  # (session, number, inodes)
@@ -204,13 +202,11 @@ class LeaseTable:
         """Make leases exclusive that were just granted; return those that cannot be."""
         assert self._fencing
         shared = []
-        unknown = any(other != session for other in self._pending.get(ANY, ()))
         for ino in inos:
             if self._exclusive.get(ino) == session:
                 continue
             if (
-                unknown
-                or len(self.holdings.holders(ino)) > 1
+                len(self.holdings.holders(ino)) > 1
                 or (ino in self._pending and any(other != session for other in self._pending[ino]))
                 or self._unsettled.get(ino, (session, 0))[0] != session
                 or (self.cooling.bars(ino, session, now_s) and not self.slices.entitles(ino, session))

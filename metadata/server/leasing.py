@@ -312,11 +312,10 @@ class Leasing:
         table.contend(concerned.named, session, self._node.running_s)
         self._about_to_change(concerned.inos, heir=session)  # it may turn out to be the first of many
         debts = table.debts(concerned.written, session)
+        if busy := table.applying(concerned.guessed):  # also where nobody owns anything yet: he may by then
+            table.wait_applied(busy, self._park(call, then), concerned.guessed)
+            return True
         if table.others_own(session):
-            busy = table.applying(concerned.guessed)
-            if busy:
-                table.wait_applied(busy, self._park(call, then), concerned.guessed)
-                return True
             for recall in table.seize(concerned.inos, session, self._node.running_s):
                 self._send(*recall)
             debts |= table.unsaid(concerned.inos, session)

@@ -14,7 +14,6 @@ from typing import Optional
 import msgspec
 
 from metadata import api
-from metadata.leases import ANY
 from metadata.raft.core import Role
 from metadata.server.leader import Leader
 from metadata.server.leasing import Leasing, Then, concerned, spoken_of
@@ -138,14 +137,12 @@ class Service:
             about = about._replace(written=())
         if self.leasing.withholds(call, about, request.session, partial(self._submit, told=told)):
             return
-        # What is under way may give its names other meanings: then it may be about anything
-        pending = (*about.inos, ANY) if table.applying(about.guessed) else about.inos
-        table.pend(request.session, pending)
+        table.pend(request.session, about.inos)
         term = table.term
 
         def applied(call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
             if table.term == term:
-                table.unpend(request.session, pending)
+                table.unpend(request.session, about.inos)
                 if outcome is not None and request.foreseen:
                     self.leasing.unforeseen(request.session, set(outcome.touched).difference(request.foreseen))
             self._submitted(call, outcome, error)
@@ -153,7 +150,7 @@ class Service:
         try:
             self._propose(call, CommandKind.SUBMIT, applied)
         except FsError:
-            table.unpend(request.session, pending)
+            table.unpend(request.session, about.inos)
             raise
 
     def _submitted(self, call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
