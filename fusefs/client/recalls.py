@@ -239,6 +239,8 @@ class Recalls:
             seen = await self._forget_recalled(message.inos)
             task.forgotten.set()
             await self._surrender(message.inos)
+            for other in [other for earlier, other in self._running.items() if earlier < number and not other.inos]:
+                await other.forgotten.wait()  # it may have some of that in hand, and the service does not know of it
             await self._forget_recalled(message.inos, seen)
             task.claims.clear()
             for ino in message.inos:

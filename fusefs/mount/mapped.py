@@ -144,8 +144,8 @@ class Mappable:
         return bool(self._filled)
 
     def filled(self, inos: Collection[int]) -> list[int]:
-        """Those of these open inodes of which it may have some; also where it is dropping them for somebody else."""
-        return [ino for ino in inos if ino in self._filled or self._emptying.any_of((ino,))]
+        """Those of these open inodes of which it may have some."""
+        return list(filter(self.keeps, inos))
 
     def among(self, inos: Collection[int]) -> list[int]:
         """Those of these inodes whose pages programs may have changed."""
@@ -172,8 +172,9 @@ class Mappable:
         return list(self._written)
 
     def keeps(self, ino: int) -> bool:
-        """Whether programs may be reading pages of it, or have them mapped: a direct handle will do for that."""
-        return ino in self._filled
+        """Whether programs may be reading pages of it, or have them mapped: a direct handle will do for that. Also
+        while they are being dropped."""
+        return ino in self._filled or self._emptying.any_of((ino,))
 
     def shows(self, ino: int) -> bool:
         """Whether programs may be reading pages of it by read(2)."""

@@ -364,3 +364,21 @@ def test_pages_that_come_faster_than_commits_end_go_together() -> None:
         assert bytes(await second.read(theirs, 0, 5)) == b"099!"
 
     with_two_mounts(scene)
+
+
+def test_a_recall_waits_for_what_the_kernel_was_forgetting_before() -> None:
+    """That has taken what there was to be forgotten, so the recall finds nothing."""
+
+    class Once(Counting):
+        async def forget(self, inos: Collection[int]) -> None:
+            if not self.at_work:
+                await super().forget(inos)
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, theirs, _ = await read_by_both(truth, first, second)
+        second.caches(kernel := Once())
+        second._session.recalls.doubted((theirs.ino,))
+        await first.write(handle, 0, b"new")
+        assert kernel.forgot and not kernel.at_work
+
+    with_two_mounts(scene)
