@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
 from msgspec import Struct
 
 from metadata import api
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code
 from node.wire.limits import BATCH_ORPHANS_MAX, LOG_DATA_ENTRY_BYTES, SUBMIT_EXTENTS_MAX
 
 if TYPE_CHECKING:
@@ -87,10 +87,6 @@ class Data(Protocol):
     async def put_again(self, file: File, group: Group, refusal: Code, behind: Iterable[Group]) -> bool:
         """The service has refused a group for another reason. Return whether it may be sent once more now. Of those
         ``behind`` it, some that would be refused for the same go along."""
-        ...
-
-    def postpone(self, file: File, error: FsError) -> None:
-        """What is dirty could not be put, and is tried again later."""
         ...
 
     async def flush_for_journal(self, file: File, generation: int, carry: bool) -> None: ...

@@ -92,7 +92,6 @@ class Journal:
         self._ending = False  # a unit
         self._tight = False  # the one that is being made must not be cut
         self._advanced_s = -math.inf  # when something was answered last
-        self._timed_out_s = -math.inf  # when chunk servers last left a file's own task without an answer
         self._answered = trio.lowlevel.ParkingLot()
         self._work = trio.Event()
         self._hurry = trio.Event()
@@ -442,23 +441,15 @@ class Journal:
         """Write a file back outside a batch: much data, an append, or one that failed."""
         file = entry.file
         assert file is not None
-        failure = entry.group.error if entry.group is not None else None
-        # It has had its time beside the one before it, which was tried again just now: else each would cost a deadline
-        hopeless = trio.current_time() < self._timed_out_s + JOURNAL_STILL_S
         for other in self._entries:  # those behind it too: nobody else writes the file back until all are released
             if other.file is file and other.group is not None:
                 other.group = None
                 self.data.unreserve(file)
         if file.dead is None and not (file.needless and not file.handles):
             try:
-                if hopeless and failure is not None and failure.code is Code.TIMEOUT:
-                    self.data.postpone(file, failure)
-                    raise FsError(failure.code, failure.detail)
                 with self._sent_now():
                     await self.data.flush_for_journal(file, entry.generation, entry.carry)
             except FsError as error:
-                if error.code is Code.TIMEOUT:
-                    self._timed_out_s = trio.current_time()
                 log.warning("data of inode %d is not written back: %s", file.ino, error)
                 if file.dirty and file.dead is None:
                     file.exclusive = True  # also where the lease was to be given back with it

@@ -92,10 +92,6 @@ class Reserving:
         except FsError:  # the file's own task tries next, and tells
             return False
 
-    def postpone(self, file: File, error: FsError) -> None:
-        """What is dirty could not be put, and is tried again later."""
-        self._unwritten.failed(file, error)
-
     async def flush_for_journal(self, file: File, generation: int, carry: bool) -> None:
         """Commit what was written up to a generation, by the file's own task: what came later comes after what else was
         done meanwhile. With ``carry`` it may travel with the commit."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -180,21 +179,5 @@ def test_who_wants_something_else_does_not_wait_for_it() -> None:
             await second.mknod(other.ino, b"new", 0o100644, 0, 0, 0)
         chunk_servers(truth, away=False)
         assert await tries_on(truth, second) == DATA
-
-    with_two_mounts(scene)
-
-
-def test_files_do_not_wait_a_deadline_each() -> None:
-    """Or who looks at their directory once would end the session, and all of them would be lost."""
-
-    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
-        await write_many(truth, first, 20)
-        session = first._session.id
-        with suppress(FsError):
-            await second.getattr(ROOT_INO)
-        await trio.sleep(2 * SURRENDER_S_MAX)
-        chunk_servers(truth, away=False)
-        await first.syncfs()
-        assert first._session.id == session and await tries_on(truth, second) == DATA
 
     with_two_mounts(scene)
