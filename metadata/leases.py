@@ -434,7 +434,8 @@ class LeaseTable:
         """Call ``fire`` when nothing is under way on this inode. Who comes for one of ``resting`` waits ``behind`` it,
         or that moment might never come."""
         self._applying.setdefault(ino, []).append(fire)
-        self._behind.update(dict.fromkeys(resting, ino))
+        for one in resting:
+            self._behind.setdefault(one, ino)
 
     def behind(self, inos: Iterable[int]) -> int:
         """The inode at which a mutation of these has to wait behind an earlier one; 0: it need not."""
