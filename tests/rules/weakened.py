@@ -117,7 +117,9 @@ def late_opens() -> None:
     the kernel looks a name up again only once."""
     import fusefs.mount.interpose  # noqa: F401
     from fusefs.client.holds import Holds
+    from fusefs.client.volume import Volume
 
+    Volume.may_open = lambda self, ino: False  # type: ignore[method-assign]  # else most are answered at once
     real, opens = Holds.enter, itertools.count()
 
     async def enter(self: Holds, ino: int) -> Any:
