@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import mmap
 import os
 import random
 import re
@@ -73,6 +74,14 @@ def write_synced(path: Path, text: str) -> None:
         file.write(text)
         file.flush()
         os.fsync(file.fileno())
+
+
+def write_whole_blocks(path: Path, data: bytes) -> None:
+    """Write a file of which each MiB is one block. From memory that is not aligned Linux hands a write over in other
+    parts, and what goes out between two of them ends within a chunk."""
+    with mmap.mmap(-1, len(data)) as aligned, open(path, "wb", buffering=0) as file:
+        aligned.write(data)
+        assert file.write(aligned) == len(data)
 
 
 def run(

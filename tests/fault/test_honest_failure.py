@@ -18,7 +18,7 @@ from fusefs.mount.state import label_of
 from node.wire.limits import SEGMENT_BYTES_MIN
 from storage.segments import segment_name
 from tests.fault.test_healing import FAST
-from tests.harness import FUSEFS, Cluster, cluster, need_fuse, run, wait_for
+from tests.harness import FUSEFS, Cluster, cluster, need_fuse, run, wait_for, write_whole_blocks
 
 MIB = 1 << 20
 
@@ -256,8 +256,8 @@ def test_whoever_has_lost_all_copies_is_told_which_files(tmp_path: Path, copies:
     with cluster(tmp_path / "data", FAST, servers=copies, replicas=copies) as made:
         mount, data = made.mount(tmp_path / "mnt"), os.urandom(3 * MIB)
         (mount / "2026" / "summer").mkdir(parents=True)
-        (mount / "2026" / "summer" / "film").write_bytes(data)
-        (mount / "2026" / "its beginning").write_bytes(data[:MIB])
+        write_whole_blocks(mount / "2026" / "summer" / "film", data)
+        write_whole_blocks(mount / "2026" / "its beginning", data[:MIB])
         made.umount(mount)
         wait_for(lambda: all(server["blocks"] == 3 for server in made.status()["servers"]), 60, "all copies")
         for segment in made.directory.glob("storage-*/segments/*.seg"):

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 from node.wire.limits import SESSION_RENEW_S
-from tests.harness import Cluster, cluster, need_fuse, wait_for, write_synced
+from tests.harness import Cluster, cluster, need_fuse, wait_for, write_synced, write_whole_blocks
 
 DATA = os.urandom(12 << 20)  # blocks for each of two servers
 
 
 def store(made: Cluster, mount: Path) -> None:
-    (made.mount(mount) / "film").write_bytes(DATA)
+    write_whole_blocks(made.mount(mount) / "film", DATA)
     made.down()
 
 
