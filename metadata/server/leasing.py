@@ -203,7 +203,7 @@ class Leasing:
         """Lease inodes to a session that is answered now: all of them, or none."""
         table, now_s = self.table, self._node.running_s
         if self._machine.session(session) is None or self.expires(session):
-            return NOTHING  # it has ended: no fence would ever take back what it got now
+            return NOTHING  # it has ended, or is about to: no fence would ever take back what it got now
         if session not in self._peers or not table.grant(session, inos, now_s):
             return NOTHING
         locked = self._machine.locked(inos)
@@ -311,10 +311,10 @@ class Leasing:
         table.come(concerned.inos, session, self._node.running_s)
         table.contend(concerned.named, session, self._node.running_s)
         self._about_to_change(concerned.inos, heir=session)  # it may turn out to be the first of many
-        debts = table.debts(concerned.written, session)
         if busy := table.applying(concerned.guessed):  # also where nobody owns anything yet: he may by then
             table.wait_applied(busy, self._park(call, then), concerned.guessed)
             return True
+        debts = table.debts(concerned.written, session)
         if table.others_own(session):
             for recall in table.seize(concerned.inos, session, self._node.running_s):
                 self._send(*recall)

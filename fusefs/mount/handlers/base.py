@@ -47,6 +47,11 @@ if TYPE_CHECKING:
     from fusefs.client.volume import Volume
 
 
+def belongs(ctx: pyfuse3.RequestContext, gid: int) -> bool:
+    """Whether who asks is of this group."""
+    return gid == ctx.gid or is_member(ctx.pid, gid)
+
+
 class Handlers(pyfuse3.Operations):
     """Of one volume. ``dropper`` is told of pages that the kernel would keep wrongly."""
 
@@ -291,7 +296,7 @@ class Handlers(pyfuse3.Operations):
         file's group."""
         attr = await self.volume.getattr(inode) if ctx.uid else None
         gid = attr.gid if attr is not None and attr.mode & stat.S_ISGID else ctx.gid
-        return gid != ctx.gid and not is_member(ctx.pid, gid)
+        return not belongs(ctx, gid)
 
     async def strip(self, handle: Handle, uid: int, thread: int, *, before: bool = False) -> None:
         """This user has changed the file: who executes it becomes nobody else by that. The kernel leaves it to us, or
