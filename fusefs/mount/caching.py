@@ -366,9 +366,11 @@ class KernelCache:
             self._listings.pop(ino, None)
         now_s, told = self._clock_s(), self._believed(self._take(inos))
         unknown = self._notifier.forget_attributes(told) if told else []
+        coming = {ino: told[ino] for ino in unknown if self._view.knows(ino)}
+        self._attrs.update(coming)  # it will believe them: they are left to a recall
         return not (
             any(one.at_s > now_s - ARRIVAL_S for one in told.values())  # the reply that names it may be on its way
-            or any(map(self._view.knows, unknown))
+            or coming
             or any(ino in self._open for ino in inos)
             or self._mapped.among(inos)
             or any(self.names.told(parent, name, now_s) for parent, name in names)

@@ -216,7 +216,8 @@ class KernelNames:
                 names.setdefault(parent, []).extend(children)
             return names
 
-        earlier = [done for done, parents in self._forgetting.items() if not parents.isdisjoint(inos)]
+        places = {*inos, *self._told.parents_of(inos)} if self._forgetting else set()
+        earlier = [done for done, parents in self._forgetting.items() if not parents.isdisjoint(places)]
         await self._forget(take(), take, NAMES_MAX + len(inos))  # each inode costs such a call anyway
         for done in earlier:  # what they have in hand was not there to be taken
             await done.wait()

@@ -85,6 +85,14 @@ class ToldNames:
         self._expire(now_s)
         return any([ino in one.places for one in self._generations])
 
+    def parents_of(self, inos: Collection[int]) -> set[int]:
+        """The directories in which names of these inodes were told, also those that were taken since with them."""
+        return {
+            parent
+            for one in self._generations for ino in filter(one.places.__contains__, inos)
+            for parent, _ in (one.places[ino], *one.further.get(ino, ()))
+        }
+
     def take_of(self, inos: Collection[int], now_s: float) -> dict[int, list[bytes]]:
         """The names of these inodes that may be believed, by directory: they are forgotten here."""
         self._expire(now_s)

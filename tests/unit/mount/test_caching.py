@@ -186,6 +186,19 @@ async def test_an_inode_on_its_way_is_recalled_until_it_is_known(
     assert sorted(kernel.forgot) == [5, 5, 6], "the kernel has given back the one that it has no reference to"
 
 
+@pytest.mark.parametrize("asked", [lambda cache: cache.expire([5]), lambda cache: cache.yields(5)])
+async def test_an_inode_that_was_on_its_way_during_a_change_is_recalled_after_it(
+    leased: Leased, kernel: Kernel, autojump_clock: object, asked: Callable[[KernelCache], bool]
+) -> None:
+    cache, view = made(leased)
+    view.looked_up(attr_of(5))
+    cache.attr_s(attr_of(5))
+    leased.now_s, kernel.unknown = 1.0, {5}
+    assert not asked(cache)
+    await cache.forget([5])
+    assert kernel.forgot == [5, 5]
+
+
 async def test_what_was_recalled_lately_is_contended(leased: Leased, kernel: Kernel, autojump_clock: object) -> None:
     cache, _ = made(leased)
     assert not cache.contended(5)
@@ -516,6 +529,25 @@ async def test_a_recall_waits_for_names_that_another_task_has_in_hand(
         nursery.start_soon(recall)
         await trio.sleep(0.01)
         cache.names.proven(threading.get_native_id())
+
+
+async def test_the_recall_of_a_file_waits_for_its_name_which_that_of_its_directory_has_in_hand(
+    leased: Leased, kernel: Kernel
+) -> None:
+    cache, _ = made(leased, 3)
+    cache.names.name_s(1, b"n", 5)
+
+    async def recall() -> None:
+        await cache.forget([5])
+        assert kernel.names == [b"n"]
+
+    async with trio.open_nursery() as nursery:
+        with kernel.lock:
+            nursery.start_soon(cache.forget, [1])
+            await until(lambda: not cache.names.told(1, b"n", 0.0))
+            await cache.forget([6])
+            nursery.start_soon(recall)
+            await trio.sleep(0.01)
 
 
 async def test_what_is_mounted_inside_is_not_taken_away(leased: Leased, kernel: Kernel) -> None:
