@@ -187,12 +187,11 @@ class Healing:
                     await self._arrived.wait()
                 key = next(iter(self._queue))
                 del self._queue[key]
-                nursery.start_soon(self._work, key, free)
+                nursery.start_soon(self._work, key, self._jobs.get(key), free)
 
-    async def _work(self, key: Key, free: trio.Semaphore) -> None:
-        job = self._jobs.get(key)
+    async def _work(self, key: Key, job: Union[_Sync, _Drop, None], free: trio.Semaphore) -> None:
         try:
-            if job is None:  # it was in the queue twice
+            if job is None or self._jobs.get(key) is not job:  # what has taken its place is in the queue itself
                 return
             if isinstance(job, _Drop):
                 await self._drop(key, job)
