@@ -270,9 +270,10 @@ class Cleaner:
         """Remove a segment in which nothing is needed any more. False where the catalog has no room to say so first:
         the segment is chosen again, but not at once, because each try writes a record."""
         journal = self._journal
+        needed = journal.needed(number)  # first, too: a block that a reader fails at from now on is not read again here
         if not self._given_up(number):
             return True
-        if journal.needed(number):
+        if needed or journal.needed(number):
             _log.error("segment %s: not all of its blocks are found in it; it stays for now", segment_name(number))
             self._left_alone[number] = self._clock()
             return True

@@ -89,9 +89,9 @@ class _Rechecks:
         try:
             self._store.revive(whole)
         except OSError as error:
-            if error.errno not in _FULL:  # else the next round finds them again
+            self._all_read = False  # the next round finds them again
+            if error.errno not in _FULL:
                 raise
-            self._all_read = False
         return bad_bytes + len(whole)
 
     def _is_whole(self, block: bytes, entry: Entry) -> bool:

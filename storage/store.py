@@ -460,8 +460,11 @@ class BlockStore:
 
     def group_listed(self, group: int, groups: int, after: bytes, limit: int) -> list[tuple[bytes, Entry]]:
         """The same of what others must have to have all of a group: also blocks that are ``doubtful``."""
+        judged_count = self.judged_count  # first: one that is passed as damaged may be found whole before the list ends
         living = self.group_blocks(group, groups, after, limit)
-        return self.group_blocks(group, groups, after, limit, (State.LIVE, State.DAMAGED)) if self.doubtful else living
+        if not self.doubtful and judged_count == self.judged_count:
+            return living
+        return self.group_blocks(group, groups, after, limit, (State.LIVE, State.DAMAGED))
 
     # -- damage
 

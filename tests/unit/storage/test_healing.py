@@ -476,3 +476,47 @@ async def test_a_group_that_comes_back_does_not_rest_on_what_is_being_dropped(mo
         (report,) = two.reports()
         assert isinstance(report, api.GroupReport) and report.complete
         assert two.store.block_count == len(datas)
+
+
+async def test_a_block_that_is_found_whole_while_its_group_is_listed_is_in_the_list(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It was damaged when the list came by, and nothing is doubtful any more when that ends."""
+    datas = [plain(seed) for seed in range(20)]
+    async with chunk_servers(2) as (one, two):
+        await fill(one, datas)
+        one.disk.broken_reads = True
+        await get(one.client, api.BlockRange(api.name_block(datas[0])))
+        one.disk.broken_reads = False
+        group_blocks = one.store.group_blocks
+
+        def overtaken(*arguments: Any) -> list[tuple[bytes, Entry]]:
+            found = group_blocks(*arguments)
+            _read_again(one)
+            return found
+
+        monkeypatch.setattr(one.store, "group_blocks", overtaken)
+        two.healing.take(api.SyncGroup(1, 0, 1, 5, (1,)))
+        await _told(two, lambda report: report.complete)
+        assert two.store.block_count == one.store.block_count == len(datas)
+
+
+async def test_an_order_that_replaces_one_just_as_that_is_begun_has_one_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Of two, one may wait for ever, in one of the few places that there are."""
+    async with chunk_servers(2) as (one, two):
+        await fill(one, [plain(1)])
+        work, make_complete, begun = two.healing._work, two.healing._make_complete, []
+
+        async def overtaken(*arguments: Any) -> None:
+            two.healing.take(api.SyncGroup(2, 0, 1, 6, (1,)))
+            await work(*arguments)
+
+        async def noted(key: Any, job: Any) -> None:
+            begun.append(job.order.order)
+            await make_complete(key, job)
+
+        monkeypatch.setattr(two.healing, "_work", overtaken)
+        monkeypatch.setattr(two.healing, "_make_complete", noted)
+        two.healing.take(api.SyncGroup(1, 0, 1, 5, (1,)))
+        await _told(two, lambda report: report.complete)
+        assert begun == [2]

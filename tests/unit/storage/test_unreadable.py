@@ -332,3 +332,48 @@ def test_a_start_believes_what_it_reads_rather_than_that_a_block_was_whole_once(
     assert commit(store, touch(name, 9)) == [Code.MISSING_BLOCK]
     assert store.bad_blocks(9) == (name,)
     assert commit(store, put(plain(1), 9)) == [0] and read(store, name) == plain(1)
+
+
+def test_a_segment_stays_whose_last_block_a_reader_fails_at_just_then(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It lived when damaged blocks were searched for, and is damaged when living ones are counted."""
+    disk = FaultDisk()
+    store = open_store(disk, quarantine_s=0)
+    cleaner, _ = cleaner_of(store)
+    rotten, only, *others = fill(store, 60)
+    disk.flip(segment_name(1), 8 * (store.locate(rotten).offset + 1000))
+    spoil_header(disk, store, only)
+    disk.spoil(segment_name(1), store.locate(only).offset)
+    assert not any(commit(store, *[delete(name, 1) for name in others]))
+    is_whole = store.is_whole
+
+    def beside_a_reader(*arguments: Any) -> bool:
+        assert outcome(store, only) == Code.CORRUPT_BLOCK
+        return is_whole(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "is_whole", beside_a_reader)
+        clean(store, cleaner)
+    assert segment_name(1) in disk.list()
+    disk.mend(segment_name(1))
+    scrubber = Scrubber(store, clock=lambda: 0.0)
+    while scrubber.step():
+        pass
+    assert outcome(store, only) == plain(2, SIZE)
+
+
+def test_a_whole_block_stays_doubtful_while_that_cannot_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = FaultDisk()
+    store = open_store(disk)
+    (name,) = fill(store, 1)
+    disk.broken_reads = True
+    assert outcome(store, name) == Code.CORRUPT_BLOCK
+    disk.broken_reads = False
+
+    def short(*arguments: Any) -> None:
+        raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
+
+    monkeypatch.setattr(store.journal.segments, "append", short)
+    scrubber = Scrubber(store, clock=lambda: 0.0)  # no pass is due
+    for _ in range(3):
+        scrubber.step()
+    assert [block for block, _ in store.group_listed(0, 1, b"", 10)] == [name]
