@@ -92,6 +92,8 @@ class Flushing:
 
     def step(self, file: File) -> float:
         """The same, for who waits too: much data may take many steps, and those who wait go on waiting."""
+        if self._committer.patient_until > file.patience:  # data move, and all wait for that: their commit needs time
+            file.patience = math.inf
         file.moving_until = min(self.deadline(), file.patience)
         return file.moving_until
 
