@@ -7,6 +7,7 @@ from functools import partial
 
 import pyfuse3
 
+from fusefs.client.askers import Killed
 from fusefs.mount.attributes import entry_of, missing_entry
 from fusefs.mount.errors import handler, locked
 from fusefs.mount.groups import may_override
@@ -179,7 +180,7 @@ class NameHandlers(Handlers):
             self.whereabouts.renamed(old, new, exchanged=bool(wanted & RENAME_EXCHANGE))
             self._show(ctx.pid, *{parent_inode_old, parent_inode_new})
             self.overtake(ctx.pid, *moved)
-        except FsError:
+        except (FsError, Killed):
             if moved and cache is not None:
                 cache.names.stay((parent_inode_old, name_old), (parent_inode_new, name_new), moved)
             raise

@@ -8,13 +8,14 @@ import stat
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import ANY
+from unittest.mock import ANY, Mock
 
 import pyfuse3
 import pytest
 import structlog.testing
 import trio
 
+from fusefs.client.askers import Killed
 from fusefs.mount import endured
 from fusefs.mount.attributes import permitted
 from fusefs.mount.errors import COMPLAINTS_MAX, REPEAT_S, Complaints
@@ -322,6 +323,16 @@ async def test_rename_flags() -> None:
         with pytest.raises(pyfuse3.FUSEError) as caught:
             await operations.rename(1, b"a", 2, b"b", flags, CTX)
         assert caught.value.errno == errno.EINVAL
+
+
+@pytest.mark.parametrize("error", [FsError(Code.TIMEOUT), Killed()])
+async def test_a_rename_that_is_given_up_carries_no_names_over(error: Exception) -> None:
+    operations, _ = mounted(rename=error)
+    operations.cache = cache = Mock()
+    cache.names.renaming.return_value = 5, 6
+    with pytest.raises(pyfuse3.FUSEError):
+        await operations.rename(1, b"a", 2, b"b", 0, CTX)
+    cache.names.stay.assert_called_once_with((1, b"a"), (2, b"b"), (5, 6))
 
 
 async def test_files_are_known_by_number_until_released() -> None:
