@@ -378,7 +378,7 @@ class Healing:
             if not allowed():  # from here on, what is put comes after the deletes
                 continue
             total = self._store.group_sum(order.group, order.groups)
-            job.left = total.blocks + total.damaged
+            job.left = total.blocks + total.damaged if found else 0  # what came since is for another order
             if not found:
                 break
             operations = [Operation(Kind.DELETE, block, entry.epoch, outright=True) for block, entry in found]

@@ -520,3 +520,22 @@ async def test_an_order_that_replaces_one_just_as_that_is_begun_has_one_worker(m
         two.healing.take(api.SyncGroup(1, 0, 1, 5, (1,)))
         await _told(two, lambda report: report.complete)
         assert begun == [2]
+
+
+async def test_a_drop_ends_although_a_block_comes_behind_its_last_look(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the leader repeats the order that is known for ever, and gives no other one."""
+    data = plain(1)
+    async with chunk_servers() as (one,):
+        await fill(one, [data])
+        look = one.store.group_blocks
+
+        def overtaken(*arguments: Any) -> list[tuple[bytes, Entry]]:
+            found = look(*arguments)
+            if not found:
+                one.store.commit([Operation(Kind.TOUCH, api.name_block(data), 2)])
+            return found
+
+        monkeypatch.setattr(one.store, "group_blocks", overtaken)
+        one.healing.take(api.DropGroup(1, 0, 1, 7))
+        await until(lambda: one.finished == 1)
+        assert list(one.reports()) == [api.DropReport(1, 0, 1, 7, 0)]
