@@ -5,7 +5,8 @@ a server that was wiped, given up, or put back from a backup. So the leader goes
 time, and asks for each. It counts them; ``fusefs fsck`` names the files. Damaged copies are for the census to count.
 
 What is only in quarantine, as after the only member was put back from a backup, is brought back by a touch. One that
-comes too late does no harm: the collector's next sweep lists the block.
+comes too late does no harm: the collector's next sweep lists the block. A group moves without its quarantine, so those
+outside the row are asked for it too; the row reads from them then, as from any former member (``server.healing``).
 """
 
 from __future__ import annotations
@@ -98,6 +99,9 @@ class Losses:
         for record in records:
             states = await self._states(record, [block for block, row in rows.items() if record.server in row])
             rows = {block: row for block, row in rows.items() if states.get(block, QUARANTINED) == QUARANTINED}
+            deleted.append((record, [block for block, state in states.items() if state == QUARANTINED]))
+        for record in records:
+            states = await self._states(record, [block for block, row in rows.items() if record.server not in row])
             deleted.append((record, [block for block, state in states.items() if state == QUARANTINED]))
         groups = machine.groups
         settled = [block for block in rows if groups[group_of(block, len(groups))].changed <= pg_epoch]

@@ -117,3 +117,12 @@ async def test_only_what_is_needed_and_nowhere_else_comes_out_of_quarantine() ->
     world.counts[BLOCKS[1]] = 0
     assert [await world.count(), await world.count()] == [1, 0]
     assert [world.stores[1][block] for block in BLOCKS[:3]] == [LIVE, QUARANTINED, QUARANTINED]
+
+
+async def test_what_a_former_member_has_in_quarantine_comes_out_too() -> None:
+    """A group may move before the search has come to it."""
+    world = World()
+    world.lose(BLOCKS[0])
+    world.stores[3] = dict.fromkeys(BLOCKS[:2], QUARANTINED)
+    assert await world.count() == 1 and world.losses.groups == {0}, "until the row has read it"
+    assert [world.stores[3][block] for block in BLOCKS[:2]] == [LIVE, QUARANTINED]
