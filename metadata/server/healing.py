@@ -57,7 +57,7 @@ class Healing:
     # --- servers ---------------------------------------------------------------------------------------------
 
     def transitions(self, volume: Volume, fleet: Fleet, now_s: float) -> list[SetServerState]:
-        """The changes of servers' states that are due."""
+        """The changes of servers' states that are due; none takes back what an operator has asked for meanwhile."""
         found = []
         rows = slots([group.servers for group in volume.groups])
         for record in volume.servers:
@@ -70,7 +70,7 @@ class Healing:
             elif record.note == "lost":
                 self.census.outdated(record.server)
             if (state, note) != (record.state, record.note):
-                found.append(SetServerState(record.server, state, note=note))
+                found.append(SetServerState(record.server, state, note=note, was=(record.state, record.note)))
         return found
 
     def _state(self, record: ServerRecord, fleet: Fleet, now_s: float, rows: int) -> tuple[str, str]:

@@ -120,12 +120,14 @@ class IntroduceServer(msgspec.Struct, frozen=True, array_like=True):
 
 class SetServerState(msgspec.Struct, frozen=True, array_like=True):
     """Change a chunk server's state or weight; NOT_FOUND where there is none. ``note`` says why one is out: "lost" or
-    "drained"; it goes with any other state. Reply: ServerRecord."""
+    "drained"; it goes with any other state. ``was``: the state and note that it was decided by; where an entry has
+    changed those since, it does nothing. Reply: ServerRecord."""
 
     server: int
     state: str
     weight: Optional[float] = None
     note: str = ""
+    was: Optional[tuple[str, str]] = None
 
 
 class TableItem(msgspec.Struct, frozen=True, array_like=True, gc=False):

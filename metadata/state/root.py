@@ -235,8 +235,9 @@ class Root:
             raise FsError(Code.NOT_FOUND, f"chunk server {body.server}")
         weight = server.weight if body.weight is None else body.weight
         _check_server(body.state, body.note, weight)
-        server = replace(server, state=body.state, weight=weight, note=body.note)
-        self._put_server(server)
+        if body.was in (None, (server.state, server.note)):
+            server = replace(server, state=body.state, weight=weight, note=body.note)
+            self._put_server(server)
         return server_record(server)
 
     def _put_server(self, server: Server) -> None:

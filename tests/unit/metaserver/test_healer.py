@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
+import pytest
 import trio
+import trio.testing
 
+from metadata.api import ChangeServer
 from metadata.placement import group_of
 from metadata.server.healer import Healer
 from node.wire.errors import Code, FsError
 from storage.api import GroupDigest, GroupDigests, GroupDigestsReply, ListBlocksReply, ListDamaged, StoredBlock
 from storage.entry import State
 from tests.unit.client.world import GROUPS, Moving, World
+from tests.unit.metaserver import test_healing
 
 UNUSED = bytes(32)
 
@@ -65,3 +70,29 @@ async def test_an_old_answer_is_not_taken_for_the_present() -> None:
     asked.failing = {GroupDigests}
     await asked.healer.turn()
     assert not asked.healer.healing.census.current(1)
+
+
+@pytest.mark.parametrize(("action", "wanted"), [("lost", ("out", "lost")), ("drain", ("draining", ""))])
+async def test_what_an_operator_has_asked_for_is_not_taken_back(action: str, wanted: tuple[str, str]) -> None:
+    """The server falls silent while his entry is on its way."""
+    world, log, committed = test_healing.World(3, 1), trio.StrictFIFOLock(), trio.Event()
+    world.servers[1].up = False
+    world.now_s += test_healing.SILENT_S + 1
+    world.beat()
+
+    async def propose(kind: Any, body: Any) -> None:
+        async with log:
+            await committed.wait()
+            world.apply(kind, body)
+
+    group: Any = SimpleNamespace(leads=True, term=1, propose=propose)
+    call: Any = SimpleNamespace(reply=lambda record: None)
+    healer = Healer(group, world.machine, lambda: world.fleet, call, now_s=lambda: world.now_s, noout_s=600)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(healer._change_server, call, ChangeServer(action, "s1"))
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.start_soon(healer._states)
+        await trio.testing.wait_all_tasks_blocked()
+        committed.set()
+    record = world.machine.servers()[0]
+    assert (record.state, record.note) == wanted
