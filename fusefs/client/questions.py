@@ -85,6 +85,8 @@ class Questions(Registration):
             if not held and again <= ASKED_AGAIN_MAX and self.leases.barred_since(ticket, written):
                 continue  # it would be shown with bytes that were written after a change which it lacks
             believed = self._learn(ticket, about, reply, held and self.leases.on)
+            if not believed and held and self.before(deadline) and await self.recalls.kept_out(held_inos):
+                continue
             # A recall that came after the question may be of a later lease, before which others have seen what is newer
             if believed or (not self.leases.recalled_since(ticket, held_inos) and self.recalls.passes(held_inos)):
                 return results

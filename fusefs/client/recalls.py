@@ -32,6 +32,7 @@ log = logging.getLogger(__name__)
 ACKNOWLEDGE_S = 2.0
 HELD_S, HELD_S_MAX = 0.001, 0.005  # while the kernel holds a page: until the service is asked again
 FORGET_AGAIN_MAX = 16  # pages that are read again and again while they are recalled
+FORGET_OPENLY = 2  # times; after that who reads them waits meanwhile, in places that write-back may need
 NO_FILE = 0  # as ``only``: no recall names it, so none is waited for
 
 
@@ -63,6 +64,8 @@ class _Task:
     def __init__(self, inos: Collection[int]) -> None:
         self.inos = inos  # that are recalled
         self.claims: set[int] = set()  # of these nobody is shown anything newer before it is acknowledged
+        self.forgets = 0  # how often the kernel was told to
+        self.keeps_out: Optional[trio.Event] = None  # set when it has, where readers wait for that
         self.forgotten = trio.Event()  # by the kernel
         self.done = trio.Event()
         self.patience = trio.current_time() + SURRENDER_S_MAX  # until then others wait for what is brought
@@ -161,6 +164,15 @@ class Recalls:
             self._passed[ino] = self._passed.get(ino, 0) + 1
         return bool(passed)
 
+    async def kept_out(self, held: Collection[int]) -> bool:
+        """Wait while the kernel forgets some of these yet again, and return whether it did. Who has them mapped asks
+        after each drop: if all those answers passed, the recall would never be done."""
+        for task in self._running.values():
+            if task.keeps_out is not None and not task.claims.isdisjoint(held):
+                await task.keeps_out.wait()
+                return True
+        return False
+
     async def acknowledged(self, inos: Collection[int]) -> None:
         """Wait, not for long, for what the kernel has forgotten of these to be acknowledged."""
         with trio.move_on_after(HELD_S_MAX):
@@ -236,12 +248,12 @@ class Recalls:
     async def _recalled(self, member: int, message: api.Recall, answer: api.Recalled, number: int) -> None:
         task = self._running[number]
         try:
-            seen = await self._forget_recalled(message.inos)
+            seen = await self._forget_recalled(task)
             task.forgotten.set()
             await self._surrender(message.inos)
             for other in [other for earlier, other in self._running.items() if earlier < number and not other.inos]:
                 await other.forgotten.wait()  # it may have some of that in hand, and the service does not know of it
-            await self._forget_recalled(message.inos, seen)
+            await self._forget_recalled(task, seen)
             task.claims.clear()
             for ino in message.inos:
                 if ino in self._passed and not self._claimed(ino):
@@ -253,15 +265,21 @@ class Recalls:
             self._serving.discard((message.session, message.number))
             self._end(number)
 
-    async def _forget_recalled(self, inos: Collection[int], seen: Optional[list[int]] = None) -> Optional[list[int]]:
+    async def _forget_recalled(self, task: _Task, seen: Optional[list[int]] = None) -> Optional[list[int]]:
         """Have the kernel forget, until it was shown nothing meanwhile. Returns what of ``_passed`` it has forgotten;
         ``seen``: that of before, so that it need not where nothing has changed."""
-        for _ in range(FORGET_AGAIN_MAX):
-            passed = [self._passed.get(ino, 0) for ino in inos]
-            if seen == passed or self.kernel is None:
-                break
-            seen = passed
-            await self.kernel.forget(inos)
+        over = trio.Event()
+        try:
+            for _ in range(FORGET_AGAIN_MAX):
+                passed = [self._passed.get(ino, 0) for ino in task.inos]
+                if seen == passed or self.kernel is None:
+                    break
+                seen, task.forgets = passed, task.forgets + 1
+                task.keeps_out = over if task.forgets > FORGET_OPENLY else None
+                await self.kernel.forget(task.inos)
+        finally:
+            task.keeps_out = None
+            over.set()
         return seen
 
     async def _acknowledge(self, caller: Caller, answer: api.Recalled) -> None:

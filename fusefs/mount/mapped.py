@@ -287,6 +287,10 @@ class Mappable:
         recall."""
         return self.cutting(ino) or not all(held.fills for held in self._held.get(ino, ()))
 
+    def overtaken(self, ino: int) -> bool:
+        """Whether pages are locked still that were waited for in vain before."""
+        return any(held.overtaken for held in self._held.get(ino, ()))
+
     def overtake(self, ino: int) -> list[Piece]:
         """A recall goes on without what is locked now. Return the file in pieces, each of them locked or not."""
         all_held = self._held.get(ino, ())

@@ -137,7 +137,7 @@ class Pages:
             await self._empty(ino, patience, left)
 
     async def _empty(self, ino: int, patience: Patience, left: Patience) -> None:
-        pieces = [WHOLE]
+        pieces = self._mapped.overtake(ino) if self._notifier.pieces and self._mapped.overtaken(ino) else [WHOLE]
         for _ in range(TRIES_MAX):
             if await self._pieces(ino, pieces, left):
                 self._view.emptied(ino)

@@ -175,6 +175,39 @@ def test_who_reads_a_page_does_not_wait_for_its_recall() -> None:
     with_two_mounts(scene)
 
 
+def test_who_reads_a_page_as_often_as_it_is_dropped_does_not_keep_the_recall_going() -> None:
+    """So does a program that has it mapped. What it is shown last must be true after the recall."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, theirs = await looked_at(truth, first, second)
+        page: list[bytes] = []
+
+        async def fill() -> None:
+            page.append(bytes(await first.read(handle, 0, 5, held=True)))
+
+        class Faulting(Kernel):
+            async def forget(self, inos: Collection[int]) -> None:
+                self.asked += 1
+                page.clear()
+                nursery.start_soon(fill)
+                await trio.sleep(0.5)
+
+        kernel = Faulting()
+        await first.getattr(handle.ino)
+        async with trio.open_nursery() as nursery:
+            first.caches(kernel)
+            await second.setattr(handle.ino, mode=0o640)
+            first.caches(Slow())
+        assert 1 < kernel.asked <= 3
+        first.caches(kernel)
+        async with trio.open_nursery() as nursery:
+            await second.write(theirs, 0, b"new")
+            first.caches(Slow())
+        assert set(page) == {b"new"}
+
+    with_two_mounts(scene)
+
+
 def test_a_late_answer_for_a_page_does_not_pass_by_the_recall_of_a_later_lease() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         handle, theirs = await looked_at(truth, first, second)

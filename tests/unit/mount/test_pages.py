@@ -92,6 +92,17 @@ async def test_all_around_what_is_locked_goes(fills: bool) -> None:
     assert not mapped.read(5) and not mapped.locked(5)
 
 
+async def test_what_was_waited_for_in_vain_is_gone_around_at_once() -> None:
+    pages, kernel, mapped = made(5)
+    mapped.holds(5, 0, PAGE, fills=False)
+    with kernel.locking(5, 0):
+        await pages.drop([5], CHANGED)
+        kernel.shown[5] = set(range(PAGES))
+        with trio.fail_after(5):
+            await pages.drop([5], Patience(60, 60, 60))
+        assert kernel.shown[5] == {0}
+
+
 async def test_what_is_held_and_not_locked_goes_too() -> None:
     """A request holds no pages any more when it is answered, and we hear of that later."""
     pages, kernel, mapped = made(5)
