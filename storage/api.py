@@ -74,11 +74,12 @@ class PutReply(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Touch(msgspec.Struct, frozen=True, array_like=True):
-    """Durably raise the touch epoch of blocks that are stored here; names those that are not."""
+    """Durably raise the touch epoch of blocks that are stored here; names those that are not. ``server``: as in Put."""
 
     blocks: tuple[bytes, ...]
     touch_epoch: int
     pg_epoch: int = 0
+    server: int = 0
 
 
 class TouchReply(msgspec.Struct, frozen=True, array_like=True):

@@ -58,6 +58,10 @@ class Committer:
         """Until when a put may last that waits behind others on a slow line."""
         return self._writer.patient_until
 
+    def moves(self) -> bool:
+        """Whether blocks are on their way, and get further."""
+        return self._writer.moves()
+
     def carry(self, group: Group) -> bool:
         """Have the bytes of a group travel with its commit, where they are few; return whether they do."""
         carried = self._logdata.takes(group.bytes)
@@ -89,9 +93,19 @@ class Committer:
             return False
         _in_time(refusal, deadline)
         await self._session.learn_epochs(deadline)
-        if groups:  # a put of what is there is a touch
+        if groups and not await self._touch(groups, deadline):
             await self._store(groups, deadline)
         return True
+
+    async def _touch(self, groups: Sequence[Group], deadline: float) -> bool:
+        """Make the puts of groups young again; False where they have to be made again."""
+        blocks = {encoded.block: encoded for group in groups for encoded in group.encoded}
+        pg_epoch = min([group.touched.pg_epoch for group in groups])
+        touched = await self._writer.touch(list(blocks.values()), pg_epoch, deadline) if blocks else None
+        if touched is not None:
+            for group in groups:
+                group.touched = touched
+        return touched is not None
 
     async def put(self, file: File, group: Group, deadline: float, *, carry: bool = False) -> None:
         """Make the blocks of a group durable; find out meanwhile whether its chunks get crowded. With ``carry`` it may

@@ -13,6 +13,7 @@ from fusefs.client.askers import killable
 from fusefs.client.commit import Committer
 from fusefs.client.files import File
 from fusefs.client.losses import Losses
+from fusefs.client.writer import LONGER_S
 from node.wire.errors import Code, FsError
 
 log = logging.getLogger(__name__)
@@ -67,10 +68,15 @@ class Unwritten:
             self.wake()
 
     async def wait(self, deadline: float) -> bool:
-        """Wait until there may be room, or a reason why there will be none; False at the deadline."""
-        with killable(), trio.move_on_at(deadline) as scope:
-            await self._room.park()
-        return not scope.cancelled_caught
+        """Wait until there may be room, or a reason why there will be none; False at the deadline, but not while data
+        move over a slow line."""
+        while True:
+            with killable(), trio.move_on_at(deadline):
+                await self._room.park()
+                return True
+            if not self._committer.moves():
+                return False
+            deadline = trio.current_time() + LONGER_S
 
     def wake(self) -> None:
         """Sync: who waits for room looks again."""

@@ -27,7 +27,7 @@ from fusefs.client.placement import Placement
 from fusefs.client.session import Session
 from node.wire.errors import TRANSIENT, Code, FsError
 from node.wire.limits import KIB, MIB, PUT_BLOCKS_MAX, PUT_BYTES_MAX
-from storage.api import BlockInfo, Put
+from storage.api import BlockInfo, Put, Touch
 
 log = logging.getLogger(__name__)
 
@@ -215,6 +215,44 @@ class Writer:
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
             await self._placement.refresh(deadline)
+
+    async def touch(self, blocks: Sequence[Encoded], pg_epoch: int, deadline: float) -> Optional[Touched]:
+        """Make a put by the table of ``pg_epoch`` young again, without its bytes: on a slow line these might be too old
+        again when they have arrived. None where that does not do, and they have to be put."""
+        await self._placement.ready(deadline)
+        if any(self._placement.changed(one.block, pg_epoch) for one in blocks):
+            return None
+        touched = Touched(self._session.gc_epoch, self._placement.pg_epoch)
+        attempt = _Round(touched.pg_epoch)
+        asked: defaultdict[int, list[_Item]] = defaultdict(list)
+        for encoded in blocks:
+            servers = self._placement.writers_of(encoded.block)
+            if len(servers) < self._placement.durable_min:
+                return None
+            item = _Item(attempt, encoded, self._placement.durable_min, len(servers), ())
+            for server in servers:
+                asked[server].append(item)
+        for server, items in asked.items():
+            for at in range(0, len(items), PUT_BLOCKS_MAX):
+                self._nursery.start_soon(self._touch, server, items[at : at + PUT_BLOCKS_MAX], touched)
+        with trio.move_on_at(deadline):
+            await attempt.done.wait()
+        attempt.items.clear()
+        return touched if attempt.done.is_set() and not attempt.failed else None
+
+    async def _touch(self, server: int, items: Sequence[_Item], touched: Touched) -> None:
+        request = Touch(tuple([item.encoded.block for item in items]), touched.epoch, touched.pg_epoch, server)
+        try:
+            reply = (await self._placement.call(server, request, (), self._outboxes[(server,)].pace.timeout_s)).body
+            lacking = {*reply.missing, *reply.stale}
+        except FsError as error:
+            log.info("touch of %d blocks on %s failed: %s", len(items), self._placement.name_of(server), error)
+            lacking = set(range(len(items)))
+        for index, item in enumerate(items):
+            if index in lacking:
+                item.refused(FsError(Code.RETRY, "not touched"))
+            else:
+                item.stored(touched.epoch)
 
     def _withdraw(self, attempt: _Round) -> None:
         """Send no more of what has failed, or nobody waits for: each new attempt would queue behind all before it."""

@@ -176,6 +176,8 @@ class Service:
         request: api.Touch = call.request
         _check_touched(request.blocks, request.touch_epoch)
         _check_epoch(request.pg_epoch)
+        if request.server:  # its sender counts copies
+            self._table.check_put(request.server, request.pg_epoch)
         self._counts["touches"] += 1
         self._table.heard(request.pg_epoch)
         operations = [Operation(Kind.TOUCH, block, request.touch_epoch) for block in request.blocks]

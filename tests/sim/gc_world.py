@@ -80,6 +80,11 @@ class RealStore(Store):
         codes = tuple([operation.code for operation in operations])
         return storage.PutReply(codes, tuple([int(not code) for code in codes])), []
 
+    def touch(self, request: storage.Touch) -> storage.TouchReply:
+        operations = [Operation(Kind.TOUCH, block, request.touch_epoch) for block in request.blocks]
+        self.real.commit(operations)
+        return storage.TouchReply(tuple([at for at, operation in enumerate(operations) if operation.code]))
+
     def get(self, request: Any) -> tuple[Any, list[memoryview]]:
         """Everything that is no put."""
         if isinstance(request, storage.Delete):

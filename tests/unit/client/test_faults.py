@@ -448,9 +448,8 @@ async def test_stale_epochs_are_touched_again() -> None:
             for _ in range(3):
                 world.advance_epoch()
             gate.opened.set()
-        assert [put.touch_epoch for put in world.store.puts] == [
-            world.machine.gc_epoch - 3, world.machine.gc_epoch
-        ]
+        assert [put.touch_epoch for put in world.store.puts] == [world.machine.gc_epoch - 3]
+        assert [epoch for _, epoch in world.store.blocks.values()] == [world.machine.gc_epoch]
         await volume.release(handle)
         assert await contents(volume, attr.ino) == b"data"
 

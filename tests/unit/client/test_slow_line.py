@@ -174,6 +174,32 @@ async def test_a_file_arrives_after_an_outage_too(alone: bool, autojump_clock: o
         assert line.sent_bytes < 1.5 * 3 * 4 * MIB, "little is sent twice"
 
 
+@pytest.mark.parametrize("alone", [False, True])
+async def test_a_file_arrives_while_epochs_pass(alone: bool, autojump_clock: object) -> None:
+    """Puts are too old by the time of their commit, and their bytes would be so again."""
+    world, line = World(servers=5, replicas=3, alone=alone), Line(5 * 125_000)
+    for store in world.stores.values():
+        store.before.append(line)
+    data = random.Random(0).randbytes(60 * MIB)
+
+    async def collect() -> None:
+        while True:
+            await trio.sleep(60)
+            world.advance_epoch()
+
+    async with trio.open_nursery() as nursery, world.mount() as volume:
+        nursery.start_soon(collect)
+        await volume.fsync(await write(volume, b"f", data))
+        assert line.sent_bytes < 1.2 * 3 * len(data), "little is sent twice"
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("alone", [False, True])
+async def test_who_writes_waits_for_room_while_data_move(alone: bool, autojump_clock: object) -> None:
+    async with mounted(3, alone=alone) as (volume, _):
+        await volume.fsync(await write(volume, b"f", random.Random(0).randbytes(72 * MIB)))
+
+
 def run(pace: Pace, seconds: Any) -> list[int]:
     """Fill it a dozen times; return how much was under way."""
     sizes, now_s = [], 0.0

@@ -182,10 +182,13 @@ class Store(Faults):
         request = _roundtrip(_STORE, request)
         with trio.move_on_after(timeout_s):
             await self.apply(self.before, request)
-            assert not isinstance(request, storage.Put) or request.server == self.ident, "a put says whom it is for"
+            if isinstance(request, (storage.Put, storage.Touch)):
+                assert request.server == self.ident, "it says whom it is for"
             if isinstance(request, storage.Suspect):
                 self.suspects.append(request.blocks)
                 body, frames = storage.SuspectReply(len(request.blocks)), []
+            elif isinstance(request, storage.Touch):
+                body, frames = self.touch(request), []
             elif isinstance(request, storage.Locate):
                 body, frames = self.locate(request), []
             else:
@@ -229,6 +232,15 @@ class Store(Faults):
             codes.append(0)
         table = self.known.news(request.pg_epoch)
         return storage.PutReply(tuple(codes), tuple(int(not code) for code in codes), table=table), []
+
+    def touch(self, request: storage.Touch) -> storage.TouchReply:
+        stale = self.known.stale(request.blocks, request.pg_epoch)
+        missing = [at for at, block in enumerate(request.blocks) if block not in self.blocks]
+        for at, block in enumerate(request.blocks):
+            if at not in stale and at not in missing:
+                frame, epoch = self.blocks[block]
+                self.blocks[block] = frame, max(epoch, request.touch_epoch)
+        return storage.TouchReply(tuple(missing), tuple(stale))
 
     def get(self, request: storage.Get) -> tuple[Any, list[memoryview]]:
         self.gets.append(request)

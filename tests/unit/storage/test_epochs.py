@@ -75,6 +75,9 @@ async def test_a_store_takes_nothing_that_is_meant_for_the_one_whose_place_it_ha
                 await one.client.call(api.Put(blocks, 1, 1, server=meant), [frame])
             assert caught.value.code is Code.RETRY and not one.store.block_count
         assert (await one.client.call(api.Put(blocks, 1, 1, server=3), [frame])).body.codes == (0,)
+        with pytest.raises(FsError, match="not 1"):
+            await one.client.call(api.Touch((name,), 2, 1, server=1))
+        assert not (await one.client.call(api.Touch((name,), 2, 1, server=3))).body.missing
 
 
 async def test_one_who_lacks_too_much_is_sent_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
