@@ -14,6 +14,8 @@ from metadata.raft.quorum import joint_index, majority_index
 from metadata.raft.state import NONE, ConfChangeRefused, Core, MalformedMessage, ProposalDropped, Role
 from metadata.raft.storage import ENTRY_OVERHEAD_BYTES, Compacted, SnapshotTemporarilyUnavailable
 
+REPEATED_BYTES_MAX = 4096  # of a probe: with more repeated at each heartbeat a slow line would carry little else
+
 # --- leader: into its own log -------------------------------------------------------------------------------------
 
 
@@ -145,8 +147,9 @@ def send_due(core: Core, to: int, progress: Progress) -> None:
         pass
 
 
-def send_append(core: Core, to: int, progress: Progress, even_if_empty: bool) -> bool:
-    """Send the next entries, or a snapshot where the log no longer has them. False when nothing was sent."""
+def send_append(core: Core, to: int, progress: Progress, even_if_empty: bool, *, again: bool = False) -> bool:
+    """Send the next entries, or a snapshot where the log no longer has them. False when nothing was sent. ``again``:
+    they may be on their way still, and go only where they are little."""
     if progress.paused or progress.state == State.SNAPSHOT:
         return False
     log: RaftLog = core.log
@@ -162,6 +165,11 @@ def send_append(core: Core, to: int, progress: Progress, even_if_empty: bool) ->
         return send_snapshot(core, to, progress)
     if not entries and not even_if_empty:
         return False
+    size = 0
+    for entry in entries:
+        size += len(entry.data) + ENTRY_OVERHEAD_BYTES
+    if again and size > REPEATED_BYTES_MAX:
+        entries, size = [], 0
     commit = log.committed
     core.messages.append(
         Message(
@@ -169,9 +177,6 @@ def send_append(core: Core, to: int, progress: Progress, even_if_empty: bool) ->
             session=progress.session,
         )  # fmt: skip
     )
-    size = 0
-    for entry in entries:
-        size += len(entry.data) + ENTRY_OVERHEAD_BYTES
     progress.sent_entries(len(entries), size)
     progress.sent_commit = commit
     return True
@@ -272,12 +277,14 @@ def handle_heartbeat_reply(core: Core, message: Message) -> None:
     if progress is None:
         return
     progress.recent_active = True
+    probing = progress.state == State.PROBE and progress.paused
     progress.paused = False
     if progress.state == State.SNAPSHOT and message.index >= progress.pending_snapshot:
         # It has what the snapshot was for, and the reply that said so was lost.
         progress.become_probe()
     if progress.match < core.log.last or progress.state == State.PROBE:
-        send_append(core, message.sender, progress, True)
+        send_append(core, message.sender, progress, True, again=probing)
+        progress.paused |= probing and progress.state == State.PROBE
     reads.handle_ack(core, message.sender, message.context)
 
 
