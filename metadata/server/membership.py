@@ -45,7 +45,7 @@ class Membership:
         self._configured = configured
         self._alone = alone
         self._moving: list[tuple[Call, int, float]] = []  # transfers that wait: to whom, until when
-        self._removal = 0, 0, 0.0  # who, the commit index then, and when it was first asked for
+        self._asked: tuple[list[int], int, float] = [], 0, 0.0  # voters to be, the commit index then, and since when
         self._stays_s = 0.0  # until when this member leads though its disk is full
         self._actions: dict[str, Callable[[Call, ChangeMembers], None]] = {
             "add": self._add,
@@ -112,6 +112,7 @@ class Membership:
             raise FsError(Code.BUSY, f"{member.name} lags {lag} entries behind: let it catch up first")
         if not self._lives(member.id):
             raise FsError(Code.BUSY, f"{member.name} does not answer: a voter must live")
+        self._check_followed([*conf.voters, member.id])
         record = MemberRecord(
             member.id, member.name, member.address, member.peer_address, member.public_key, incarnation
         )
@@ -131,22 +132,22 @@ class Membership:
                     f"without {member.name} only {living} of {len(rest)} voters would live: no quorum; "
                     "bring others back first",
                 )
-            self._check_followed(member.id, rest)
+            self._check_followed(rest)
         if member.id == self._node.member:
             self._hand_over()
             raise FsError(Code.RETRY, f"{member.name} leads, and hands over first")
         self._propose(call, ConfChangeKind.REMOVE, member.id)
 
-    def _check_followed(self, leaving: int, rest: list[int]) -> None:
-        """RETRY until most of the rest have what was committed when this removal was first asked for. One whose disk is
+    def _check_followed(self, voters: list[int]) -> None:
+        """RETRY until most of the voters to be have what was committed when this was first asked for. One whose disk is
         full is connected, and would leave the group without a quorum and entries with one copy."""
         node, now_s = self._node, self._node.running_s
-        asked, index, since_s = self._removal
-        if asked != leaving or now_s > since_s + REMOVAL_ASKED_S:
+        asked, index, since_s = self._asked
+        if asked != voters or now_s > since_s + REMOVAL_ASKED_S:
             index = node.core.status().commit
-            self._removal = leaving, index, now_s
-        behind = [voter for voter in rest if voter != node.member and node.core.progress[voter].match < index]
-        if 2 * len(behind) >= len(rest):
+            self._asked = voters, index, now_s
+        behind = [voter for voter in voters if voter != node.member and node.core.progress[voter].match < index]
+        if 2 * len(behind) >= len(voters):
             name = self._members()[behind[0]].name
             raise FsError(Code.RETRY, f"{name} does not keep up, and would be needed for a quorum: see its log")
 

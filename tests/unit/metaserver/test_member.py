@@ -18,7 +18,7 @@ from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import FIRST_HEARD_S, SESSION_EXPIRY_S, SESSION_LEASE_S
 from node.wire.types import Buffer
 from storage.api import Heartbeat, ServerStatus
-from tests.unit.metaserver.world import Session, make, world
+from tests.unit.metaserver.world import Session, make, without_a_thread, world
 
 
 async def test_a_new_volume_is_formatted_and_serves(tmp_path: Path) -> None:
@@ -451,6 +451,24 @@ async def test_no_voter_is_removed_while_one_that_would_be_needed_does_not_follo
             with pytest.raises(FsError, match=f"metadata-{bad} does not keep up"):
                 await made.call(leader, removal)
         await made.ask(removal)
+
+
+async def test_no_learner_is_promoted_that_would_be_needed_and_does_not_follow(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trio.to_thread, "run_sync", without_a_thread)
+    async with world(tmp_path) as made:
+        session = await Session.open(made)
+        made.disks[2] = disk = FaultyDisk()
+        await made.add(2)
+        await made.start(2)
+        await trio.sleep(5)
+        disk.full = True
+        await session.do(make(b"a"))
+        with pytest.raises(FsError, match="metadata-2 does not keep up"):
+            await made.call(1, api.ChangeMembers("promote", "metadata-2"))
+        disk.full = False
+        await made.promote(2)
 
 
 async def test_a_new_leader_gives_up_no_server_that_it_could_not_have_heard(
