@@ -265,10 +265,13 @@ class Node:
             raise self._unfit
         if self.ticker.due(now_s):
             self._tick()
-        if self._stuck is not None and not self._retry():
+        if self._stuck is not None:
+            # Whoever waits here has to ask another one. Also when there is room again: the core tells only what differs
+            # from its last Ready
             if self.core.role is not Role.LEADER and (self.leader, self.role) != (self.core.leader, self.core.role):
-                self._take_role(self.core.leader, self.core.role)  # whoever waits here has to ask another one
-            return
+                self._take_role(self.core.leader, self.core.role)
+            if not self._retry():
+                return
         if self.role is Role.LEADER and (context := self._reads.begin(now_s)) is not None:
             self.core.read_index(context)
         for _ in range(READIES_PER_TURN_MAX):
