@@ -290,7 +290,7 @@ class MetadataMember:
                     f"{self._data} is the data of member {directory.identity.member}, not of {self.place.own.name} "
                     f"(member {self.place.own.id}): give each member its own --data, and a new one an empty one",
                 )
-            stable, self.backups = Recovery(self._disk, directory, config).open(self._trailing)
+            stable, self.backups = Recovery(self._disk, directory, config, alone=self._alone).open(self._trailing)
             receiver = None
             try:
                 if self._alone:

@@ -29,9 +29,10 @@ log = get_logger(__name__)
 
 
 class Recovery:
-    """One start of the member in ``directory``."""
+    """One start of the member in ``directory``. ``alone``: it is about to give all others up."""
 
-    def __init__(self, disk: Disk, directory: MemberDirectory, config: ClusterConfig) -> None:
+    def __init__(self, disk: Disk, directory: MemberDirectory, config: ClusterConfig, *, alone: bool = False) -> None:
+        self._alone = alone
         self._disk = disk
         self._directory = directory
         self._config = config
@@ -119,7 +120,7 @@ class Recovery:
             if error.code is not Code.STATE_DAMAGED:
                 raise
             log.error("the state is damaged", reason=error.detail)
-            if not store.whole and any(conf.has_only(self._own) for conf in memberships(store)):
+            if not store.whole and (self._alone or any(conf.has_only(self._own) for conf in memberships(store))):
                 return self._from_backup(store) or self._only_state()
             return self._state_anew(store)
         try:

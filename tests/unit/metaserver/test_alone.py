@@ -13,8 +13,10 @@ import trio.testing
 from metadata import api
 from metadata.raft.messages import ConfState
 from node.wire.errors import Code, FsError
+from tests.harness import rot
 from tests.unit.metaserver.test_member import beat
 from tests.unit.metaserver.world import Session, World, make, without_a_thread, world
+from tests.unit.store.test_backups import NAME, at_rest, has, state_of
 
 
 async def recover(made: World, number: int) -> None:
@@ -86,6 +88,21 @@ async def test_a_change_of_members_that_only_it_has_counts_too(
         await recover(made, leader)
         node = made[leader].node
         assert node is not None and node.stable.conf == ConfState((leader,)) and node.stable.directory.highest == 4
+
+
+async def test_damage_that_shows_only_as_it_begins_alone_does_not_cost_the_volume(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nobody is left to bring another state."""
+    monkeypatch.setattr(trio.to_thread, "run_sync", without_a_thread)
+    async with world(tmp_path, 3, trailing=5) as made:
+        await at_rest(made, 1, 2, 3)
+        for number in (2, 3):
+            await made.running[number].crash()
+        await trio.sleep(3)
+        rot(state_of(made), NAME)
+        await recover(made, 1)
+        assert await has(await Session.open(made), b"0", b"39")
 
 
 async def test_not_while_another_one_answers(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
