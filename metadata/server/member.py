@@ -493,6 +493,9 @@ class MetadataMember:
         self.peers.watch()
         if self.node is not None and self.node.machine.introduced is not self._introduced:
             self._let_in()
+        if self.node is not None and self.receiver is not None:
+            if self.node.core.log.snapshot is None and self.receiver.discard_abandoned():
+                self.node.stable.engine.unload()
         if self.leasing is not None:
             self.leasing.look_after()
         if self.membership is not None:

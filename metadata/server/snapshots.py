@@ -9,6 +9,7 @@ switch. Until then the leader's core knows it as under way, so it does not begin
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Iterable
 
@@ -67,13 +68,15 @@ async def stream_snapshot(
     source = SnapshotSource(view, SnapshotName(meta, os.urandom(16)))
     offer = OfferSnapshot(member, incarnation, target_incarnation, source.name)
     moved_s = answered_s = trio.current_time()
-    delivered = False
+    delivered, furthest = False, 0
     while True:
         _require(current)
         try:
             position: SnapshotPosition = (await connection.call(offer, timeout_s=_TIMEOUT_S)).body
             if not position.wanted:
                 return False
+            if position.following > furthest:  # a chunk has arrived whose answer came too late
+                moved_s, furthest = trio.current_time(), position.following
             if delivered and position.following == 0:
                 raise FsError(Code.IO, "the receiver could not load it")
             while source.chunks is None or position.following < source.chunks:
@@ -128,6 +131,7 @@ class Receiver:
         self._complete = trio.Event()
         self._loading = False
         self._loaded: int | None = None  # what the engine wants to be told at the switch
+        self._asked_s = trio.current_time()  # when a sender came last; an earlier life may have left a spool
         self.received = 0
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -161,6 +165,7 @@ class Receiver:
             self.close()
             self._spool = SnapshotSpool(self._disk, self._path, request.name)
             self._notice()
+        self._asked_s = trio.current_time()
         call.reply(self._position())
 
     def piece(self, call: Call) -> None:
@@ -170,7 +175,7 @@ class Receiver:
             raise ProtocolError("a snapshot piece has one payload frame")
         if self._spool is None or request.nonce != self._spool.name.nonce:
             raise FsError(Code.RETRY, "another snapshot is on its way")
-        self.received += 1
+        self.received, self._asked_s = self.received + 1, trio.current_time()
         self._spool.add(bytes(call.data[0]))
         self._notice()
         call.reply(self._position())
@@ -198,6 +203,16 @@ class Receiver:
         spool, self._spool, self._loaded = self._spool, None, None  # first: if this fails, its file is closed already
         if spool is not None:
             spool.discard()
+
+    def discard_abandoned(self) -> bool:
+        """Forget what no sender has come for in longer than he would wait, and return whether that was due: it takes
+        the room of a state. Not while a snapshot is about to be installed."""
+        if self._loading or trio.current_time() < self._asked_s + SNAPSHOT_LOAD_S:
+            return False
+        self._asked_s = math.inf
+        self.discard()
+        self._disk.remove(self._path)
+        return True
 
     def close(self) -> None:
         """Close the file; what it holds can be continued."""

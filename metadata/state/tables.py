@@ -80,6 +80,10 @@ class Engine(Tables, Protocol):
         """
         ...
 
+    def unload(self) -> None:
+        """Drop a load that will not be switched to, if there is one. Not while one runs."""
+        ...
+
     def switch(self, loaded: int) -> None:
         """Make a loaded state the state, durably and at once. Uncommitted changes are dropped."""
         ...

@@ -261,11 +261,14 @@ class LmdbEngine:
     def replace(self, items: Iterable[tuple[bytes, bytes]]) -> None:
         self.switch(self.load(items))
 
-    def load(self, items: Iterable[tuple[bytes, bytes]]) -> int:
+    def unload(self) -> None:
         if self._loaded is not None:
             self._loaded.lmdb.close()
             self._loaded = None
         self._remove_others()
+
+    def load(self, items: Iterable[tuple[bytes, bytes]]) -> int:
+        self.unload()
         number = self._number + 1
         try:
             expected, map_bytes = self._load(number, items)

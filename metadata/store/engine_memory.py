@@ -102,6 +102,9 @@ class MemoryEngine:
         self._loaded = (self._loads, values)
         return self._loads
 
+    def unload(self) -> None:
+        self._loaded = (0, {})
+
     def switch(self, loaded: int) -> None:
         number, values = self._loaded
         assert number == loaded, "this load was dropped by a later one"

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import trio
 
+from metadata import api
 from metadata.raft.log import RaftLog
 from metadata.raft.messages import ConfState, SnapshotMeta
 from metadata.raft.storage import MemoryStorage
@@ -18,9 +19,10 @@ from metadata.state.tables import Engine
 from metadata.store.disk import RealDisk
 from metadata.store.engine_memory import MemoryEngine
 from node.rpc.client import Connection
-from node.rpc.memory import MemoryTransport
+from node.rpc.memory import MemoryClientLink, MemoryTransport
 from node.rpc.server import Call, Server
 from node.wire.errors import Code, FsError
+from tests.unit.metaserver.world import Session, make, without_a_thread, world
 
 META = SnapshotMeta(100, 3, ConfState((1, 2, 3)))
 CLUSTER = b"c" * 16
@@ -92,6 +94,24 @@ async def test_a_broken_stream_goes_on_where_it_broke(tmp_path: Path, nursery: t
     nursery.cancel_scope.cancel()
 
 
+async def test_a_stream_goes_on_while_chunks_arrive_late(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    deliver, line = MemoryClientLink.send, trio.StrictFIFOLock()
+
+    async def carry(link: MemoryClientLink, head: bytes, data: Any) -> None:
+        async with line:
+            await trio.sleep(sum(map(len, data)) / 87_500)
+            deliver(link, head, data)
+
+    monkeypatch.setattr(MemoryClientLink, "send", lambda *what: not nursery.start_soon(carry, *what))
+    monkeypatch.setattr("metadata.server.snapshots.in_thread", without_a_thread)
+    pair = Pair(tmp_path, MemoryEngine())
+    await pair.start(nursery)
+    assert await pair.stream(filled())
+    nursery.cancel_scope.cancel()
+
+
 async def test_a_stream_ends_with_the_leadership_that_began_it(tmp_path: Path, nursery: trio.Nursery) -> None:
     pair = Pair(tmp_path, MemoryEngine())
     await pair.start(nursery)
@@ -149,3 +169,36 @@ async def test_a_stream_that_stands_still_is_given_up(tmp_path: Path, nursery: t
         await pair.stream(filled(), stall_s=0.5)
     assert caught.value.code is Code.UNREACHABLE
     nursery.cancel_scope.cancel()
+
+
+async def test_a_snapshot_that_was_overtaken_by_entries_gives_its_room_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    loads, overtaken = trio.Event(), trio.Event()
+
+    async def slowly(load: Any, items: Any) -> Any:
+        loads.set()
+        await overtaken.wait()
+        return load(items)
+
+    def kept() -> int:
+        return len([path for name in ("incoming", "state/*.mdb") for path in (tmp_path / "metadata-3").glob(name)])
+
+    monkeypatch.setattr("metadata.server.snapshots.in_thread", slowly)
+    monkeypatch.setattr("metadata.server.snapshots.SNAPSHOT_LOAD_S", 5.0)
+    async with world(tmp_path, 3, trailing=5, start=False) as made:
+        made.trailings[2] = 1000
+        await made.start(1, 2, 3)
+        session = await Session.open(made)
+        await made.ask(api.ChangeMembers("transfer", "metadata-1"))
+        await made.running[3].crash()
+        for number in range(50):
+            await session.do(make(b"%d" % number))
+        await trio.sleep(3)
+        await made.start(3)
+        await made.until(loads.is_set)
+        await made.ask(api.ChangeMembers("transfer", "metadata-2"))
+        await trio.sleep(2)
+        overtaken.set()
+        await made.until(lambda: kept() == 3)
+        await made.until(lambda: kept() == 1)
