@@ -27,10 +27,11 @@ from fusefs.client.recalls import Recalls
 from fusefs.client.window import Window
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import LEASE_MARGIN_S, SESSION_LEASE_S, SESSION_RENEW_S
+from node.wire.limits import LEASE_MARGIN_S, ORPHANS_PAGE_MAX, SESSION_LEASE_S, SESSION_RENEW_S
 
 log = logging.getLogger(__name__)
 
+NEXT_PAGE_S = 0.5  # of removed inodes: they are let go as fast as another mount removes them
 WATCH_S = 0.25  # how often to look whether the connection to the leader still stands
 CLOSE_TIMEOUT_S = 2.0
 LEASE_S = SESSION_LEASE_S - LEASE_MARGIN_S  # by our clock, which may run slow
@@ -140,7 +141,7 @@ class Registration(ABC):
 
     async def _pause(self) -> None:
         """Wait until it is time for a renewal: a lost connection is one, because a new leader waits to hear from us."""
-        end = trio.current_time() + SESSION_RENEW_S
+        end = trio.current_time() + (NEXT_PAGE_S if self._orphans_after else SESSION_RENEW_S)
         connected = self._leader.connected
         while trio.current_time() < end and not self._wake.is_set() and self._leader.connected >= connected:
             connected = self._leader.connected
@@ -176,7 +177,7 @@ class Registration(ABC):
         self.leases.adopt(reply.lease_term)
         self._renewed()
         self.take_epochs(reply.gc_epoch, reply.pg_epoch)
-        self._orphans_after = max(reply.orphans, default=0)
+        self._orphans_after = reply.orphans[-1] if len(reply.orphans) >= ORPHANS_PAGE_MAX else 0  # 0: that was all
         if reply.orphans:
             self.on_orphans(reply.orphans)
         if self.leases.term != term:

@@ -388,6 +388,22 @@ async def test_other_mounts_removals_are_released_by_renewal() -> None:
         assert world.machine.files == 1
 
 
+async def test_an_old_file_is_released_while_newer_ones_are_removed_all_the_time() -> None:
+    world = World()
+    async with world.mount() as first, world.mount() as second:
+        handle, _ = await first.create(ROOT_INO, b"old", 0o644, os.O_RDWR, 0, 0)
+        await first.release(handle)
+        for turn in range(4):
+            handle, _ = await first.create(ROOT_INO, b"new", 0o644, os.O_RDWR, 0, 0)
+            await first.release(handle)
+            await first.unlink(ROOT_INO, b"new")
+            if turn == 1:
+                await first.unlink(ROOT_INO, b"old")
+            await second._session.renew()
+            await trio.sleep(2 * RELEASE_DELAY_S)
+        assert world.machine.files == 1
+
+
 async def test_directories_list_everything_once_while_names_come_and_go() -> None:
     world = World()
     async with world.mount() as volume:
