@@ -115,11 +115,13 @@ class Fetcher:
             race = await self._race(wanted, deadline)
             if race.plain is not None:
                 return race.plain
-            if any(error.code is Code.MISSING_BLOCK for _, error in race.failures):
+            lost = self._placement.lost
+            if any(error.code is Code.MISSING_BLOCK or lost(server) for server, error in race.failures):
                 plain = await self._from_log(wanted, deadline)
                 if plain is not None:
                     return plain
-            passing = not race.failures or any(error.code in TRANSIENT for _, error in race.failures)
+            away = [server for server, error in race.failures if error.code in TRANSIENT]
+            passing = not race.failures or not all(map(lost, away))
             late = trio.current_time() + pause_s >= deadline
             if late or (refreshed and not passing):
                 raise self._hopeless(wanted.block, race.failures, passing)

@@ -139,6 +139,10 @@ class Placement:
                 self._callers[record.server] = known
             return known
 
+    def lost(self, server: int) -> bool:
+        """Whether a server was given up for good. It stays in its rows until there is a substitute."""
+        return server in self._records and self._records[server].note == "lost"
+
     def name_of(self, server: int) -> str:
         """What a person calls a server."""
         record = self._records.get(server)

@@ -15,13 +15,13 @@ from fusefs.client.volume import Volume
 from metadata import api
 from metadata.server.fleet import Fleet
 from metadata.state import logged as logged_module
-from metadata.state.command import CommandKind, Reclaim
+from metadata.state.command import CommandKind, Reclaim, SetServerState
 from node.wire.errors import Code, FsError
 from node.wire.limits import LOG_DATA_COMMIT_BYTES, LOG_DATA_ENTRY_BYTES, LOG_DATA_ROW_BYTES
 from node.wire.types import ROOT_INO
 from storage.api import Get, Put, ServerStatus
 
-from .world import Gate, World, contents, once
+from .world import Gate, World, always, contents, once
 
 RDWR = os.O_RDWR
 
@@ -276,6 +276,17 @@ async def reader_at_gate(volume: Volume, ino: int, asked: Gate) -> AsyncIterator
         await asked.reached.wait()
         yield found
         asked.opened.set()
+
+
+async def test_it_is_read_from_the_log_where_its_server_was_given_up(autojump_clock: object) -> None:
+    world = World(log_data=True)
+    async with world.mount() as volume:
+        handle = await written(volume, b"f", b"bytes")
+        await volume.fsync(handle)
+        world.store.before.append(always(Get, Code.UNREACHABLE))
+        world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "out", note="lost"))
+        async with world.mount(cache_bytes_max=0) as other:
+            assert await contents(other, handle.ino) == b"bytes"
 
 
 async def test_it_moves_while_somebody_looks_for_it() -> None:

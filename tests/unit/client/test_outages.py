@@ -15,6 +15,7 @@ from fusefs.client.handles import Handle
 from fusefs.client.leases import OWN_MARGIN_S
 from fusefs.client.volume import Volume
 from metadata import api
+from metadata.state.command import CommandKind, SetServerState
 from node.wire.errors import Code, FsError
 from node.wire.limits import EXTENTS_PER_CHUNK_MIN, REQUEST_TIMEOUT_S, SESSION_LEASE_S
 from node.wire.types import ROOT_INO
@@ -387,3 +388,20 @@ async def test_what_is_written_comes_before_what_is_done_later_also_with_a_full_
         done, data = world.machine.query([api.Lookup(home, b"done"), api.GetAttr(attr.ino)])
         assert isinstance(done, api.AttrResult) and isinstance(data, api.AttrResult)
         assert data.attr.size == len(b"all of it")
+
+
+@pytest.mark.parametrize(("note", "code"), [("lost", Code.IO), ("", Code.TIMEOUT)])
+async def test_no_reader_waits_for_a_server_that_was_given_up(note: str, code: Code, autojump_clock: object) -> None:
+    """It stays in its rows while there is no substitute."""
+    world = World()
+    async with world.mount() as writer:
+        handle, attr = await own_log(writer, b"the only copy")
+        await writer.release(handle)
+    async with world.mount() as reader:
+        world.store.before.append(always(Get, Code.UNREACHABLE))
+        world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "out", note=note))
+        began_s = trio.current_time()
+        with pytest.raises(FsError) as raised:
+            await contents(reader, attr.ino)
+        assert raised.value.code is code
+        assert (trio.current_time() - began_s < 1.0) == bool(note)
