@@ -308,13 +308,13 @@ class WriteBack:
     async def _wait_for_room(self, handle: Handle, paged: Optional[bool]) -> None:
         """Wait below the bound, having others flushed; a full disk is told at once, silence at the deadline."""
         self._waits += 1
-        deadline = self._flushing.deadline()
+        began_s, deadline = trio.current_time(), self._flushing.deadline()
         while self._unwritten.full:
             failed = self._press()
             if failed is not None:
                 handle.file.ledger.offered |= not paged
                 raise FsError(failed.code, failed.detail)
-            in_time = await self._unwritten.wait(deadline)
+            in_time = await self._unwritten.wait(deadline, began_s)
             self.check(handle, paged)
             if not in_time:
                 raise FsError(Code.TIMEOUT, "too much unwritten data, and no room in time")

@@ -25,6 +25,7 @@ from fusefs.client.codec import Encoded
 from fusefs.client.pace import Pace
 from fusefs.client.placement import Placement
 from fusefs.client.session import Session
+from fusefs.client.tasks import dispensable
 from node.wire.errors import TRANSIENT, Code, FsError
 from node.wire.limits import KIB, MIB, PUT_BLOCKS_MAX, PUT_BYTES_MAX
 from storage.api import BlockInfo, Put, Touch
@@ -234,7 +235,7 @@ class Writer:
                 asked[server].append(item)
         for server, items in asked.items():
             for at in range(0, len(items), PUT_BLOCKS_MAX):
-                self._nursery.start_soon(self._touch, server, items[at : at + PUT_BLOCKS_MAX], touched)
+                self._nursery.start_soon(dispensable, self._touch, server, items[at : at + PUT_BLOCKS_MAX], touched)
         with trio.move_on_at(deadline):
             await attempt.done.wait()
         attempt.items.clear()

@@ -200,6 +200,25 @@ async def test_who_writes_waits_for_room_while_data_move(alone: bool, autojump_c
         await volume.fsync(await write(volume, b"f", random.Random(0).randbytes(72 * MIB)))
 
 
+@pytest.mark.parametrize("code", [Code.UNREACHABLE, Code.NO_SPACE])
+async def test_nobody_waits_for_room_while_data_move_in_vain(code: Code, autojump_clock: object) -> None:
+    """What cannot be committed is put again and again, which keeps the line busy for ever."""
+    world, line = World(servers=3, replicas=3), Line(5 * 125_000)
+    for store in world.stores.values():
+        store.before.append(line)
+    async with world.mount(dirty_bytes_max=16 * MIB, flush_after_s=5.0) as volume:
+        late = await write(volume, b"late", bytes(MIB))
+        await volume.fsync(late)
+        handles = [await write(volume, b"%d" % number, b"") for number in range(4)]
+        world.member.before.append(always(api.Submit, code))
+        for number, handle in enumerate(handles):
+            await volume.write(handle, 0, random.Random(number).randbytes(4 * MIB))
+        with trio.fail_after(200), pytest.raises(FsError):
+            await volume.write(late, 0, b"x")
+        for peer in (world.member, *world.stores.values()):
+            peer.before.clear()
+
+
 def run(pace: Pace, seconds: Any) -> list[int]:
     """Fill it a dozen times; return how much was under way."""
     sizes, now_s = [], 0.0
