@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 
 from metadata.api import ServerRecord
 from metadata.placement import group_of
@@ -20,6 +21,7 @@ from metadata.server.collector import CallServer, Group
 from metadata.server.fleet import Fleet
 from metadata.state.machine import Machine
 from node.host.logging import get_logger
+from node.wire.errors import FsError
 from node.wire.limits import HEAL_CALL_S, LOSS_PAGE_BLOCKS, LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX
 from storage.api import LIVE, QUARANTINED, FindBlocks, FindBlocksReply, Touch
 
@@ -101,15 +103,17 @@ class Losses:
             rows = {block: row for block, row in rows.items() if states.get(block, QUARANTINED) == QUARANTINED}
             deleted.append((record, [block for block, state in states.items() if state == QUARANTINED]))
         for record in records:
-            states = await self._states(record, [block for block, row in rows.items() if record.server not in row])
-            deleted.append((record, [block for block, state in states.items() if state == QUARANTINED]))
+            with suppress(FsError):  # the count does not depend on it, and the next pass asks again
+                states = await self._states(record, [block for block, row in rows.items() if record.server not in row])
+                deleted.append((record, [block for block, state in states.items() if state == QUARANTINED]))
         groups = machine.groups
         settled = [block for block in rows if groups[group_of(block, len(groups))].changed <= pg_epoch]
         lost = set(filter(machine.references, settled)).difference(machine.logged_among(settled))
         for record, theirs in deleted:
             if wanted := tuple([block for block in theirs if block in lost]):
                 log.warning("files need blocks that are in quarantine", server=record.server, blocks=len(wanted))
-                await self._call(record, Touch(wanted, machine.gc_epoch, pg_epoch), timeout_s=HEAL_CALL_S)
+                with suppress(FsError):  # as above
+                    await self._call(record, Touch(wanted, machine.gc_epoch, pg_epoch), timeout_s=HEAL_CALL_S)
         return lost
 
     async def _states(self, record: ServerRecord, blocks: Sequence[bytes]) -> dict[bytes, int]:

@@ -494,8 +494,11 @@ class MetadataMember:
         if self.node is not None and self.node.machine.introduced is not self._introduced:
             self._let_in()
         if self.node is not None and self.receiver is not None:
-            if self.node.core.log.snapshot is None and self.receiver.discard_abandoned():
-                self.node.stable.engine.unload()
+            try:
+                if self.node.core.log.snapshot is None and self.receiver.discard_abandoned():
+                    self.node.stable.engine.unload()
+            except OSError as error:  # as for want of a descriptor; the next load or start removes what is left
+                log.warning("an abandoned snapshot stays", reason=str(error))
         if self.leasing is not None:
             self.leasing.look_after()
         if self.membership is not None:

@@ -8,6 +8,7 @@ from typing import Any
 
 from metadata.server.losses import Losses
 from metadata.state.records import Group
+from node.wire.errors import Code, FsError
 from node.wire.limits import LOSS_PAGE_BLOCKS, LOSS_REST_PER_PAGE_S
 from storage.api import LIVE, QUARANTINED, FindBlocksReply, StoredBlock, Touch
 
@@ -126,3 +127,17 @@ async def test_what_a_former_member_has_in_quarantine_comes_out_too() -> None:
     world.stores[3] = dict.fromkeys(BLOCKS[:2], QUARANTINED)
     assert await world.count() == 1 and world.losses.groups == {0}, "until the row has read it"
     assert [world.stores[3][block] for block in BLOCKS[:2]] == [LIVE, QUARANTINED]
+
+
+async def test_one_outside_the_row_who_does_not_tell_stops_nothing() -> None:
+    """Such as one that was drained because its disk fails."""
+
+    class Failing(dict[bytes, int]):
+        def __contains__(self, block: object) -> bool:
+            raise FsError(Code.TIMEOUT, "its disk hangs")
+
+    world = World()
+    world.lose(BLOCKS[0], BLOCKS[1])
+    world.stores[1][BLOCKS[1]] = QUARANTINED
+    world.stores[3] = Failing()
+    assert [await world.count(), await world.count()] == [2, 1]

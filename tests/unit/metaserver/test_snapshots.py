@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from pathlib import Path
 from typing import Any
@@ -202,3 +203,18 @@ async def test_a_snapshot_that_was_overtaken_by_entries_gives_its_room_back(
         overtaken.set()
         await made.until(lambda: kept() == 3)
         await made.until(lambda: kept() == 1)
+
+
+async def test_a_member_without_a_descriptor_to_spare_outlives_its_tidying(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    def no_descriptor(*_: object) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr("metadata.server.snapshots.SNAPSHOT_LOAD_S", 20.0)
+    async with world(tmp_path, 1) as made:
+        await Session.open(made)
+        with monkeypatch.context() as short:
+            short.setattr("os.listdir", no_descriptor)
+            await trio.sleep(21)
+        await Session.open(made)
