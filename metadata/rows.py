@@ -97,6 +97,15 @@ def _writers_lack(members: Collection[int], view: View) -> int:
     return max(view.write_quorum - len(living), 0)
 
 
+def stand_in(group: Group, view: View) -> int | None:
+    """For want of a substitute: one that is being drained, where writers would find too few without it."""
+    members = [server for server in group.servers if server not in group.leaving]
+    if not _writers_lack(members, view):
+        return None
+    draining = [server for server, record in view.servers.items() if record.state == DRAINING]
+    return min([s for s in draining if view.living(s) and s not in view.full and s not in members], default=None)
+
+
 def joined(group: Group, server: int, epoch: int) -> Group:
     """The row with a substitute, which may be one that was leaving. A row that has no member yet has nothing to read
     from."""

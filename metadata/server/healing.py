@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from metadata.api import HealingReply, ServerHealing, ServerRecord
 from metadata.balance import Move, slots
 from metadata.placement import Candidate
-from metadata.rows import DRAINING, OUT, Read, View, joined, live_copies, readings, settled, vacancies
+from metadata.rows import DRAINING, OUT, Read, View, joined, live_copies, readings, settled, stand_in, vacancies
 from metadata.server.census import Census
 from metadata.server.fleet import Fleet, candidate_of
 from metadata.server.orders import OrderBook
@@ -176,6 +176,8 @@ class Healing:
                 drains -= 1
             for _ in range(wanted):
                 server = shares.best(number, group)
+                if server is None:
+                    server = stand_in(group, view)
                 if server is None:
                     break
                 group = changed[number] = joined(group, server, volume.pg_epoch + 1)

@@ -975,3 +975,17 @@ def _ask_for(world: World, action: str, number: int) -> None:
     with suppress(FsError):  # refused
         if (change := world.healing.asked_for(action, f"s{number}", world.volume, world.fleet)) is not None:
             world.apply(CommandKind.SET_SERVER_STATE, change)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_who_is_being_drained_stands_in_where_nobody_else_is_left_to_write_to(replicas: int) -> None:
+    world = World(replicas + 1, replicas)
+    _ask_for(world, "drain", 1)
+    world.step()
+    world.servers[2].up = False
+    world.rest()
+    assert world.write(200) == 200
+    world.servers[2].up = True
+    world.settle()
+    world.check()
+    assert world.state(1) == "out" and not world.servers[1].blocks
