@@ -206,6 +206,8 @@ class Holds:
         if file is not None and file.dirty and (file.needless or not file.journaled):
             self._unwritten.drop(file)
             self._files.settle(file)
+        elif file is not None and file.dirty:
+            file.removed = True  # should the journal fail to bring it, it is not tried again
 
     def _release(self, ino: int, last: Optional[Attr] = None) -> None:
         self._gone(ino, last)

@@ -181,3 +181,23 @@ def test_who_wants_something_else_does_not_wait_for_it() -> None:
         assert await tries_on(truth, second) == DATA
 
     with_two_mounts(scene)
+
+
+def test_bytes_of_a_file_that_was_removed_while_they_found_no_server_are_not_tried_for_ever() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await change_here(first, b"before")
+        truth.nursery.start_soon(look_after, truth)
+        with pytest.raises(FsError):
+            await first.lookup(ROOT_INO, b"f")
+        handle, _ = await first.create(ROOT_INO, b"f", 0o600, os.O_RDWR, 0, 0)
+        await first.syncfs()
+        chunk_servers(truth, away=True)
+        await first.write(handle, 0, DATA)
+        await first.flush(handle)
+        await first.release(handle)
+        first._session.leases.unseen = lambda ino: False  # type: ignore[method-assign]  # as of a file that was there
+        await first.unlink(ROOT_INO, b"f")
+        await trio.sleep(4 * REQUEST_TIMEOUT_S)
+        await first.syncfs()
+
+    with_two_mounts(scene)
