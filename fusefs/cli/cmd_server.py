@@ -15,7 +15,9 @@ from fusefs.cli.layout import SERVER_PREFIX, Layout, config_path_of, layout_of
 from fusefs.cli.leading import ask_leader
 from fusefs.cli.options import as_size, client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Failure, Output, missing_copies
+from fusefs.cli.query import ask_all
 from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, stop
+from fusefs.cli.rows import too_few_servers
 from fusefs.cli.watching import CALL_TIMEOUT_S, Step, stuck_text, watch
 from metadata.api import ChangeServer, GetHealing, HealingReply, ServerHealing
 from node.host.cluster import ChunkServer, ClusterConfig, load_cluster
@@ -81,7 +83,8 @@ def add(
     if not introduced:
         output.line("the metadata service does not answer: what runs does not know the key yet; give the command again")
     running = name in layout.living()
-    output.line(f"{name} is {'back' if running else 'configured'}, {format_size(known[0].capacity_bytes)}")
+    size = format_size(known[0].capacity_bytes) if known[0].capacity_bytes else "as much as its disk has"
+    output.line(f"{name} is {'back' if running else 'configured'}, {size}")
     if not running:
         output.line(layout.start_hint(name, keyed=config.transport == "tcp"))
     output.line(f"then watch its share come: fusefs rebalance {shlex.quote(cluster)}")
@@ -144,6 +147,9 @@ def remove(context: click.Context, cluster: str, name: str, key: Path | None, lo
     output.line(f"{name} is removed" + (", and stopped" if stopped else ""))
     if lost:
         output.line("`fusefs fsck` tells whether it had the only copies of any files, and which")
+        members_only = msgspec.structs.replace(config, servers=())
+        for line in too_few_servers(trio.run(ask_all, members_only, client_keys(config, path, key))):
+            output.warning(line)
     output.document({"name": name, "removed": True, "stopped": stopped})
 
 

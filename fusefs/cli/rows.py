@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from fusefs.cli.output import count
 from fusefs.cli.query import Answers
 from metadata.api import StatusReply
 from node.host.cluster import ClusterConfig
@@ -33,7 +34,8 @@ def _strangers(answers: Answers) -> list[str]:
 
 
 def troubles(answers: Answers) -> list[str]:
-    """A line for each member that answers, and is not what the others can count on all the same."""
+    """A line for each member that answers, and is not what the others can count on all the same; and one where nothing
+    can be written."""
     found = [f"{name} runs, but is no member and has no copy: members come by `fusefs member add`"
              for name in _strangers(answers)]
     for name, reply in sorted(answers.members.items()):
@@ -41,7 +43,20 @@ def troubles(answers: Answers) -> list[str]:
             found.append(f"the disk of {name} is full")
         elif isinstance(reply, StatusReply) and reply.status.role == "candidate" and answers.leader is not None:
             found.append(f"{name} does not hear the leader")
-    return found
+    return found + too_few_servers(answers)
+
+
+def too_few_servers(answers: Answers) -> list[str]:
+    """A line where no writer can find a quorum. Programs hear of that only when they sync."""
+    leader = answers.leader
+    if leader is None or not leader.replicas:
+        return []
+    needed = leader.replicas // 2 + 1
+    there = sum(record.state not in ("suspect", "out") for record in leader.servers)
+    if there >= needed:
+        return []
+    return [f"no data can be stored: that takes {count(needed, 'chunk server')}, and the cluster has {there}; "
+            "start one, or `fusefs server add` it, before mounts are ended"]
 
 
 def _row(name: str, address: str, answer: object, commit: int | None) -> dict[str, Any]:

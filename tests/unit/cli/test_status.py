@@ -168,3 +168,11 @@ def test_a_member_that_answers_and_does_not_follow_is_not_well() -> None:
         answers = healthy()
         answers.members["metadata-2"] = StatusReply(msgspec.structs.replace(member(2, "follower").status, **changes))
         assert report_of(CONFIG, answers)["health"] == "degraded" and said in troubles(answers)[0]
+
+
+def test_too_few_servers_for_any_write_are_told_also_where_no_copy_is_missing() -> None:
+    answers, servers = healthy(), (record(1), record(2, state="out", note="lost", alive=False))
+    answers.members["metadata-1"] = msgspec.structs.replace(answers.leader, servers=servers)
+    del answers.servers["storage-2"]
+    assert report_of(msgspec.structs.replace(CONFIG, servers=CONFIG.servers[:1]), answers)["health"] == "degraded"
+    assert troubles(answers)[0].startswith("no data can be stored: that takes 2 chunk servers, and the cluster has 1")
