@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
+from hashlib import blake2b
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -193,3 +194,11 @@ def meeting(extents: Sequence[Extent], low: int, high: int) -> tuple[int, int]:
     if first and extents[first - 1].offset + extents[first - 1].length > low:
         first -= 1
     return first, bisect_left(extents, high, key=_offset)
+
+
+def mark(chunk: int, extents: Iterable[Extent], size: int) -> bytes:
+    """What tells a state of a chunk from others: of all its extents, and of how much of it a file of this size has."""
+    digest = blake2b(b"%d;" % min(max(size - chunk * CHUNK, 0), CHUNK), digest_size=16)
+    for one in extents:
+        digest.update(b"%d,%d,%d,%b" % (one.offset, one.length, one.block_offset, one.block))
+    return digest.digest()

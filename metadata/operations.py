@@ -166,7 +166,8 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
     With ``append`` offsets and size count from ``expected_size``; where the file's true size differs, apply moves
     them all to the true end (rule 9). mtime becomes max(mtime_ns, old mtime + 1) (rule 6).
-    With ``base_version`` not 0 the commit is refused (VERSION_MISMATCH) unless data_version equals it.
+    With ``base_version`` not 0 the commit is refused (VERSION_MISMATCH) unless data_version equals it, or it has
+    ``base_marks`` and each of these chunks is still as it was (``metadata.extents.mark``).
     A commit whose touch_epoch is older than the current epoch - 1 is refused (STALE_EPOCH): put or touch its blocks
     again. So is, with pg_epoch not 0, one with a block whose placement group changed after that epoch. One without
     extents needs neither. TOO_BIG where a chunk would have more than CHUNK_EXTENTS_MAX extents: commit the chunk as one
@@ -193,6 +194,7 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, tag=6):
     pg_epoch: int = 0
     merge: bool = False
     data: bytes = b""
+    base_marks: tuple[tuple[int, bytes], ...] = ()  # chunk, mark; REWRITTEN_CHUNKS_MAX at most
 
 
 class SetXattr(msgspec.Struct, frozen=True, array_like=True, tag=7):

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Optional
 
 import trio
+from msgspec.structs import replace
 
 from fusefs.client import chunking
 from fusefs.client.blocks import SMALL_BLOCK_BYTES
@@ -151,7 +152,7 @@ class Committer:
         for chunk, runs, encoded in group.blocks():
             if chunk in group.crowded:
                 assert runs[0].parts, "it is whole already"
-                _, whole = await self._whole(file, chunk, runs, step())
+                _, _, whole = await self._whole(file, chunk, runs, step())
                 (block,) = await self._codec.encode([whole.parts])
                 group.touched = group.touched.older(await self._writer.put([block], step()))
                 runs, encoded = [Run(whole.start, whole.end, [])], [Encoded(block.block, block.length, b"")]
@@ -162,13 +163,13 @@ class Committer:
         group.runs, group.encoded = all_runs, all_encoded
         group.crowded.clear()
 
-    async def _whole(self, file: File, chunk: int, runs: Sequence[Run], deadline: float) -> tuple[Attr, Run]:
-        """One run of all that a chunk has, and gets; and the attributes as of what it has: of the service, whose data
-        version the journal may be ahead of."""
+    async def _whole(self, file: File, chunk: int, runs: Sequence[Run], deadline: float) -> tuple[Attr, bytes, Run]:
+        """One run of all that a chunk has, and gets; and the attributes and its mark as of what it has: of the service,
+        whose data version the journal may be ahead of."""
         pieces = [Piece(run.start, b"".join(run.parts), 0, 0) for run in runs]
-        attr, parts = await self._reader.overlaid(file.ino, chunk, pieces, deadline)
+        attr, mark, parts = await self._reader.overlaid(file.ino, chunk, pieces, deadline)
         start = chunk * BLOCK_BYTES_MAX
-        return attr, Run(start, start + sum(map(len, parts)), parts)
+        return attr, mark, Run(start, start + sum(map(len, parts)), parts)
 
     async def _store(self, groups: Sequence[Group], deadline: float) -> None:
         blocks = {encoded.block: encoded for group in groups for encoded in group.encoded}
@@ -421,7 +422,13 @@ class Committer:
         if not crowded:
             return await self._commit(file, list(parts.values()), ops, deadline)
         while not (results := await self._overlay(file, parts, crowded, ops, deadline)):
-            pass
+            # Who is faster may never leave these chunks alone for long enough; then it is he who puts them together
+            await self.put_together([parts[chunk] for chunk in crowded], deadline)
+            try:
+                return await self._commit(file, list(parts.values()), ops, deadline)
+            except FsError as error:
+                if error.code is not Code.TOO_BIG:
+                    raise
         results = await self._concluded(file, list(parts.values()), ops, results, deadline)
         file.extents.update(dict.fromkeys(crowded, 1))
         return results
@@ -430,25 +437,24 @@ class Committer:
         self, file: File, parts: Mapping[int, Group], crowded: Sequence[int], ops: tuple[Op, ...], deadline: float
     ) -> tuple[Result, ...]:
         """Read crowded chunks, overlay, put, and commit with the others. Return the results of the commit and the ops;
-        none where it has to be done again, as when another mount changed the file meanwhile."""
-        found: dict[int, tuple[Attr, Run]] = {}
+        none where it has to be done again, as when another mount changed one of them meanwhile."""
+        found: dict[int, tuple[Attr, bytes, Run]] = {}
 
         async def read(chunk: int) -> None:
             found[chunk] = await self._whole(file, chunk, parts[chunk].runs, deadline)
 
         await together(*[partial(read, chunk) for chunk in crowded])
-        versions = {attr.data_version for attr, _ in found.values()}
-        if len(versions) > 1:
-            return ()
-        merged = {chunk: Group([run], parts[chunk].generation) for chunk, (_, run) in found.items()}
-        encoded = await self._codec.encode([run.parts for _, run in found.values()])
+        version = min(attr.data_version for attr, _, _ in found.values())
+        marks = tuple((chunk, mark) for chunk, (_, mark, _) in found.items())
+        merged = {chunk: Group([run], parts[chunk].generation) for chunk, (_, _, run) in found.items()}
+        encoded = await self._codec.encode([run.parts for _, _, run in found.values()])
         touched = await self._writer.put(encoded, deadline)
         for part, block in zip(merged.values(), encoded):
             part.encoded, part.touched = [block], touched
         self.rewrites += len(merged)
         # Clean only what these groups took: the rest of a chunk may have been written meanwhile, or lie under a cut
-        commit = self.message(file, [merged.get(chunk, part) for chunk, part in parts.items()], versions.pop())
-        results = await self.execute(file, (commit, *ops), deadline)
+        commit = self.message(file, [merged.get(chunk, part) for chunk, part in parts.items()], version)
+        results = await self.execute(file, (replace(commit, base_marks=marks), *ops), deadline)
         first = results[0]
         if isinstance(first, Failed):
             if first.code not in (Code.STALE_EPOCH, Code.VERSION_MISMATCH):
@@ -465,7 +471,8 @@ class Committer:
         attr = (await self._session.query(GetAttr(file.ino), AttrResult, deadline, journal=True)).attr
         if not attr.size % BLOCK_BYTES_MAX:
             return True
-        attr, whole = await self._whole(file, chunking.chunk_of(attr.size), (), deadline)
+        chunk = chunking.chunk_of(attr.size)
+        attr, mark, whole = await self._whole(file, chunk, (), deadline)
         if not whole.parts:  # it was cut meanwhile
             return True
         encoded = await self._codec.encode([whole.parts])
@@ -479,6 +486,7 @@ class Committer:
             touched.epoch,
             base_version=attr.data_version,
             pg_epoch=touched.pg_epoch,
+            base_marks=((chunk, mark),),
         )
         first = (await self.execute(file, (commit,), deadline))[0]
         if isinstance(first, Failed):

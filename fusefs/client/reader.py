@@ -30,7 +30,7 @@ from fusefs.client.readplan import Segment, gaps, plan
 from fusefs.client.session import Session
 from fusefs.client.tasks import together
 from metadata.api import Attr, Extent, Extents, GetExtents
-from metadata.extents import clip
+from metadata.extents import clip, mark
 from node.wire.errors import Code, FsError
 from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, COMPACT_EXTENTS_MIN, PIECE_BYTES
 from node.wire.types import Buffer
@@ -350,16 +350,17 @@ class Reader:
 
     async def overlaid(
         self, ino: int, chunk: int, pieces: Sequence[Piece], deadline: float
-    ) -> tuple[Attr, list[Buffer]]:
-        """Return all bytes of a chunk in parts, with ``pieces`` over what the service has, and the attributes as of
-        that; on behalf of the journal. What others replace meanwhile may be gone when it is fetched, as in ``read``."""
+    ) -> tuple[Attr, bytes, list[Buffer]]:
+        """Return the attributes and the mark of a chunk as the service has it, and all its bytes in parts, with
+        ``pieces`` over them; on behalf of the journal. What others replace meanwhile may be gone when it is fetched,
+        as in ``read``."""
         start, stop = chunk * BLOCK_BYTES_MAX, (chunk + 1) * BLOCK_BYTES_MAX
         missed: Optional[list[Extent]] = None
         while True:
             attr, extents = await self.committed(ino, start, stop, deadline, journal=True)
             end = max(pieces[-1].end if pieces else start, min(attr.size, stop))
             try:
-                return attr, await self.assemble(pieces, extents, start, end, deadline)
+                return attr, mark(chunk, extents, attr.size), await self.assemble(pieces, extents, start, end, deadline)
             except FsError as error:
                 if error.code is not Code.IO or extents == missed:
                     raise

@@ -8,7 +8,8 @@ Two machines live in one group: the root, which registers sessions, chunk server
 which holds inodes. The tag says whose command it is; the shard's number is 0 until slots move to other groups.
 
 Version 2 is of commands that earlier releases would execute wrongly, because they do not know a part of them: commits
-that bring their bytes along, and what moves these. All others are still of version 1.
+that bring their bytes along, and what moves these. Version 3 is of commits with ``base_marks``. All others are still of
+version 1.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import msgspec
 from metadata.api import CloseSession, Commit, OpenSession, ServerRecord, Submit
 from node.wire.errors import Code, FsError
 
-COMMAND_VERSION = 2
+COMMAND_VERSION = 3
 HEADER_BYTES = 16
 
 ROOT = 0
@@ -289,6 +290,8 @@ def encode_command(kind: int, time_ns: int, body: bytes | msgspec.Struct, machin
         assert type(body) is kind_of_body, (kind, type(body))
         if type(body) is Submit and any([type(op) is Commit and op.data for op in body.ops]):
             version = 2
+        if type(body) is Submit and any([type(op) is Commit and op.base_marks for op in body.ops]):
+            version = 3
         body = _ENCODE(body)
     return _HEADER.pack(version, owner, kind, 0, 0, max(time_ns, 0)) + body
 

@@ -13,7 +13,7 @@ from metadata.state.records import Inode, attr_of
 from metadata.state.turn import Turn
 from metadata.state.validate import TIME_MAX, check_extents, check_range, check_size, clamp_time
 from node.wire.errors import Code, FsError
-from node.wire.limits import COMMIT_EXTENTS_MAX, FILE_BYTES_MAX
+from node.wire.limits import CHUNK_EXTENTS_MAX, COMMIT_EXTENTS_MAX, FILE_BYTES_MAX, REWRITTEN_CHUNKS_MAX
 
 
 class Files:
@@ -36,7 +36,7 @@ class Files:
         inode = self.regular(op.ino)
         check_size(op.size)
         check_extents(op.extents)
-        if op.base_version and op.base_version != inode.data_version:
+        if op.base_version and op.base_version != inode.data_version and not self._as_marked(op, inode):
             raise FsError(Code.VERSION_MISMATCH, f"data version {inode.data_version}, not {op.base_version}")
         plain = None
         if op.data:
@@ -53,6 +53,16 @@ class Files:
         if plain:
             self._logged.add(plain)
         return Committed(attr_of(inode), offset)
+
+    def _as_marked(self, op: Commit, inode: Inode) -> bool:
+        """Whether the chunks that a commit is based on are as they were, whatever was done to others."""
+        for chunk, mark in op.base_marks[:REWRITTEN_CHUNKS_MAX]:
+            if not 0 <= chunk < FILE_BYTES_MAX // algebra.CHUNK:
+                return False
+            found, _ = self._data.read(inode, chunk * algebra.CHUNK, (chunk + 1) * algebra.CHUNK, CHUNK_EXTENTS_MAX)
+            if algebra.mark(chunk, found, inode.size) != mark:
+                return False
+        return 0 < len(op.base_marks) <= REWRITTEN_CHUNKS_MAX
 
     def _merge(self, op: Commit, change: Change, size: int, turn: Turn) -> Committed:
         """The same bytes in other blocks. Only the version of the data rises: whoever knows the old extents must not

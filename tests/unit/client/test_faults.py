@@ -941,6 +941,38 @@ async def test_a_rewrite_gives_way_to_another_mounts_commit() -> None:
         await other.release(theirs)
 
 
+@pytest.mark.parametrize("theirs_at", [555, 2 * MIB])
+async def test_a_far_mount_is_not_starved_by_one_that_keeps_writing(theirs_at: int, autojump_clock: object) -> None:
+    """Each time that it has put a crowded chunk together, the other has written again: there, or elsewhere."""
+    world = World()
+    async with world.mount() as far, world.mount() as near:
+        handle, attr = await far.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+        expected = bytearray(b"." * 3 * MIB)
+        await far.write(handle, 0, bytes(expected))
+        await far.flush(handle)
+        theirs = await near.open(attr.ino, RDWR)
+        turns = iter(range(10**6))
+
+        async def overtake(request: object) -> None:
+            if isinstance(request, api.Submit) and request.session == far._session.id and submits(api.Commit)(request):
+                await trio.sleep(0.1)
+                expected[theirs_at : theirs_at + 5] = data = b"%5d" % next(turns)
+                await near.write(theirs, theirs_at, data)
+                await near.fsync(theirs)
+
+        world.member.before.append(overtake)
+        for first in range(0, 400, 100):
+            for at in range(first, 100_000, 1000):
+                await far.write(handle, at, b"x")
+                expected[at] = ord("x")
+            await far.fsync(handle)
+        world.member.before.clear()
+        assert await contents(near, attr.ino) == bytes(expected)
+        await far.release(handle)
+        await near.release(theirs)
+    world.check()
+
+
 async def test_a_session_is_opened_once_however_often_it_takes(autojump_clock: object) -> None:
     """One that its mount does not know of would keep a new leader waiting."""
     world = World()

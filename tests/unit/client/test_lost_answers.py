@@ -283,7 +283,7 @@ async def test_all_of_a_large_append_follows_the_end(size: int, autojump_clock: 
 
 
 async def test_an_append_outlasts_who_writes_in_another_chunk(autojump_clock: object) -> None:
-    """Each write of his makes it too late to put the last chunk together, and leaves that as it is."""
+    """He writes whenever the last chunk is put together, and leaves that as it is: it is not done again for him."""
 
     async def header(request: Any) -> None:
         rewrite = submits(api.Commit)(request) and any(op.base_version for op in request.ops)
@@ -298,7 +298,7 @@ async def test_an_append_outlasts_who_writes_in_another_chunk(autojump_clock: ob
         world.member.before.append(header)
         for line in range(2 * CHUNK_EXTENTS_MAX):
             await volume.write(handle, MIB + 4 * line, b"%3d\n" % line)
-        assert next(turns) > 60
+        assert 1 < next(turns) < 10
 
 
 @pytest.mark.parametrize("older_is_open", [False, True])

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 from metadata import api
+from metadata.extents import mark
 from metadata.state import data as data_module
 from metadata.state.command import AdoptBlocks, AdvanceEpoch, BlocksReply, CommandKind, ForgetBlocks
 from node.wire.errors import Code
@@ -111,6 +114,31 @@ def test_base_version_guards_a_commit(world: World) -> None:
     world.write(ino, extent(0, 1, 1), base_version=seen)
     assert world.fail(api.Commit(ino, (extent(0, 1, 2),), 1, 0, 1, base_version=seen)) == Code.VERSION_MISMATCH
     assert world.extents(ino) == [extent(0, 1, 1)]
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "taken"),
+    [
+        (lambda ino: api.Commit(ino, (extent(CHUNK, 1, 2),), 0, 0, 1), True),
+        (lambda ino: api.SetAttr(ino, size=CHUNK), True),
+        (lambda ino: api.Commit(ino, (extent(500, 1, 2),), 0, 0, 1), False),
+        (lambda ino: api.Commit(ino, (extent(0, 10, 2),), 0, 0, 1), False),
+        (lambda ino: api.PunchHole(ino, 3, 1), False),
+        (lambda ino: api.SetAttr(ino, size=100), False),
+    ],
+)
+def test_marks_guard_a_commit_by_its_own_chunks(world: World, meanwhile: Callable[[int], api.Op], taken: bool) -> None:
+    ino = world.make(b"f")
+    world.write(ino, extent(0, 10, 1))
+    seen = world.do(api.SetAttr(ino, size=2 * CHUNK)).attr
+    marks = ((0, mark(0, world.extents(ino), seen.size)),)
+    world.do(meanwhile(ino))
+    rewrite = api.Commit(ino, (whole(0, 3),), CHUNK, 0, 1, base_version=seen.data_version, base_marks=marks)
+    if taken:
+        world.do(rewrite)
+    else:
+        assert world.fail(rewrite) == Code.VERSION_MISMATCH
+    world.sound()
 
 
 def test_a_merge_changes_blocks_and_nothing_that_programs_see(world: World) -> None:

@@ -94,6 +94,7 @@ class Fuzz:
                 base_version=zero_or(number()),
                 pg_epoch=zero_or(number()),
                 merge=flag,
+                base_marks=tuple([(chunk, b"") for chunk in self.numbers()]),
             ),
             lambda: api.SetXattr(small(), name(), b"x" * self.random.choice([0, 9, 70_000]), small()),
             lambda: api.RemoveXattr(small(), name()),
