@@ -5,10 +5,14 @@ heartbeats still unread in its sockets. Were all those ticks delivered, it would
 So at most one tick is due a turn, and the first turn after a stall has none: it reads the messages first.
 
 ``running_s`` counts the time that was not lost. It never runs faster than the machine's clock, which is the safe side
-for whoever waits for others to lose something (a session, a lease).
+for whoever waits for others to lose something (a session, a lease). The beginning of each stall is not lost:
+a member that waits for a slow disk turn after turn hears everybody in between, and would else wait minutes for one who
+is gone.
 """
 
 from __future__ import annotations
+
+from node.wire.limits import STALL_COUNTED_S
 
 
 class Ticker:
@@ -37,7 +41,7 @@ class Ticker:
             return True
         # The second late turn in a row is a busy process, not a stopped one: time passes, slowly.
         busy, self._stalled = self._stalled, True
-        self.lost_s += late_s
+        self.lost_s += max(late_s - STALL_COUNTED_S, 0.0)
         self.next_s = now_s + self.interval_s
         if not busy:
             self.stalls += 1
@@ -47,7 +51,7 @@ class Ticker:
 
     def running_s(self, now_s: float) -> float:
         """Return the seconds since the start without the lost ones; never goes back."""
-        return min(now_s, self.next_s) - self._start_s - self.lost_s
+        return min(now_s, self.next_s + STALL_COUNTED_S) - self._start_s - self.lost_s
 
     def statistics(self) -> dict[str, float]:
         return {

@@ -173,6 +173,7 @@ INVENTORY_PLACE_BYTES_MAX = 64  # of where it goes on
 
 # Raft
 RAFT_TICK_S = 0.05
+STALL_COUNTED_S = 1.0  # of each time that a member's loop stands still, so much counts for leases and sessions
 RAFT_ELECTION_TICKS = 10
 RAFT_HEARTBEAT_TICKS = 2
 RAFT_ENTRY_BYTES_MAX = BODY_BYTES_MAX + 4 * KIB
