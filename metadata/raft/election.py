@@ -22,7 +22,8 @@ def tick(core: Core) -> None:
         _tick_leader(core)
         return
     core.election_elapsed += 1
-    if core.promotable() and core.election_elapsed >= core.election_timeout:
+    patience = core.patience if core.leader != NONE else 0
+    if core.promotable() and core.election_elapsed >= core.election_timeout + patience:
         core.election_elapsed = 0
         campaign(core)
 
@@ -31,7 +32,7 @@ def _tick_leader(core: Core) -> None:
     config = core.config
     core.heartbeat_elapsed += 1
     core.election_elapsed += 1
-    if core.election_elapsed >= config.election_ticks:
+    if core.election_elapsed >= config.election_ticks + core.patience:
         core.election_elapsed = 0
         if config.check_quorum:
             check_quorum(core)
@@ -121,9 +122,8 @@ def sticky(core: Core) -> bool:
     """Whether this member heard from a leader so recently that nobody needs another."""
     if core.ticks < core.sticky_until:
         return True
-    return (
-        core.config.check_quorum and core.leader != NONE and core.election_elapsed < core.config.election_ticks
-    )
+    lately = core.election_elapsed < core.config.election_ticks + core.patience
+    return core.config.check_quorum and core.leader != NONE and lately
 
 
 def handle_vote_request(core: Core, message: Message) -> None:

@@ -124,7 +124,7 @@ class Core:
         "config", "id", "random", "log", "term", "vote", "leader", "role", "conf", "progress", "votes", "votes_log",
         "election_elapsed", "heartbeat_elapsed", "election_timeout", "ticks", "sticky_until", "transferee",
         "transferred", "pending_conf_index", "uncommitted_bytes", "reads", "read_states", "forwarded", "forward_number",
-        "messages", "after_append", "broadcast_due", "self_ack_due", "sessions", "may_campaign",
+        "messages", "after_append", "broadcast_due", "self_ack_due", "sessions", "may_campaign", "patience",
     )  # fmt: skip
 
     def __init__(self, config: Config, storage: Storage, random: Callable[[int], int]) -> None:
@@ -148,6 +148,7 @@ class Core:
         self.heartbeat_elapsed = 0
         self.ticks = 0
         self.may_campaign = True  # the driver's word
+        self.patience = 0  # and so is this: ticks more for which a leader and its followers wait for each other
         # Before the restart this member may have supported a lease that another member still relies on.
         self.sticky_until = config.election_ticks if config.read_mode == ReadMode.LEASE and hard.term > 0 else 0
         self.transferee = NONE

@@ -36,12 +36,14 @@ from metadata.state.machine import Machine, Outcome
 from node.host.logging import get_logger
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import (
-    RAFT_TICK_S, READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX, UNAPPLIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX,
+    RAFT_PATIENCE_S_MAX, RAFT_PATIENCE_SYNCS, RAFT_SYNC_SLOW_S, RAFT_TICK_S, READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX,
+    UNAPPLIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX,
 )
 
 log = get_logger(__name__)
 
 READIES_PER_TURN_MAX = 16  # then the sockets get their turn
+SYNC_SHARE = 0.2  # of the last sync in what is expected of the next
 
 
 def _nothing() -> None:
@@ -105,6 +107,7 @@ class Node:
         self._unapplied: list[StorageApply] = []  # of a follower: committed, and waiting for more
         self._unfit: Optional[Exception] = None  # why this member must end
         self._campaign_in = 0  # ticks until this member campaigns for a leader that was lost, 0: it does not
+        self._patience_s = 0.0  # by how long syncs took lately
         self._audited = machine.audited.index
         self._parked: Optional[trio.lowlevel.Task] = None
         self._woken = False
@@ -318,6 +321,7 @@ class Node:
     def _append(self, work: StorageAppend) -> None:
         if work.snapshot is not None:
             self._install(work.snapshot)
+        began_s = self._clock()
         try:
             self.stable.append(work.hard_state, work.entries, work.must_sync)
         except FsError as error:
@@ -326,7 +330,15 @@ class Node:
             log.error("disk full: this member waits for room", reason=error.detail)
             self._stuck = work
             return
+        if work.must_sync:
+            self._synced(self._clock() - began_s)
         self._deliver(work.responses)
+
+    def _synced(self, took_s: float) -> None:
+        """Where this disk is slow, those of the others are likely to be: their silence means less."""
+        wanted_s = min(RAFT_PATIENCE_SYNCS * max(took_s - RAFT_SYNC_SLOW_S, 0.0), RAFT_PATIENCE_S_MAX)
+        self._patience_s += SYNC_SHARE * (wanted_s - self._patience_s)
+        self.core.patience = int(self._patience_s / RAFT_TICK_S)
 
     def _retry(self) -> bool:
         """Try again to make durable what met a full disk; return whether it is."""

@@ -377,3 +377,33 @@ async def test_a_full_disk_of_the_leader_keeps_nobody_from_writing(tmp_path: Pat
         session.sequence -= 1
         await session.do(make(b"elsewhere"))
         disks[full].full = disks[full].tight = False
+
+
+async def test_members_with_slow_disks_keep_a_leader_that_waits_for_its_own(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with world(tmp_path, 3) as made:
+        session = await Session.open(made)
+        leader = node_of(made, await made.leader())
+        term = leader.core.term
+        for number in (1, 2, 3):  # each sync seems to take half a second
+            monkeypatch.setattr(node_of(made, number), "_append", _slowly(node_of(made, number)))
+        for number in range(10):
+            await session.do(make(b"%d" % number))
+        with monkeypatch.context() as patch:
+            patch.setattr(leader, "turn", lambda now_s: None)
+            await trio.sleep(6 * ELECTION_S)
+        await session.do(make(b"later"))
+        assert {node_of(made, number).core.term for number in (1, 2, 3)} == {term}
+
+
+def _slowly(node: Any) -> Callable[[Any], None]:
+    append, clock = node._append, node._clock
+
+    def slow(work: Any) -> None:
+        times = iter([clock() - 0.5])
+        node._clock = lambda: next(times, clock())
+        append(work)
+        node._clock = clock
+
+    return slow
