@@ -67,7 +67,8 @@ class Claims:
             return False
         place = self._place(ino)
         if place is not None:
-            return await self._from(*place, ())
+            record = self._session.leases.facts.peek(place[0])
+            return record is not None and record.names.get(place[1]) == ino and await self._from(*place, ())
         return self._claimed_s > trio.current_time() - SOON_S and await self._claim([ino], [ino])
 
     def replaces(self, parent: int, name: bytes) -> bool:

@@ -70,6 +70,25 @@ def test_claims_end_where_they_are_taken_back_after_each_change() -> None:
     with_two_mounts(scene)
 
 
+def test_a_file_is_changed_whose_last_name_means_another_one_by_now() -> None:
+    """Of that one nothing has to be asked for."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        files = await fill(first)
+        old, (name, new) = files[b"00"], max(files.items())
+        truth.leasing.table._cool_s = 1.0
+        await second.setattr(old, mode=0o640)
+        await second.getattr(ROOT_INO)
+        await first.getattr(old)
+        await first.lookup(ROOT_INO, name)
+        assert first.leased.alone(new) and not first.leased.alone(old) and not first.leased.alone(ROOT_INO)
+        first._claims._place = lambda ino: (ROOT_INO, name)
+        first._claims._claimed_s = trio.current_time()
+        assert (await first.setattr(old, mode=0o600)).mode == 0o100600
+
+    with_two_mounts(scene)
+
+
 def test_a_name_is_a_repeat_for_a_moment_and_among_few() -> None:
     met = Repeats()
     assert not met.meet(1, b"a", 0.0) and not met.meet(2, b"a", 0.0) and not met.meet(1, b"b", 0.0)
