@@ -495,7 +495,7 @@ class MetadataMember:
             self._let_in()
         if self.node is not None and self.receiver is not None:
             try:
-                if self.node.core.log.snapshot is None and self.receiver.discard_abandoned():
+                if self.node.core.log.snapshot is None and self.receiver.discard_abandoned(self.node.running_s):
                     self.node.stable.engine.unload()
             except OSError as error:  # as for want of a descriptor; the next load or start removes what is left
                 log.warning("an abandoned snapshot stays", reason=str(error))

@@ -131,7 +131,8 @@ class Receiver:
         self._complete = trio.Event()
         self._loading = False
         self._loaded: int | None = None  # what the engine wants to be told at the switch
-        self._asked_s = trio.current_time()  # when a sender came last; an earlier life may have left a spool
+        self._asked = True  # by a sender, since the last look for what is abandoned; an earlier life may have been
+        self._abandoned_s = math.inf
         self.received = 0
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -165,7 +166,7 @@ class Receiver:
             self.close()
             self._spool = SnapshotSpool(self._disk, self._path, request.name)
             self._notice()
-        self._asked_s = trio.current_time()
+        self._asked = True
         call.reply(self._position())
 
     def piece(self, call: Call) -> None:
@@ -175,7 +176,7 @@ class Receiver:
             raise ProtocolError("a snapshot piece has one payload frame")
         if self._spool is None or request.nonce != self._spool.name.nonce:
             raise FsError(Code.RETRY, "another snapshot is on its way")
-        self.received, self._asked_s = self.received + 1, trio.current_time()
+        self.received, self._asked = self.received + 1, True
         self._spool.add(bytes(call.data[0]))
         self._notice()
         call.reply(self._position())
@@ -204,12 +205,14 @@ class Receiver:
         if spool is not None:
             spool.discard()
 
-    def discard_abandoned(self) -> bool:
+    def discard_abandoned(self, now_s: float) -> bool:
         """Forget what no sender has come for in longer than he would wait, and return whether that was due: it takes
-        the room of a state. Not while a snapshot is about to be installed."""
-        if self._loading or trio.current_time() < self._asked_s + SNAPSHOT_LOAD_S:
+        the room of a state. To be called often, but not while a snapshot is about to be installed."""
+        if self._asked or self._loading:
+            self._asked, self._abandoned_s = False, now_s + SNAPSHOT_LOAD_S
+        if now_s < self._abandoned_s:
             return False
-        self._asked_s = math.inf
+        self._abandoned_s = math.inf
         self.discard()
         self._disk.remove(self._path)
         return True
