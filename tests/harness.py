@@ -35,6 +35,7 @@ LONG = bool(os.environ.get("LONG"))
 SETTLED_S, SETTLE_TIMEOUT_S = 3.0, 90.0  # what is stored stays the same for so long, and what that may take
 AUDIT_AT_END = False  # clusters made from now on are audited when they are cleaned up
 
+_OUTLIVED = re.compile(r"^\S+ error .*\n.*Traceback \(most recent call last\):\n(.*\n){,40}", re.MULTILINE)
 _given_ports: set[int] = set()
 
 
@@ -294,12 +295,20 @@ class Cluster:
 
     def clean(self) -> None:
         """Leave nothing behind, whatever happened. Where tests end with an audit, and this one has not failed yet, a
-        cluster that lives is audited first."""
+        cluster that lives is audited first. A long one fails, too, where a process has logged a bug and gone on."""
         try:
-            if self.audited and sys.exc_info()[0] is None and self.living():
-                self.audit()
+            if sys.exc_info()[0] is None:
+                if self.audited and self.living():
+                    self.audit()
+                if LONG:
+                    self._check_logs()
         finally:
             self._clean()
+
+    def _check_logs(self) -> None:
+        for path in filter(Path.is_file, self.directory.glob("log/*.log")):
+            bug = _OUTLIVED.search(self.log(path.stem))
+            assert bug is None, f"{path.name}: {bug[0]}"
 
     def _clean(self) -> None:
         for pid in self.pids():

@@ -43,6 +43,8 @@ async def served(world: World, transport: MemoryTransport) -> AsyncIterator[Clus
 
 def answering(peer: Faults) -> Any:
     async def handle(call: Call) -> None:
+        if isinstance(call.request, (api.Settled, api.Unused)):  # one way, and of no use to who recalls nothing
+            return
         reply = await peer.call(call.request, call.data, timeout_s=5.0)  # type: ignore[attr-defined]
         call.reply(reply.body, reply.data)
 

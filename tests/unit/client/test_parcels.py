@@ -106,6 +106,7 @@ def test_who_waits_for_the_commit_takes_along_what_is_small() -> None:
 
 
 @pytest.mark.parametrize("error, code", [(FsError(Code.NO_SPACE), Code.NO_SPACE), (ValueError("a bug"), Code.IO)])
+@pytest.mark.logs_exceptions
 def test_after_an_error_each_is_done_with_it(error: Exception, code: Code) -> None:
     one, other = group(), group()
 

@@ -141,6 +141,7 @@ async def test_a_directory_may_be_asked_for_twice_at_once() -> None:
     assert not await coming.arrives(5)
 
 
+@pytest.mark.logs_exceptions
 async def test_a_bug_in_fetching_ahead_does_not_end_the_mount(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -147,6 +147,7 @@ async def test_a_failed_lookup_counts_nothing() -> None:
         (ExceptionGroup("bugs", [ValueError()]), errno.EIO),
     ],
 )
+@pytest.mark.logs_exceptions
 async def test_no_exception_escapes(raised: Exception, expected: int) -> None:
     operations, _ = mounted(getattr=raised)
     with pytest.raises(pyfuse3.FUSEError) as caught:
@@ -173,6 +174,7 @@ async def test_a_damaged_block_is_logged_with_its_name() -> None:
     assert "block 12ab" in logged[0]["error"] and logged[0]["operation"] == "read"
 
 
+@pytest.mark.logs_exceptions
 async def test_what_posix_knows_is_not_logged_and_what_nobody_foresaw_is() -> None:
     operations, volume = mounted(getattr=FsError(Code.NOT_FOUND))
     with structlog.testing.capture_logs() as logged, pytest.raises(pyfuse3.FUSEError):

@@ -177,10 +177,12 @@ async def test_pages_are_brought_before_holes_are_looked_for() -> None:
         (ValueError("a bug"), errno.EIO),
     ],
 )
+@pytest.mark.logs_exceptions
 async def test_errors_become_errnos(raised: Exception, number: int) -> None:
     assert (await ask(FakeVolume(raised), "lseek", 9, 5, 3, os.SEEK_DATA)).answer == ("fail", number)
 
 
+@pytest.mark.logs_exceptions
 async def test_unknown_requests_and_files() -> None:
     assert (await ask(FakeVolume(), "bmap", 1)).answer == ("fail", errno.ENOSYS)
     assert (await ask(FakeVolume(), "lseek", 9, 999, 3, os.SEEK_DATA)).answer == ("fail", errno.EIO)

@@ -256,6 +256,7 @@ def emit() -> None:
         log.exception("failed")
 
 
+@pytest.mark.logs_exceptions
 def test_logs_are_lines_for_people(capfd: pytest.CaptureFixture[str], root_logger: None) -> None:
     setup_logging("fusefs-meta")
     emit()
@@ -267,6 +268,7 @@ def test_logs_are_lines_for_people(capfd: pytest.CaptureFixture[str], root_logge
     assert lines[-1] == "ZeroDivisionError: a bug"
 
 
+@pytest.mark.logs_exceptions
 def test_logs_are_json_when_asked(capfd: pytest.CaptureFixture[str], root_logger: None) -> None:
     setup_logging("fusefs-meta", "debug", json=True)
     emit()

@@ -128,6 +128,7 @@ async def test_a_leader_that_meets_damage_ends_without_an_answer(
         await agreed(made)
 
 
+@pytest.mark.logs_exceptions
 async def test_without_a_backup_all_is_served_that_is_whole(tmp_path: Path, autojump_clock: object) -> None:
     async with world(tmp_path, 1, trailing=5) as made:
         session = await at_rest(made, 1)
