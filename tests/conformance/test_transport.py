@@ -270,6 +270,7 @@ async def test_errors_travel(rig: Rig, connection: Connection) -> None:
 
 
 @pytest.mark.parametrize("wait", [False, True])
+@pytest.mark.logs_exceptions
 async def test_a_handler_that_fails_answers(
     rig: Rig, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture, wait: bool
 ) -> None:
@@ -464,6 +465,7 @@ async def test_one_way_messages_stop_at_a_peer_that_does_not_keep_up(rig: Rig, n
     assert connection.send(note)
 
 
+@pytest.mark.logs_exceptions
 async def test_a_server_pushes_to_its_clients(rig: Rig, server: Server, nursery: trio.Nursery) -> None:
     got: list[Any] = []
     arrived = trio.Event()
