@@ -377,10 +377,11 @@ class Healing:
                 return
             if not allowed():  # from here on, what is put comes after the deletes
                 continue
-            total = self._store.group_sum(order.group, order.groups)
-            job.left = total.blocks + total.damaged if found else 0  # what came since is for another order
             if not found:
+                job.left = 0  # what came since is for another order
                 break
+            total = self._store.group_sum(order.group, order.groups)
+            job.left = total.blocks + total.damaged
             operations = [Operation(Kind.DELETE, block, entry.epoch, outright=True) for block, entry in found]
             await self._commit(operations)
             self._totals["dropped"] += sum(not operation.code for operation in operations)
