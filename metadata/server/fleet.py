@@ -77,6 +77,10 @@ class Fleet:
         beat = self.beats.get(server)
         return now_s - (self._since_s if beat is None else beat.heard_s)
 
+    def silent(self, server: int, now_s: float) -> bool:
+        """Whether a server is overdue. Under a new leader it may be neither that nor ``alive``."""
+        return self.silent_s(server, now_s) > self.silent_after_s
+
     def heard_before(self, server: int, other: int) -> bool:
         """Whether the last heartbeat of ``other`` came after that of ``server``, if there was one."""
         beat = self.beats.get(server)

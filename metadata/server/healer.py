@@ -175,7 +175,7 @@ class Healer:
             volume = self.volume
         else:
             self._key = key
-        self.healing.plan_orders(volume, view, self.losses.groups)
+        self.healing.plan_orders(volume, view, self.losses.groups, self.losses.away)
 
     async def _propose(self, change: SetTable) -> None:
         if change.beyond:

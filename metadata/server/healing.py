@@ -94,7 +94,7 @@ class Healing:
             record.server: replace(record, state="serving") if _returned(record, volume, fleet) else record
             for record in volume.servers
         }
-        silent = {server for server in servers if fleet.silent_s(server, now_s) > fleet.silent_after_s}
+        silent = {server for server in servers if fleet.silent(server, now_s)}
         full = {server for server in servers if fleet.alive(server) and not fleet.takes(server)}
         spare_bytes = {server: fleet.spare_bytes(server) for server in servers}
         cramped = set(filter(fleet.cramped, servers))
@@ -229,8 +229,9 @@ class Healing:
             if number not in self.census.differing and now_s - self._reconcile[number] > self._again_s:
                 del self._reconcile[number]
 
-    def plan_orders(self, volume: Volume, view: View, lacking: Collection[int] = ()) -> None:
-        """Set what every server is to read and to drop. ``lacking``: groups whose rows have lost blocks."""
+    def plan_orders(self, volume: Volume, view: View, lacking: Collection[int], away: Collection[int]) -> None:
+        """Set what every server is to read and to drop. ``lacking``: groups whose rows have lost blocks. ``away``:
+        servers that rows may have left unread since that was looked into."""
         strangers = {(server, n) for server, n in self.census.strangers(volume.groups) if server in view.servers}
         self._consulted &= strangers
         unread: dict[int, set[int]] = {}
@@ -250,7 +251,7 @@ class Healing:
         self.orders.want([(server, number, epoch, sources) for _, number, server, epoch, sources in wanted])
         drops = {}
         for server, number in sorted(strangers) if view.pg_epoch <= volume.pg_epoch else ():
-            needed = server in unread.get(number, ()) or view.servers[server].note == "lost"
+            needed = server in away or server in unread.get(number, ()) or view.servers[server].note == "lost"
             if not volume.groups[number].changing and not needed:
                 drops[server, number] = volume.pg_epoch
         self.orders.drop(drops, len(volume.groups))

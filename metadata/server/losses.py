@@ -44,10 +44,12 @@ class Losses:
         self._servers: object = None  # as they were when the last pass began
         self._rests_until_s = 0.0
         self._before: Counter[int] = Counter()  # what the last whole pass has found, by group
+        self._away_before: set[int] = set()  # who was silent during that pass
         self._begin_pass()
 
     def _begin_pass(self) -> None:
         self._found: Counter[int] = Counter()  # as ``_before``, so far
+        self._away: set[int] = set()
         self._after, self._pages = b"", 0
 
     @property
@@ -60,16 +62,24 @@ class Losses:
         """The groups of those."""
         return self._before.keys() | self._found.keys()
 
+    @property
+    def away(self) -> Collection[int]:
+        """The servers that were silent since the last whole pass began: it has not shown that rows can do without."""
+        return self._away_before | self._away
+
     async def turn(self) -> None:
         """Look at the next page, unless it is time to rest. Raises FsError where a chunk server does not answer."""
         if self._term != self._group.term:
             self._term, self._servers, self._before = self._group.term, None, Counter()
             self._begin_pass()
+        fleet, now_s, records = self._fleet(), self._now_s(), self._machine.servers()
+        self._away.update([one.server for one in records if fleet.silent(one.server, now_s)])
         if not self._pages:
-            fleet = self._fleet()
-            servers = [(record.server, record.note, fleet.alive(record.server)) for record in self._machine.servers()]
-            if servers == self._servers and self._now_s() < self._rests_until_s:
+            servers = [(record.server, record.note, fleet.alive(record.server)) for record in records]
+            if servers == self._servers and now_s < self._rests_until_s and not any(map(fleet.alive, self.away)):
                 return
+            self._away_before |= self._away
+            self._away.difference_update([server for server, _, alive in servers if alive])
             self._servers, self._rests_until_s = servers, 0.0
         page = self._machine.blocks(self._after, LOSS_PAGE_BLOCKS)
         lost = await self._lost_among([block for block, references in page if references])
@@ -85,7 +95,7 @@ class Losses:
             log.error("files need blocks that no server has; `fusefs fsck` names them", blocks=self._found.total())
         if not self._found:
             self._rests_until_s = self._now_s() + min(self._pages * LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX)
-        self._before = self._found
+        self._before, self._away_before = self._found, self._away
         self._begin_pass()
 
     async def _lost_among(self, blocks: Sequence[bytes]) -> set[bytes]:

@@ -72,6 +72,7 @@ class World:
         self.servers: dict[int, FakeServer] = {}
         self.committed: set[Block] = set()
         self.lacking: set[int] = set()  # groups, as the search for lost blocks tells
+        self.unsearched: set[int] = set()
         self.log: list[tuple[CommandKind, msgspec.Struct]] = []
         self.apply(CommandKind.FORMAT, Format(b"c" * 16, replicas))
         self.fleet = Fleet(0.0, replicas=replicas, expected=servers, silent_after_s=SILENT_S)
@@ -185,7 +186,7 @@ class World:
         )
         if rows is not None:
             self.apply(CommandKind.SET_TABLE, rows)
-        self.healing.plan_orders(self.volume, self.view, self.lacking)
+        self.healing.plan_orders(self.volume, self.view, self.lacking, self.unsearched)
         for number in self.random.sample(list(self.servers), len(self.servers)):
             if self.servers[number].up and working and self.servers[number].pg_epoch <= self.machine.pg_epoch:
                 self.work(number)
@@ -389,7 +390,7 @@ def test_a_server_that_left_unread_brings_back_what_has_rotted_elsewhere(how: st
     one.up, rotten = False, set(sorted(one.blocks & other.blocks)[:5])
     other.blocks -= rotten
     if how == "copy gone":
-        world.lacking = {group for group, _ in rotten}
+        world.unsearched = {1}
     else:
         other.damaged = rotten
     whole = max({group for group, _ in one.blocks})
@@ -404,6 +405,8 @@ def test_a_server_that_left_unread_brings_back_what_has_rotted_elsewhere(how: st
     for _ in range(3):
         world.step()
     other.up = True
+    if how == "copy gone":
+        world.lacking, world.unsearched = {group for group, _ in rotten}, set()
     world.rest()
     world.settle()
     world.check()

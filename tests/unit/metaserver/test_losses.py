@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from metadata.server.losses import Losses
 from metadata.state.records import Group
 from node.wire.errors import Code, FsError
@@ -38,6 +40,9 @@ class World:
 
     def alive(self, server: int) -> bool:
         return server not in self.away
+
+    def silent(self, server: int, now_s: float) -> bool:
+        return server in self.away
 
     def blocks(self, after: bytes, limit: int) -> list[tuple[bytes, int]]:
         return [item for item in self.counts.items() if item[0] > after][:limit]
@@ -88,6 +93,23 @@ async def test_it_rests_when_all_is_there_until_a_server_comes_or_goes() -> None
     assert await world.count() == 0 and world.asked == 2 * PAGES, "who is away may have it"
     world.away.clear()
     assert await world.count() == 1
+
+
+@pytest.mark.parametrize("pages_before", range(PAGES + 1))
+@pytest.mark.parametrize("pages_away", [1, PAGES, 3 * PAGES])
+async def test_a_server_counts_as_away_until_all_was_searched_after_its_return(
+    pages_before: int, pages_away: int
+) -> None:
+    world = World()
+    for turn in range(pages_before + pages_away):
+        world.away = {2} if turn >= pages_before else set()
+        await world.losses.turn()
+    world.away.clear()
+    world.lose(BLOCKS[0])
+    for _ in range(2 * PAGES):
+        assert world.losses.away == {2} or world.losses.groups == {0}
+        await world.losses.turn()
+    assert not world.losses.away
 
 
 async def test_a_rest_ends() -> None:
