@@ -29,6 +29,11 @@ WEIGHTED, ROUND_ROBIN, RANDOM = "weighted", "round-robin", "random"
 STRATEGIES = frozenset({WEIGHTED, ROUND_ROBIN, RANDOM})
 
 
+def write_quorum(replicas: int) -> int:
+    """How many durable copies a block needs before it may be committed."""
+    return replicas // 2 + 1
+
+
 @dataclass(frozen=True, slots=True)
 class Candidate:
     """A chunk server as placement sees it. No host: a host of its own; no rack: the one rack of all such servers."""

@@ -28,6 +28,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
 from metadata.api import ServerRecord
+from metadata.placement import write_quorum
 from metadata.state.records import Group
 
 Read = Mapping[int, frozenset[int]]
@@ -54,7 +55,7 @@ class View:
     @property
     def write_quorum(self) -> int:
         """How many durable copies a writer waits for."""
-        return self.replicas // 2 + 1
+        return write_quorum(self.replicas)
 
     def out(self, server: int) -> bool:
         return self.servers[server].state == OUT
@@ -84,8 +85,12 @@ def prospects(group: Group, view: View) -> tuple[int, ...]:
 
 def vacancies(group: Group, view: View) -> int:
     """How many substitutes must join now: so that there will be enough copies, and so that writers find enough."""
-    members = [server for server in group.servers if server not in group.leaving]
-    return max(view.replicas - len(prospects(group, view)), _writers_lack(members, view))
+    return max(view.replicas - len(prospects(group, view)), _writers_lack(_takers(group), view))
+
+
+def _takers(group: Group) -> list[int]:
+    """The members that puts count on."""
+    return [server for server in group.servers if server not in group.leaving]
 
 
 def _writers_lack(members: Collection[int], view: View) -> int:
@@ -99,7 +104,7 @@ def _writers_lack(members: Collection[int], view: View) -> int:
 
 def stand_in(group: Group, view: View) -> int | None:
     """For want of a substitute: one that is being drained, where writers would find too few without it."""
-    members = [server for server in group.servers if server not in group.leaving]
+    members = _takers(group)
     if not _writers_lack(members, view):
         return None
     draining = [server for server, record in view.servers.items() if record.state == DRAINING]

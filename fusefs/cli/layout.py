@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from metadata.placement import write_quorum
 from node.host.cluster import ClusterConfig
 from node.host.exitcodes import UsageError
 from node.host.lock import lock_holder
@@ -123,6 +124,6 @@ def can_do_without(config: ClusterConfig, names: Collection[str]) -> bool:
     """Whether the other servers of a cluster still elect a leader, have every block and take new ones."""
     members = [member for member in config.members if member.name not in names]
     servers = [server for server in config.servers if server.name not in names]
-    durable = config.replicas // 2 + 1  # copies that a block has at least
+    durable = write_quorum(config.replicas)  # copies that a block has at least
     lost = len(config.servers) - len(servers)
     return 2 * len(members) > len(config.members) and (not lost or lost < durable <= len(servers))

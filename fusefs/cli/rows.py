@@ -7,6 +7,7 @@ from typing import Any
 from fusefs.cli.output import count
 from fusefs.cli.query import Answers
 from metadata.api import StatusReply
+from metadata.placement import write_quorum
 from node.host.cluster import ClusterConfig
 
 DOWN = "down"
@@ -51,7 +52,7 @@ def too_few_servers(answers: Answers) -> list[str]:
     leader = answers.leader
     if leader is None or not leader.replicas:
         return []
-    needed = leader.replicas // 2 + 1
+    needed = write_quorum(leader.replicas)
     there = sum(record.state not in ("suspect", "out") for record in leader.servers)
     if there >= needed:
         return []

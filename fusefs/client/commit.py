@@ -100,9 +100,8 @@ class Committer:
 
     async def _touch(self, groups: Sequence[Group], deadline: float) -> bool:
         """Make the puts of groups young again; False where they have to be made again."""
-        blocks = {encoded.block: encoded for group in groups for encoded in group.encoded}
-        pg_epoch = min([group.touched.pg_epoch for group in groups])
-        touched = await self._writer.touch(list(blocks.values()), pg_epoch, deadline) if blocks else None
+        blocks, pg_epoch = _blocks_of(groups), min([group.touched.pg_epoch for group in groups])
+        touched = await self._writer.touch(blocks, pg_epoch, deadline) if blocks else None
         if touched is not None:
             for group in groups:
                 group.touched = touched
@@ -172,8 +171,7 @@ class Committer:
         return attr, mark, Run(start, start + sum(map(len, parts)), parts)
 
     async def _store(self, groups: Sequence[Group], deadline: float) -> None:
-        blocks = {encoded.block: encoded for group in groups for encoded in group.encoded}
-        touched = await self._writer.put(list(blocks.values()), deadline)
+        touched = await self._writer.put(_blocks_of(groups), deadline)
         for group in groups:
             group.touched = touched
 
@@ -527,6 +525,11 @@ def _appended_by_others(file: File, before: Optional[Attr], now: Attr) -> None:
     file.forget_bounds()
     if bound is not None and before is not None and before.data_version < now.data_version:
         file.extents[last] = bound + now.data_version - before.data_version - 1
+
+
+def _blocks_of(groups: Sequence[Group]) -> list[Encoded]:
+    """Each once."""
+    return list({encoded.block: encoded for group in groups for encoded in group.encoded}.values())
 
 
 def _in_time(refusal: Code, deadline: float) -> None:

@@ -15,6 +15,7 @@ import trio
 from fusefs.client.caller import Answer, Caller
 from fusefs.client.session import Session
 from metadata.api import ClusterMap, GetClusterMap, ServerRecord
+from metadata.placement import write_quorum
 from node.wire.errors import Code, FsError
 from storage.api import GroupRow, PlacementTable, TableDifference, place_of
 
@@ -46,7 +47,7 @@ class Placement:
     @property
     def durable_min(self) -> int:
         """How many servers must hold a block durably before it may be committed."""
-        return (self._map.replicas if self._map is not None else 1) // 2 + 1
+        return write_quorum(self._map.replicas) if self._map is not None else 1
 
     def servers_of(self, block: bytes) -> Sequence[int]:
         """The servers to read a block from, those that may lack it last; empty while no server is known."""

@@ -15,7 +15,7 @@ import msgspec
 
 from metadata.api import ServerRecord, VolumeStat
 from metadata.balance import ideal
-from metadata.placement import WEIGHTED, Candidate, Table, group_count
+from metadata.placement import WEIGHTED, Candidate, Table, group_count, write_quorum
 from metadata.state.command import SetTable, TableItem
 from node.wire.limits import HEAL_CRAMPED_SHARE, HEAL_FILL_SHARE, SERVER_SILENT_S, TABLE_ITEMS_MAX, TABLE_SETTLE_S
 from storage.api import ServerStatus
@@ -157,7 +157,7 @@ class Fleet:
 
     def _storable(self, rooms: Sequence[int]) -> int:
         """How much fits into these servers before nobody finds a write quorum for some of it."""
-        quorum, largest = self.replicas // 2 + 1, sorted(rooms, reverse=True)
+        quorum, largest = write_quorum(self.replicas), sorted(rooms, reverse=True)
         if len(rooms) > self.replicas:
             return _spread(largest, self.replicas)
         return largest[quorum - 1] if len(rooms) >= quorum else sum(rooms)  # everybody has a copy of everything

@@ -26,7 +26,7 @@ from node.host.logging import get_logger
 from node.rpc.security import KEY_TEXT_BYTES
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
-from node.wire.limits import FULL_LEADER_S, PROMOTE_LAG_MAX, REMOVAL_ASKED_S, SESSION_TEXT_BYTES_MAX, TRANSFER_WAIT_S
+from node.wire.limits import FULL_LEADER_S, PROMOTE_LAG_MAX, SESSION_TEXT_BYTES_MAX, TRANSFER_WAIT_S, VOTERS_BEHIND_S
 
 log = get_logger(__name__)
 
@@ -143,7 +143,7 @@ class Membership:
         full is connected, and would leave the group without a quorum and entries with one copy."""
         node, now_s = self._node, self._node.running_s
         asked, index, since_s = self._asked
-        if asked != voters or now_s > since_s + REMOVAL_ASKED_S:
+        if asked != voters or now_s > since_s + VOTERS_BEHIND_S:
             index = node.core.status().commit
             self._asked = voters, index, now_s
         behind = [voter for voter in voters if voter != node.member and node.core.progress[voter].match < index]

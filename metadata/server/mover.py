@@ -17,7 +17,7 @@ from typing import Any, Protocol
 import trio
 
 from metadata.api import ServerRecord
-from metadata.placement import group_of
+from metadata.placement import group_of, write_quorum
 from metadata.server.collector import Group
 from metadata.server.duty import repeat
 from metadata.server.fleet import GONE, Fleet
@@ -100,7 +100,7 @@ class Mover:
         async with trio.open_nursery() as nursery:
             for server, indices in wanted.items():
                 nursery.start_soon(put, server, indices)
-        enough = machine.replicas // 2 + 1
+        enough = write_quorum(machine.replicas)
         durable = tuple([block for (block, _), count in zip(page, copies) if count >= enough])
         if durable:
             before = machine.logged_blocks

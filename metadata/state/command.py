@@ -288,10 +288,9 @@ def encode_command(kind: int, time_ns: int, body: bytes | msgspec.Struct, machin
     version = 2 if kind == CommandKind.MOVE_OUT else 1
     if isinstance(body, msgspec.Struct):
         assert type(body) is kind_of_body, (kind, type(body))
-        if type(body) is Submit and any([type(op) is Commit and op.data for op in body.ops]):
-            version = 2
-        if type(body) is Submit and any([type(op) is Commit and op.base_marks for op in body.ops]):
-            version = 3
+        for op in body.ops if type(body) is Submit else ():
+            if type(op) is Commit:
+                version = max(version, 3 if op.base_marks else 2 if op.data else 1)
         body = _ENCODE(body)
     return _HEADER.pack(version, owner, kind, 0, 0, max(time_ns, 0)) + body
 
