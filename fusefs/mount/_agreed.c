@@ -33,8 +33,8 @@ static ssize_t io_read(int fd, void *buffer, size_t size, void *userdata)
     const struct fuse_init_in *init = (const void *)(header + 1);
 
     (void)userdata;
-    if (got >= (ssize_t)(sizeof *header + offsetof(struct fuse_init_in, unused)) && header->opcode == FUSE_INIT) {
-        minor = init->minor;
+    if (got >= (ssize_t)(sizeof *header + offsetof(struct fuse_init_in, flags2)) && header->opcode == FUSE_INIT) {
+        minor = init->minor; /* before Linux 5.17 the request ends with the first 32 flags */
         offered = (wanted | (with_syncs && minor >= HAS_SYNCFS_MINOR ? HAS_SYNCFS : 0)) & BOTH(init);
     } else if (got >= (ssize_t)(sizeof *header + sizeof(struct fuse_access_in)) && header->opcode == FUSE_SYNCFS) {
         header->opcode = FUSE_ACCESS;

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 INIT, SYNCFS = 26, 50
-INIT_EXT, READDIRPLUS, HAS_SYNCFS = 1 << 30, 1 << 13, 1 << 44
+INIT_EXT, READDIRPLUS, PARALLEL_DIROPS, HAS_SYNCFS = 1 << 30, 1 << 13, 1 << 18, 1 << 44
 SERVER = """
 import sys
 from fusefs.mount.interpose import extension
@@ -40,5 +40,19 @@ def test_syncs_are_asked_for_where_they_are_offered_and_wanted(offered: bool, wa
             flags, flags2 = struct.unpack_from("=12xI16xI", reply)
             assert bool(flags & INIT_EXT and flags2 << 32 & HAS_SYNCFS) == (offered and wanted)
             assert ask(ours, SYNCFS, bytes(8)) == b""
+        finally:
+            server.kill()
+
+
+def test_a_kernel_whose_first_request_is_short_is_agreed_with_too() -> None:
+    """Before Linux 5.17 it ends behind the first 32 flags."""
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    command = [sys.executable, "-c", SERVER, str(theirs.fileno()), "False"]
+    with ours, theirs, subprocess.Popen(command, pass_fds=[theirs.fileno()]) as server:
+        try:
+            ours.settimeout(60)
+            reply = ask(ours, INIT, struct.pack("=4I", 7, 34, 0, READDIRPLUS | PARALLEL_DIROPS))
+            flags, congestion = struct.unpack_from("=12xI2xH", reply)
+            assert flags & PARALLEL_DIROPS and not flags & INIT_EXT and congestion == 0xFFFF
         finally:
             server.kill()
