@@ -278,6 +278,16 @@ class Committer:
         """Execute ops that concern others too."""
         return await self._session.submit(*ops, stop_on_error=True, incarnation=file.incarnation, deadline=deadline)
 
+    async def gone(self, file: File, deadline: float) -> bool:
+        """Whether the service has the inode no more."""
+        try:
+            await self._session.query(GetAttr(file.ino), AttrResult, deadline, journal=True)
+        except FsError as error:
+            if error.code is not Code.STALE:
+                raise
+            return True
+        return False
+
     def doubts(self, file: File) -> bool:
         """Whether nobody knows what became of an append, or of a cut."""
         return file in self._doubtful or file in self.cuts

@@ -207,7 +207,7 @@ class Holds:
             self._unwritten.drop(file)
             self._files.settle(file)
         elif file is not None and file.dirty:
-            file.removed = True  # should the journal fail to bring it, it is not tried again
+            file.removed = True  # should the journal fail to bring it, it is tried only while others have it open
 
     def _release(self, ino: int, last: Optional[Attr] = None) -> None:
         self._gone(ino, last)

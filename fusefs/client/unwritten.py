@@ -117,8 +117,6 @@ class Unwritten:
             file.ledger.record(error)
             if not file.handles and error.code in _LASTING:
                 self.lose(file, error)
-            elif file.removed and not file.handles and file.journaled <= 1:  # as if it had been removed after this
-                self.drop(file)
         self.wake()
 
     def orphaned(self, file: File) -> None:

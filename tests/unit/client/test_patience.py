@@ -201,3 +201,38 @@ def test_bytes_of_a_file_that_was_removed_while_they_found_no_server_are_not_tri
         await first.syncfs()
 
     with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("looks_after_s", [0.0, 110.0])
+def test_bytes_of_a_removed_file_still_come_for_another_mount_that_has_it_open(looks_after_s: float) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await change_here(first, b"before")
+        truth.nursery.start_soon(look_after, truth)
+        handle, attr = await first.create(ROOT_INO, b"f", 0o600, os.O_RDWR, 0, 0)
+        await second.lookup(ROOT_INO, b"f")
+        theirs = await second.open(attr.ino, os.O_RDONLY)
+        for _ in range(4):  # until it is ours again
+            await trio.sleep(3)
+            await first.lookup(ROOT_INO, b"f")
+            await first.write(handle, 0, b"old")
+            await first.fsync(handle)
+        chunk_servers(truth, away=True)
+        await first.write(handle, 0, DATA)
+        await first.flush(handle)
+        await first.release(handle)
+        await first.unlink(ROOT_INO, b"f")
+
+        async def come_back() -> None:
+            await trio.sleep(100)
+            chunk_servers(truth, away=False)
+
+        truth.nursery.start_soon(come_back)
+        await trio.sleep(looks_after_s)
+        while True:
+            try:
+                assert bytes(await second.read(theirs, 0, len(DATA))) == DATA
+                return
+            except FsError as error:
+                assert error.code is Code.TIMEOUT
+
+    with_two_mounts(scene)
