@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Optional
@@ -34,7 +33,6 @@ class Unwritten:
         self._bytes_max = bytes_max
         self._files: OrderedDict[File, None] = OrderedDict()
         self._room = trio.lowlevel.ParkingLot()
-        self._failed_s = -math.inf  # when write-back did last
         self.bytes = 0
         self.lost_bytes = 0
         self.losses = Losses()
@@ -71,12 +69,13 @@ class Unwritten:
 
     async def wait(self, deadline: float, began_s: float) -> bool:
         """Wait until there may be room, or a reason why there will be none; False at the deadline, but not while data
-        move over a slow line, unless write-back has failed since ``began_s``: what is put again and again moves too."""
+        move over a slow line, unless all that does has failed since ``began_s``: it is put again and again."""
         while True:
             with killable(), trio.move_on_at(deadline):
                 await self._room.park()
                 return True
-            if self._failed_s >= began_s or not self._committer.moves():
+            hopeful = any(file.running and file.retry_at < began_s + RETRY_S for file in self._files)
+            if not hopeful or not self._committer.moves():
                 return False
             deadline = trio.current_time() + LONGER_S
 
@@ -110,8 +109,7 @@ class Unwritten:
 
     def failed(self, file: File, error: FsError) -> None:
         """Sync: who wrote is told; what is still dirty stays so, unless nobody is left who could ask for it again."""
-        self._failed_s = trio.current_time()
-        file.retry_at = self._failed_s + RETRY_S
+        file.retry_at = trio.current_time() + RETRY_S
         if file.dirty:
             log.warning("inode %d: %d bytes are not written back: %s", file.ino, file.dirty.bytes, error)
             file.ledger.record(error)

@@ -219,6 +219,20 @@ async def test_nobody_waits_for_room_while_data_move_in_vain(code: Code, autojum
             peer.before.clear()
 
 
+async def test_who_writes_waits_for_room_also_while_another_file_fails(autojump_clock: object) -> None:
+    world, line = World(servers=3, replicas=3), Line(3 * 125_000)
+    async with world.mount(flush_after_s=5.0) as volume:
+        damaged = await write(volume, b"damaged", bytes(range(256)) * 4096)
+        await volume.fsync(damaged)
+        for store in world.stores.values():
+            store.blocks.clear()
+            store.before.append(lambda request: line(request) if isinstance(request, storage.Put) else None)
+        for at in range(0, 2400, 8):  # its chunk has to be put together, and cannot be read
+            await volume.write(damaged, at, b"x")
+        await volume.fsync(await write(volume, b"f", random.Random(0).randbytes(72 * MIB)))
+        await volume.setattr(damaged.ino, size=0)
+
+
 def run(pace: Pace, seconds: Any) -> list[int]:
     """Fill it a dozen times; return how much was under way."""
     sizes, now_s = [], 0.0
