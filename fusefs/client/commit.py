@@ -31,7 +31,9 @@ from fusefs.client.tasks import together
 from fusefs.client.writer import Writer
 from metadata.api import Attr, AttrResult, Commit, Committed, Extent, Failed, GetAttr, Op, Result
 from node.wire.errors import Code, FsError
-from node.wire.limits import BLOCK_BYTES_MAX, COMPACT_EXTENTS_MIN, EXTENTS_PER_CHUNK_MAX, REWRITTEN_CHUNKS_MAX
+from node.wire.limits import (
+    BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, COMPACT_EXTENTS_MIN, EXTENTS_PER_CHUNK_MAX, REWRITTEN_CHUNKS_MAX,
+)
 
 BOUNDS_KEPT_MAX = 65_536  # chunks of one file whose extents are counted: 64 GiB of it
 _UNDECIDED = frozenset({Code.TIMEOUT, Code.NO_SPACE})  # another try may tell what became of the tries before
@@ -430,6 +432,8 @@ class Committer:
         if not crowded:
             return await self._commit(file, list(parts.values()), ops, deadline)
         while not (results := await self._overlay(file, parts, crowded, ops, deadline)):
+            if any(len(parts[chunk].runs) > CHUNK_EXTENTS_MAX for chunk in crowded):  # they can never go as they are
+                continue
             # Who is faster may never leave these chunks alone for long enough; then it is he who puts them together
             await self.put_together([parts[chunk] for chunk in crowded], deadline)
             try:

@@ -973,6 +973,25 @@ async def test_a_far_mount_is_not_starved_by_one_that_keeps_writing(theirs_at: i
     world.check()
 
 
+async def test_more_runs_than_a_chunk_can_have_are_not_put_when_its_rewrite_is_refused() -> None:
+    world = World()
+    async with world.mount() as volume, world.mount() as other:
+        handle, attr = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+        theirs = await other.open(attr.ino, RDWR)
+
+        async def overtake(request: object) -> None:
+            if submits(api.Commit)(request):
+                world.member.before.clear()
+                await other.write(theirs, 5, b"y")
+                await other.fsync(theirs)
+
+        world.member.before.append(overtake)
+        for number in range(1000):
+            await volume.write(handle, 8 * number, b"%4d" % number)
+        await volume.fsync(handle)
+        assert [len(commit.extents) for commit in world.ops(api.Commit)] == [1, 1, 1]
+
+
 async def test_a_session_is_opened_once_however_often_it_takes(autojump_clock: object) -> None:
     """One that its mount does not know of would keep a new leader waiting."""
     world = World()
