@@ -159,7 +159,8 @@ class RawNode(Core):
         """Learn of a higher term. False where the message is to be ignored."""
         kind = message.kind
         if kind in VOTE_REQUESTS:
-            if not message.force and election.sticky(self):
+            # A leader that asks for votes is none any more
+            if not message.force and message.sender != self.leader and election.sticky(self):
                 return False
             if kind == Kind.PRE_VOTE:
                 return True  # asks what would be; nothing changes

@@ -56,6 +56,7 @@ class Leasing:
         self._notify = notify
         self._peers: dict[int, bytes] = {}  # session -> the connection that its last request came by
         self._parked: dict[int, Call] = {}  # answers that wait
+        self._renewals: dict[int, Call] = {}  # session -> its last one that had to wait for the other members
         self._numbers = 0
         self._timed = False  # ``run`` runs
 
@@ -72,6 +73,7 @@ class Leasing:
         self._awaited.clear()
         self._followed.clear()
         self._peers.clear()
+        self._renewals.clear()
         parked, self._parked = self._parked, {}
         for call in parked.values():
             call.fail(self._node.not_leader())
@@ -82,6 +84,9 @@ class Leasing:
 
     def look_after(self) -> None:
         """End what has ended by time, and recall again what is not answered."""
+        self._renewals = {session: call for session, call in self._renewals.items() if not call.answered}
+        for session, call in self._renewals.items():
+            self.renewed(session, call.request.lease_term)
         for session in self.table.lapse(self._node.running_s):
             log.warning("leases ended without an acknowledgement", session=session)
         for session in self.table.unfenced():
@@ -119,6 +124,11 @@ class Leasing:
         if self.table.term and lease_term == self.table.term:
             if not self.table.reclaim(session, inos, self._node.running_s):
                 log.info("what a session keeps was reclaimed already", session=session)
+
+    def renewing(self, call: Call) -> None:
+        """A renewal has come. The session's leases stand while that waits for a quorum, which a patient leader may
+        lack for longer than they last."""
+        self._renewals[call.request.session] = call
 
     def renewed(self, session: int, lease_term: int) -> int:
         """A renewal is answered now; returns the term of this leadership, for the session to adopt."""

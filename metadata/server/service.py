@@ -230,6 +230,8 @@ class Service:
                 self.leasing.reclaimed(request.session, request.lease_term, request.keeps)
             self.leasing.hear(call, request.session, request.lease_term)
         self._read(call, self._answer_renew)
+        if request.lease_term:
+            self.leasing.renewing(call)
 
     def cluster_map(self, call: Call) -> None:
         self._read(call, self._answer_map)

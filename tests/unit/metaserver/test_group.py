@@ -17,7 +17,9 @@ from metadata.server.peers import Wiped
 from metadata.sharing.timeslices import CHANGES
 from metadata.store.replay import Damaged
 from node.wire.errors import Code, FsError
-from node.wire.limits import RAFT_ELECTION_TICKS, RAFT_TICK_S, UNAPPLIED_ENTRIES_MAX
+from node.wire.limits import (
+    RAFT_ELECTION_TICKS, RAFT_PATIENCE_S_MAX, RAFT_TICK_S, SESSION_LEASE_S, UNAPPLIED_ENTRIES_MAX,
+)
 from tests.unit.metaserver.test_member import FaultyDisk
 from tests.unit.metaserver.world import Session, World, make, world
 
@@ -407,3 +409,69 @@ def _slowly(node: Any) -> Callable[[Any], None]:
         node._clock = clock
 
     return slow
+
+
+async def test_nobody_is_fenced_whose_renewal_waits_for_the_followers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """A patient leader outlasts a lease without a quorum."""
+    async with world(tmp_path, 3) as made:
+        holder, other = await Session.open(made), await Session.open(made)
+        number = await made.leader()
+        leader = node_of(made, number)
+        term = leader.core.term
+        await made.ask(api.Read(holder.ident, (api.GetAttr(1),), lease=True, lease_term=term, own=True))
+        monkeypatch.setattr(leader, "_synced", lambda took_s: None)
+        leader.core.patience, leader.core.election_elapsed = int(RAFT_PATIENCE_S_MAX / RAFT_TICK_S), 0
+        await trio.sleep(2 * ELECTION_S)
+        with monkeypatch.context() as stalled:
+            for follower in {1, 2, 3} - {number}:
+                stalled.setattr(node_of(made, follower)._hooks, "send", lambda messages: None)
+            change = api.Submit(other.ident, 1, 1, (make(b"a"),), lease_term=term)
+            for request in (change, api.RenewSession(holder.ident, lease_term=term)):
+                with pytest.raises(FsError):
+                    await made.call(number, request, 0.6 * SESSION_LEASE_S)
+        await made.ask(api.RenewSession(holder.ident, lease_term=term))
+        await trio.sleep(2 * ELECTION_S)
+        assert leader.leads(term) and not leader.machine.session(holder.ident).fence
+        await made.until(lambda: leader.machine.session(holder.ident).fence)  # it renews no more
+
+
+async def test_patient_followers_do_not_hold_on_to_a_leader_that_has_stepped_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """Its own disk is fast, so it has not waited for theirs."""
+    async with world(tmp_path, 3) as made:
+        session = await Session.open(made)
+        number = await made.leader()
+        with monkeypatch.context() as stalled:
+            for follower in [node_of(made, other) for other in {1, 2, 3} - {number}]:
+                monkeypatch.setattr(follower, "_synced", lambda took_s: None)
+                follower.core.patience = int(RAFT_PATIENCE_S_MAX / RAFT_TICK_S)
+                stalled.setattr(follower._hooks, "send", lambda messages: None)
+            await made.until(lambda: node_of(made, number).role is not Role.LEADER)
+        with trio.fail_after(6 * ELECTION_S):
+            await session.do(make(b"a"))
+
+
+async def test_a_member_knows_its_leader_again_that_it_hears_just_as_its_disk_has_room(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    """No Ready tells of that: for the core all is as it was at the last one."""
+    async with world(tmp_path, 3, start=False) as made:
+        disks = {number: FaultyDisk() for number in (1, 2, 3)}
+        made.disks.update(disks)
+        await made.start(*disks)
+        session = await Session.open(made)
+        leader = await made.leader()
+        node, disk = node_of(made, leader % 3 + 1), disks[leader % 3 + 1]
+        disk.full = True
+        await session.do(make(b"a"))
+        await made.until(lambda: node._stuck is not None)
+        node.core.campaign()
+        node.turn(trio.current_time())
+        assert (node.role, node.leader) == (Role.PRECANDIDATE, 0)
+        node.step(Message(Kind.HEARTBEAT, node.member, leader, node.core.term))
+        disk.full = False
+        node.turn(trio.current_time())
+        assert (node.role, node.leader) == (Role.FOLLOWER, leader)
