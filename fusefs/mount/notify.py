@@ -59,11 +59,7 @@ class Notifier:
 
     def idle(self) -> bool:
         """Whether the kernel has no request for us."""
-        if self._fd is None:
-            return False
-        poll = select.poll()
-        poll.register(self._fd, select.POLLIN)
-        return not poll.poll(0)
+        return self._fd is not None and not self._events()
 
     def forget_attributes(self, inos: Iterable[int]) -> list[int]:
         """Return those that the kernel does not know."""
@@ -79,7 +75,7 @@ class Notifier:
                 except OSError as error:
                     if error.errno == errno.ENOENT:
                         unknown.append(ino)
-                    else:
+                    elif self._matters(error):
                         log.warning("invalidating attributes failed", ino=ino, error=str(error))
         finally:
             self._calls.end()
@@ -102,7 +98,7 @@ class Notifier:
                     _forget_range(self._fd, ino, start, 0 if end is None else end - start)
             self.counts["pages"] += 1
         except OSError as error:
-            if _matters(error):
+            if self._matters(error):
                 log.warning("dropping pages failed", ino=ino, error=str(error))
         finally:
             self._calls.end()
@@ -125,7 +121,7 @@ class Notifier:
         try:
             os.write(self._fd, _HEADER.pack(_HEADER.size + len(body), _INVAL_ENTRY, 0) + body)
         except OSError as error:
-            if _matters(error):
+            if self._matters(error):
                 log.warning("invalidating a name failed", parent=parent, error=str(error))
 
     def forget_all_names(self) -> bool:
@@ -141,7 +137,7 @@ class Notifier:
         try:
             pyfuse3.notify_store(ino, 0, bytes(data))
         except OSError as error:
-            if _matters(error):
+            if self._matters(error):
                 log.info("the kernel does not take pages", ino=ino, error=str(error))
             return False
         finally:
@@ -173,7 +169,7 @@ class Notifier:
                 _forget_range(self._fd, ino, size - 1, 1)
             self.counts["sizes"] += 1
         except OSError as error:
-            if _matters(error):
+            if self._matters(error):
                 log.warning("telling a size failed", ino=ino, error=str(error))
         finally:
             self._calls.end()
@@ -199,9 +195,17 @@ class Notifier:
         self.counts[counted] += count
         return True
 
+    def _matters(self, error: OSError) -> bool:
+        """Not where the connection has just ended, for which newer kernels say EINVAL."""
+        return error.errno not in _GONE and error.errno not in _ENDED and not self._events() & select.POLLERR
 
-def _matters(error: OSError) -> bool:
-    return error.errno not in _GONE and error.errno not in _ENDED
+    def _events(self) -> int:
+        """What poll(2) says of /dev/fuse."""
+        if self._fd is None:
+            return 0
+        poll = select.poll()
+        poll.register(self._fd, select.POLLIN)
+        return sum([events for _, events in poll.poll(0)])
 
 
 def _forget_range(fd: int, ino: int, start: int, length: int) -> None:
