@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 from collections.abc import Callable
 from pathlib import Path
@@ -62,6 +63,8 @@ def add(
     metadata service; where that does not answer, they know it after a restart with the changed cluster.toml, or when
     this command was given again.
     """
+    if weight is not None and not math.isfinite(weight):
+        raise UsageError(f"--weight {weight}: must be a finite number")
     path, config, output = _open(context, cluster)
     layout = layout_of(path.parent)
     known = [entry for entry in config.servers if entry.name == name]

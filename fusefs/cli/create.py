@@ -16,6 +16,7 @@ from node.host.ports import free_ports
 from node.host.units import format_size
 from node.rpc.security import CurveKeys
 from node.wire.errors import Code, FsError
+from node.wire.limits import REPLICAS_MAX
 
 CAPACITY_PERCENT = 95  # of the free space, by default, for all servers together
 COUNT_MAX = 99  # of processes of a kind that one directory may hold
@@ -40,8 +41,8 @@ def check_flags(flags: Flags) -> None:
     for name, number in (("members", flags.members), ("servers", flags.servers)):
         if number is not None and not 1 <= number <= COUNT_MAX:
             raise UsageError(f"--{name} {number}: must be between 1 and {COUNT_MAX}")
-    if flags.replicas is not None and flags.replicas < 1:
-        raise UsageError(f"--replicas {flags.replicas}: must be at least 1")
+    if flags.replicas is not None and not 1 <= flags.replicas <= REPLICAS_MAX:
+        raise UsageError(f"--replicas {flags.replicas}: must be between 1 and {REPLICAS_MAX}")
     if flags.capacity_bytes is not None and flags.capacity_bytes < 1:
         raise UsageError("--capacity: must be above 0")
 

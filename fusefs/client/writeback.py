@@ -325,7 +325,7 @@ class WriteBack:
         failed: Optional[FsError] = None
         now = trio.current_time()
         for file in self._unwritten:
-            if coming >= self._options.dirty_bytes_max // 2:
+            if 2 * coming >= self._options.dirty_bytes_max:
                 break
             if not file.running:
                 if file.retry_at > now:

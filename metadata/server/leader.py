@@ -339,7 +339,7 @@ class Leader:
         members = self._members()
         lists = number_of(addresses, members)
         fresh = request.pg_epoch != machine.pg_epoch or request.lists != lists
-        interval_s = self._config.storage.heartbeat_interval
+        interval_s = min(self._config.storage.heartbeat_interval, self.fleet.silent_after_s / 3)
         call.reply(
             HeartbeatReply(
                 server,

@@ -48,13 +48,13 @@ from metadata.state.tables import Tables
 from metadata.state.turn import Turn
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
-    BEGINNINGS_MAX, INTRODUCED_MAX, PLACEMENT_GROUPS_MAX, SESSION_LEASE_S, SESSION_TEXT_BYTES_MAX, SESSIONS_SKIPPED,
+    BEGINNINGS_MAX, INTRODUCED_MAX, PLACEMENT_GROUPS_MAX, REPLICAS_MAX, SESSION_LEASE_S, SESSION_TEXT_BYTES_MAX,
+    SESSIONS_SKIPPED,
 )
 
 FORMAT = 1
 STATES = frozenset({"joining", "serving", "suspect", "out", "draining"})
 NOTES = frozenset({"", "lost", "drained"})
-REPLICAS_MAX = 16
 UUID_BYTES = 16
 CLUSTER_BYTES_MAX = 64
 _BEGINNING = struct.Struct(">QQ")

@@ -6,6 +6,7 @@ A key that is not known here is an error that names its path, because a misspelt
 
 from __future__ import annotations
 
+import math
 import os
 import tomllib
 import uuid
@@ -69,8 +70,9 @@ class MetadataOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StorageOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """``heartbeat_interval``: how often a chunk server tells the leader about itself. ``quarantine``: how long deleted
-    blocks can be brought back, when there is room for them."""
+    """``heartbeat_interval``: how often a chunk server tells the leader about itself; three times in
+    ``metadata.silent`` at least. ``quarantine``: how long deleted blocks can be brought back, when there is room for
+    them."""
 
     segment_bytes: Annotated[int, msgspec.Meta(ge=0, le=2 * limits.GIB, extra={"unit": "size"})] = (
         limits.SEGMENT_BYTES_MAX  # places in a segment have 32 bits
@@ -112,7 +114,7 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
     format: Positive = FORMAT
     cluster_id: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
     transport: Literal["ipc", "tcp"]
-    replicas: Positive = 1
+    replicas: Annotated[int, msgspec.Meta(ge=1, le=limits.REPLICAS_MAX)] = 1
     members: Annotated[tuple[Member, ...], msgspec.Meta(min_length=1)]
     servers: tuple[ChunkServer, ...] = ()
     clients: tuple[str, ...] = ()  # public keys that may mount and ask
@@ -285,8 +287,13 @@ def _check_tunables(config: ClusterConfig) -> None:
         raise ConfigError("client.dirty_bytes: with 0 nothing can be written; mount with -o sync to keep nothing back")
     if config.metadata.map_bytes < limits.STATE_MAP_BYTES_MIN:
         raise ConfigError(f"metadata.map_bytes: must be {format_size(limits.STATE_MAP_BYTES_MIN)} at least")
-    if config.storage.heartbeat_interval > config.metadata.silent:
-        raise ConfigError("storage.heartbeat_interval: is longer than metadata.silent, so servers would seem dead")
+    if config.metadata.map_bytes > limits.STATE_MAP_BYTES_MAX:
+        raise ConfigError(f"metadata.map_bytes: must be {format_size(limits.STATE_MAP_BYTES_MAX)} at most")
+    for server in config.servers:
+        if math.isinf(server.weight):
+            raise ConfigError(f"{server.name}: weight must be a finite number")
+    if config.metadata.silent < (least_s := 2 * limits.SERVER_BEAT_S_MIN):
+        raise ConfigError(f"metadata.silent: must be {least_s:g}s at least, or servers would seem dead")
 
 
 def _absolute(config: ClusterConfig, base: Path) -> ClusterConfig:

@@ -211,6 +211,7 @@ STATE_COMMIT_S = 1.0
 STATE_COMMIT_CHANGES = 16_384  # rows: a dirty page is 4 KiB of private memory
 STATE_MAP_BYTES = 64 * GIB
 STATE_MAP_BYTES_MIN = GIB  # of address space only. It grows between commits, and one must fit into half of it
+STATE_MAP_BYTES_MAX = 16_384 * GIB  # a process has 128 TiB of it, and maps several states at times
 STATE_LOAD_ITEMS = 10_000  # a transaction, while a snapshot is loaded
 SEALED_BYTES_MAX = 256 * MIB  # of a database: a larger one is not read through at each start and end
 CHECKED_ROWS_MAX = 200_000  # a database of up to so many is verified at each start
@@ -227,12 +228,14 @@ BACKUP_STEP_ROWS = 512  # verified in one turn of the loop
 STATE_MARGIN_BYTES = 4 * MIB  # left free on disk beyond what a commit may need
 
 # Placement
+REPLICAS_MAX = 16
 PLACEMENT_GROUPS_MIN = 64  # powers of two: a group splits in two when the table doubles
 PLACEMENT_GROUPS_MAX = 1 << 16
 PLACEMENT_GROUPS_PER_SERVER = 8
 TABLE_ITEMS_MAX = 4096  # of one entry
 TABLE_SETTLE_S = 3.0  # a new volume's first table waits this long for the servers that the configuration names
 FIRST_HEARD_S = 5.0  # after an election: a chunk server that lives has found the new leader by then
+SERVER_BEAT_S_MIN = 0.1  # between two heartbeats of a chunk server, whatever is configured
 SERVER_SILENT_S = 10.0  # without a heartbeat a chunk server counts as not alive
 NOOUT_S = 600.0  # and is given up after this, so that its groups get a substitute for good
 INTRODUCED_MAX = 4096  # chunk servers whose keys came after cluster.toml

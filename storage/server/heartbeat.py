@@ -9,12 +9,13 @@ from typing import Optional
 import trio
 
 from node.wire.errors import Code, FsError
+from node.wire.limits import SERVER_BEAT_S_MIN
 from storage import api
 from storage.server.forward import Connection
 
 HEARTBEAT_TIMEOUT_S = 2.0
 BAD_BLOCKS_MAX = 256  # in one heartbeat; the others go with the next
-_INTERVAL_S_MIN, _INTERVAL_S_MAX = 0.1, 60.0
+_INTERVAL_S_MIN, _INTERVAL_S_MAX = SERVER_BEAT_S_MIN, 60.0
 _SPACE_S = 0.1
 _RETRY_S = 0.25  # while no leader answers
 _log = logging.getLogger(__name__)

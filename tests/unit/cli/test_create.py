@@ -127,7 +127,9 @@ def test_a_cluster_that_cannot_be_is_not_begun(flags: Flags, word: str, tmp_path
     assert not (tmp_path / "d").exists()
 
 
-@pytest.mark.parametrize("flags", [Flags(members=0), Flags(servers=100), Flags(replicas=0), Flags(capacity_bytes=0)])
+@pytest.mark.parametrize(
+    "flags", [Flags(members=0), Flags(servers=100), Flags(replicas=0), Flags(replicas=17), Flags(capacity_bytes=0)]
+)
 def test_senseless_numbers(flags: Flags) -> None:
     with pytest.raises(UsageError):
         check_flags(flags)

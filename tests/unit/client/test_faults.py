@@ -722,6 +722,17 @@ async def test_writers_wait_at_the_bound_and_go_on() -> None:
             await volume.release(handle)
 
 
+async def test_writers_at_the_smallest_bound_do_not_wait_for_the_timer() -> None:
+    world = World()
+    async with world.mount(dirty_bytes_max=1, flush_after_s=20.0) as volume:
+        handle, _ = await volume.create(ROOT_INO, b"a", 0o644, RDWR, 0, 0)
+        start = trio.current_time()
+        for index in range(5):
+            await volume.write(handle, index * 100, b"x" * 100)
+        assert trio.current_time() - start < 1
+        await volume.release(handle)
+
+
 async def test_writers_at_the_bound_hear_of_a_full_disk_promptly() -> None:
     world = World()
     async with world.mount(dirty_bytes_max=256 * 1024) as volume:

@@ -12,6 +12,7 @@ from metadata.server.tables import Tables
 from metadata.state.command import CommandKind, Format, RegisterServer, SetTable, TableItem, encode_command
 from metadata.state.machine import Machine
 from metadata.store.engine_memory import MemoryEngine
+from node.host.cluster import MetadataOptions
 from node.wire.errors import FsError
 from storage.api import GroupRow, PlacementTable
 from tests.harness import seed
@@ -85,6 +86,13 @@ async def test_heartbeats_bring_the_table(tmp_path: Path) -> None:
         assert [row.servers for row in known.rows] == list(machine.table)
         again = await made.ask(msgspec.structs.replace(beat(1), reached=known.reached))
         assert again.table is None
+
+
+async def test_heartbeats_are_asked_for_so_often_that_nobody_seems_dead(tmp_path: Path) -> None:
+    async with world(tmp_path, start=False) as made:
+        made.config = msgspec.structs.replace(made.config, metadata=MetadataOptions(silent=1.5))
+        await made.start(1)
+        assert (await made.ask(beat(1))).interval_s == 0.5
 
 
 async def test_lists_are_told_until_a_server_has_taken_them(tmp_path: Path) -> None:

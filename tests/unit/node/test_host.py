@@ -138,12 +138,14 @@ TCP_MEMBER = {**MEMBER, "address": "tcp://a:1", "peer_address": "tcp://a:2"}
         ({"client": {"request_timeout": 0}}, "client.request_timeout: Expected float > 0"),
         ({"client": {"dirty_bytes": 0}}, "client.dirty_bytes: with 0 nothing can be written"),
         ({"metadata": {"map_bytes": "64KiB"}}, "metadata.map_bytes: must be 1GiB at least"),
-        ({"storage": {"heartbeat_interval": "1m"}}, "storage.heartbeat_interval: is longer than metadata.silent"),
+        ({"metadata": {"silent": "50ms"}}, "metadata.silent: must be 0.2s at least"),
         ({"client": 5}, "client: Expected object, got int"),
         ({"log": {"level": "loud"}}, "log.level: Invalid enum value"),
         ({"transport": "pigeon"}, "transport: Invalid enum value"),
         ({"cluster_id": "xyz"}, "cluster_id: Expected str matching regex"),
         ({"replicas": 0}, "replicas: Expected int >= 1"),
+        ({"replicas": 17}, "replicas: Expected int <= 16"),
+        ({"metadata": {"map_bytes": "1EiB"}}, "metadata.map_bytes: must be 16TiB at most"),
         ({"members": []}, "members: Expected array of length >= 1"),
         ({"members": [MEMBER, MEMBER]}, "the name 'm' is given twice"),
         ({"members": [MEMBER, {**MEMBER, "name": "n"}]}, "the id 1 is given twice"),
@@ -158,6 +160,13 @@ def test_what_is_wrong_is_named_by_its_path(tmp_path: Path, changes: dict[str, o
     assert words in str(caught.value)
     assert "\n" not in str(caught.value)
     assert exit_code(caught.value) == Exit.USAGE
+
+
+def test_a_weight_that_the_service_would_refuse_is_refused_here(tmp_path: Path) -> None:
+    path = write(tmp_path, servers=[{"name": "s", "address": "ipc://s", "weight": 2.5}])
+    path.write_text(path.read_text().replace("2.5", "inf"))
+    with pytest.raises(ConfigError, match="s: weight must be a finite number"):
+        load_cluster(path)
 
 
 def test_text_that_is_no_toml_names_file_and_line(tmp_path: Path) -> None:
