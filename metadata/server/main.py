@@ -60,13 +60,13 @@ async def _serve(place: Place, life: Lifecycle, transport: Transport, alone: boo
         place, transport, RealDisk(), report=notify.status, tick=watchdog(time.monotonic), alone=alone
     )
     async with trio.open_nursery() as nursery:
-        if place.config.metadata.http:
+        if http := place.own.http or place.config.metadata.http:
             from node.host.http import serve_http
             from node.host.metrics import Metrics
 
             metrics = Metrics("meta")
             metrics.collect_from("member", member.statistics)
-            await nursery.start(serve_http, place.config.metadata.http, metrics, lambda: None, member.unready)
+            await nursery.start(serve_http, http, metrics, lambda: None, member.unready)
         await nursery.start(describe_when_asked, member.statistics)
         async with trio.open_nursery() as serving:
             with notify.patience():

@@ -37,6 +37,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     peer_address: str
     public_key: str = ""
+    http: str = ""  # instead of ``metadata.http``, as where a host has several
 
 
 class ChunkServer(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,6 +50,7 @@ class ChunkServer(msgspec.Struct, frozen=True, kw_only=True):
     host: str = ""
     rack: str = ""
     weight: Annotated[float, msgspec.Meta(gt=0)] = 1.0
+    http: str = ""  # instead of ``storage.http``
 
 
 class MetadataOptions(msgspec.Struct, frozen=True, kw_only=True):

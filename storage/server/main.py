@@ -214,7 +214,7 @@ async def _serve_store(place: Place, life: Lifecycle, store: BlockStore, transpo
     async with trio.open_nursery() as nursery:
         for part in (committer.run, service.run, peers.run, server.run, healing.run, heartbeats.run):
             await nursery.start(part)
-        if config.storage.http:
+        if http := entry.http or config.storage.http:
             from node.host.http import serve_http
             from node.host.metrics import Metrics
 
@@ -226,7 +226,7 @@ async def _serve_store(place: Place, life: Lifecycle, store: BlockStore, transpo
             metrics.collect_from("healing", healing.statistics)
             metrics.collect_from("scrubbing", scrubbing.statistics)
             metrics.collect_from("table", table.statistics)
-            await nursery.start(serve_http, config.storage.http, metrics, _fine, _fine)
+            await nursery.start(serve_http, http, metrics, _fine, _fine)
         await nursery.start(cleaning.run)
         await nursery.start(scrubbing.run)
         parts = (store, committer, service, cleaning, healing, scrubbing)

@@ -367,14 +367,19 @@ def test_no_start_only_writes(cluster: Cluster) -> None:
     assert run(FUSEFS, "down", cluster.directory).returncode == 0
 
 
-def test_chunk_servers_and_mounts_serve_metrics(cluster: Cluster, tmp_path: Path) -> None:
+def test_servers_and_mounts_serve_metrics(cluster: Cluster, tmp_path: Path) -> None:
     need_fuse()
-    server, mount = (f"127.0.0.1:{free_port()}" for _ in range(2))
-    run(FUSEFS, "up", cluster.directory, "--no-start")
-    cluster.configure({"storage": {"http": server}})
+    member, first, second, mount = (f"127.0.0.1:{free_port()}" for _ in range(4))
+    run(FUSEFS, "up", cluster.directory, "--no-start", "--servers", "2")
+    text = cluster.config.read_text()
+    for own in (member, first):
+        text = text.replace('http = ""', f'http = "{own}"', 1)
+    cluster.config.write_text(f'{text}\n[storage]\nhttp = "{second}"\n')
     cluster.up()
     (cluster.mount(tmp_path / "mnt", "-o", f"http={mount}") / "d").mkdir()
-    for address, line in ((server, b"fusefs_chunk_store_blocks 0.0"), (mount, b'_count{operation="mkdir"} 1.0')):
+    lines = dict.fromkeys((first, second), b"fusefs_chunk_store_blocks 0.0")
+    lines |= {member: b"fusefs_meta_member_", mount: b'_count{operation="mkdir"} 1.0'}
+    for address, line in lines.items():
         with urllib.request.urlopen(f"http://{address}/metrics", timeout=60) as answer:
             assert line in answer.read()
 
