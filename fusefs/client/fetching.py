@@ -267,7 +267,7 @@ class Fetcher:
             elapsed_s = trio.current_time() - begun
             if answered:
                 self.pace.done(elapsed_s, begun + elapsed_s)
-                self.hedging.answered(server, size_bytes, elapsed_s)
+                self.hedging.answered(server, size_bytes, elapsed_s, begun + elapsed_s)
             else:
                 self.hedging.silent(server, size_bytes, elapsed_s, trio.current_time())
         if len(answer.body.codes) != len(wanted) or len(answer.data) != len(wanted):

@@ -2,12 +2,13 @@
 
 A request is slow when it takes longer than 95 of 100 did lately. Asking twice is paid from a budget that each request
 fills by a twentieth, so the extra load stays below 5 %: when everything is slow, because the servers are busy, nothing
-is asked twice for long. A server that was silent several times in a row is asked last for a while.
+is asked twice for long. A server that was silent several times in a row is asked last for a while. One whose
+last answers all took much longer than another's is far: it is asked behind the near ones, until that is forgotten.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 
 from node.wire.limits import KIB
 
@@ -23,6 +24,9 @@ PATIENCE_S_MAX = 2.0
 SMALL_BYTES = 128 * KIB
 SILENT_MAX = 3  # times in a row, then a server is asked last
 AVOIDED_S = 2.0
+FAR_ANSWERS = 3  # the quickest of so many tells how far a server is
+FAR_TIMES, FAR_S_MIN = 2.0, 0.010  # far: so many times as long as the nearest, and so much more
+FAR_KNOWN_S = 10.0  # after its last answer; then it is asked in its turn again
 
 
 class _Latencies:
@@ -31,7 +35,16 @@ class _Latencies:
     def __init__(self) -> None:
         self._samples: deque[float] = deque(maxlen=SAMPLES)
         self._new = 0
+        self._last: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=FAR_ANSWERS))
+        self._quickest: dict[int, float] = {}
         self.patience_s = PATIENCE_S_FIRST
+
+    def far(self, server: int, elapsed_s: float) -> bool:
+        """Take the time of an answer; return whether that server is far."""
+        last = self._last[server]
+        last.append(elapsed_s)
+        self._quickest[server] = quickest_s = min(last)
+        return len(last) == FAR_ANSWERS and quickest_s > FAR_TIMES * min(self._quickest.values()) + FAR_S_MIN
 
     def add(self, elapsed_s: float) -> None:
         self._samples.append(elapsed_s)
@@ -53,6 +66,7 @@ class Hedging:
         self._budget = BUDGET_MAX
         self._silent: dict[int, int] = {}
         self._avoided: dict[int, float] = {}
+        self._far: dict[int, float] = {}  # and until when that is believed
         self.asked = 0
         self.hedged = 0
 
@@ -73,8 +87,12 @@ class Hedging:
         """How long to wait for an answer of this size before it counts as slow."""
         return self._class(size_bytes).patience_s
 
-    def answered(self, server: int, size_bytes: int, elapsed_s: float) -> None:
+    def answered(self, server: int, size_bytes: int, elapsed_s: float, now_s: float) -> None:
         """A server answered, whatever it said."""
+        if self._class(size_bytes).far(server, elapsed_s):
+            self._far[server] = now_s + FAR_KNOWN_S
+        else:
+            self._far.pop(server, None)
         self._class(size_bytes).add(elapsed_s)
         self._silent.pop(server, None)
         self._avoided.pop(server, None)
@@ -87,10 +105,10 @@ class Hedging:
             self._avoided[server] = now_s + AVOIDED_S
 
     def order(self, servers: list[int], now_s: float) -> list[int]:
-        """The servers, those to avoid behind the others."""
-        if not self._avoided:
+        """The servers, far ones behind the near, and those to avoid behind all."""
+        if not self._avoided and not self._far:
             return servers
-        return sorted(servers, key=lambda server: self._avoided.get(server, 0.0) > now_s)
+        return sorted(servers, key=lambda one: (self._avoided.get(one, 0.0) > now_s, self._far.get(one, 0.0) > now_s))
 
     def _class(self, size_bytes: int) -> _Latencies:
         return self._small if size_bytes <= SMALL_BYTES else self._large

@@ -36,14 +36,14 @@ def test_patience_is_what_all_but_a_few_kept() -> None:
     assert hedges.patience_s(100) == hedging.PATIENCE_S_FIRST
     for _ in range(20):
         for number in range(100):
-            hedges.answered(1, 100, 0.010 if number % 50 else 1.0)
+            hedges.answered(1, 100, 0.010 if number % 50 else 1.0, 0.0)
     assert hedges.patience_s(100) == 0.010
     assert hedges.patience_s(1 << 20) == hedging.PATIENCE_S_FIRST, "another class"
     for _ in range(500):
-        hedges.answered(1, 100, 1e-6)
+        hedges.answered(1, 100, 1e-6, 0.0)
     assert hedges.patience_s(100) == hedging.PATIENCE_S_MIN
     for _ in range(500):
-        hedges.answered(1, 100, 100.0)
+        hedges.answered(1, 100, 100.0, 0.0)
     assert hedges.patience_s(100) == hedging.PATIENCE_S_MAX
 
 
@@ -55,7 +55,7 @@ def test_a_silent_server_is_asked_last_for_a_while() -> None:
     hedges.silent(1, 100, 0.1, 10.0)
     assert hedges.order([1, 2, 3], 10.0) == [2, 3, 1]
     assert hedges.order([1, 2, 3], 10.0 + hedging.AVOIDED_S + 0.1) == [1, 2, 3]
-    hedges.answered(1, 100, 0.1)
+    hedges.answered(1, 100, 0.1, 0.0)
     assert hedges.order([1, 2, 3], 10.0) == [1, 2, 3]
 
 
@@ -73,6 +73,32 @@ async def test_a_server_that_hangs_costs_no_reader_its_timeout(autojump_clock: o
             assert trio.current_time() - start <= hedging.PATIENCE_S_FIRST
         statistics = volume.statistics()["blocks"]
         assert 3 <= statistics["hedged"] <= 6, "the third time in a row it is asked last"
+        await volume.release(handle)
+
+
+async def test_a_far_server_is_seldom_asked_while_near_ones_answer(autojump_clock: object) -> None:
+    world = World(servers=3, replicas=3)
+    async with world.mount(cache_bytes_max=0) as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"x" * 5000)
+        await volume.flush(handle)
+
+        async def far(request: object) -> None:
+            await trio.sleep(0.15)
+
+        async def waited_s() -> float:
+            start = trio.current_time()
+            for _ in range(200):
+                assert len(await volume.read(handle, 0, 5000)) == 5000
+            return trio.current_time() - start
+
+        world.stores[3].before.append(far)
+        assert await waited_s() < 1.0
+        world.stores[3].before.remove(far)
+        await trio.sleep(hedging.FAR_KNOWN_S)
+        asked = len(world.stores[3].gets)
+        await waited_s()
+        assert len(world.stores[3].gets) > asked + 50, "it is near again"
         await volume.release(handle)
 
 
