@@ -20,6 +20,7 @@ from storage.api import CATALOGUE as STORAGE
 from storage.api import GetServerStatus, ServerStatus
 
 ASK_TIMEOUT_S = 2.0
+REACHED_TIMES = 2.5  # as long where somebody is there: connection, handshake and question take seven round trips
 # What a peer says of us rather than of itself: the same will be true of the next attempt.
 REFUSALS = frozenset({Code.UNAUTHORIZED, Code.FOREIGN_CLUSTER, Code.UNSUPPORTED_VERSION})
 
@@ -51,8 +52,8 @@ class Answers:
 
 
 async def ask_all(config: ClusterConfig, keys: CurveKeys | None, timeout_s: float = ASK_TIMEOUT_S) -> Answers:
-    """Ask every member and every chunk server, each for ``timeout_s`` at most. Members that cluster.toml does not name
-    yet are asked when another one does."""
+    """Ask every member and every chunk server, each for ``timeout_s``, or longer where it is there. Members that
+    cluster.toml does not name yet are asked when another one does."""
     answers, asked = Answers(), {member.name for member in config.members}
     async with Transport() as transport, trio.open_nursery() as nursery:
 
@@ -79,12 +80,21 @@ async def ask_all(config: ClusterConfig, keys: CurveKeys | None, timeout_s: floa
 async def ask_one(connection: Connection, request: Any, timeout_s: float) -> Any:
     """Put one question over a connection of its own; return the reply's body or the FsError."""
     answer: Any = FsError(Code.UNREACHABLE, f"{connection.address} does not answer")
+    longest_s = REACHED_TIMES * timeout_s
+    asking = trio.move_on_after(longest_s)
+
+    async def give_up_on_nobody() -> None:
+        await trio.sleep(timeout_s)
+        if not connection.reached:
+            asking.cancel()
+
     async with trio.open_nursery() as nursery:
         nursery.start_soon(connection.run)
-        with trio.move_on_after(timeout_s):
+        nursery.start_soon(give_up_on_nobody)
+        with asking:
             try:
                 await connection.wait_connected()
-                answer = (await connection.call(request, timeout_s=timeout_s)).body
+                answer = (await connection.call(request, timeout_s=longest_s)).body
             except FsError as error:
                 answer = error
         nursery.cancel_scope.cancel()

@@ -156,6 +156,11 @@ class Connection:
         """Whether the peer answered the hello and the connection stands."""
         return self._up
 
+    @property
+    def reached(self) -> bool:
+        """Whether somebody is at the address: the connection stands, or the handshake goes on."""
+        return self._up or self._link.reaching
+
     async def wait_connected(self) -> None:
         """Wait until connected. Raises what the peer refused us with; set a time-out around it."""
         while not self._up:

@@ -26,7 +26,7 @@ from node.host.cluster import load_cluster
 from node.host.lock import lock_holder
 from tests.harness import FUSEFS, Cluster, contained, free_port, need_fuse, run, wait_for, without, write_synced
 
-STATUS_S_MAX = 20  # it gives up on silent processes after 2 s; the rest is for a busy machine to start Python
+STATUS_S_MAX = 20  # it gives up on silent processes after 5 s; the rest is for a busy machine to start Python
 MOUNT_HELPER = str(Path(FUSEFS).with_name("mount.fusefs"))
 UMOUNT_HELPER = str(Path(FUSEFS).with_name("umount.fusefs"))
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
+import trio
 
 from fusefs.cli.cmd_status import report_of
-from fusefs.cli.query import Answers
+from fusefs.cli.query import ASK_TIMEOUT_S, Answers, ask_one
 from fusefs.cli.rows import troubles
 from metadata.api import MemberAddress, MemberStatus, ServerRecord, SessionStatus, StatusReply, VolumeStat
 from node.host.cluster import ChunkServer, ClusterConfig, Member
@@ -176,3 +178,22 @@ def test_too_few_servers_for_any_write_are_told_also_where_no_copy_is_missing() 
     del answers.servers["storage-2"]
     assert report_of(msgspec.structs.replace(CONFIG, servers=CONFIG.servers[:1]), answers)["health"] == "degraded"
     assert troubles(answers)[0].startswith("no data can be stored: that takes 2 chunk servers, and the cluster has 1")
+
+
+@pytest.mark.parametrize("there", [True, False])
+async def test_a_far_process_is_not_down(autojump_clock: object, there: bool) -> None:
+    """At 300 ms a round trip the handshake and the question take more than two seconds."""
+
+    async def call(request: object, timeout_s: float) -> Any:
+        await trio.sleep(0.3)
+        return SimpleNamespace(body="well")
+
+    async def wait_connected() -> None:
+        await (trio.sleep(6 * 0.3) if there else trio.sleep_forever())
+
+    connection: Any = SimpleNamespace(
+        address="far", reached=there, run=trio.sleep_forever, wait_connected=wait_connected, call=call
+    )
+    began_s = trio.current_time()
+    answer = await ask_one(connection, None, ASK_TIMEOUT_S)
+    assert answer == "well" if there else trio.current_time() - began_s == pytest.approx(ASK_TIMEOUT_S)
