@@ -20,13 +20,14 @@ from metadata.raft.progress import State
 from metadata.server.node import Node
 from metadata.server.peers import Peers
 from metadata.server.roster import MemberRecord, encode_record, members_of
+from metadata.server.succession import Succession
 from metadata.state.machine import Outcome
 from node.host.cluster import Member
 from node.host.logging import get_logger
 from node.rpc.security import KEY_TEXT_BYTES
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
-from node.wire.limits import FULL_LEADER_S, PROMOTE_LAG_MAX, SESSION_TEXT_BYTES_MAX, TRANSFER_WAIT_S, VOTERS_BEHIND_S
+from node.wire.limits import PROMOTE_LAG_MAX, SESSION_TEXT_BYTES_MAX, TRANSFER_WAIT_S, VOTERS_BEHIND_S
 
 log = get_logger(__name__)
 
@@ -46,7 +47,7 @@ class Membership:
         self._alone = alone
         self._moving: list[tuple[Call, int, float]] = []  # transfers that wait: to whom, until when
         self._asked: tuple[list[int], int, float] = [], 0, 0.0  # voters to be, the commit index then, and since when
-        self._stays_s = 0.0  # until when this member leads though its disk is full
+        self._succession = Succession(node, self._lives)
         self._actions: dict[str, Callable[[Call, ChangeMembers], None]] = {
             "add": self._add,
             "promote": self._promote,
@@ -220,26 +221,9 @@ class Membership:
         self._node.wake()
         self._moving.append((call, member.id, self._node.running_s + TRANSFER_WAIT_S))
 
-    def _make_way(self) -> None:
-        """Hand over to the next living voter where the disk here is full: a leader without room takes nothing new. One
-        that had none from the beginning stays for a while, because the others may have none either."""
-        node = self._node
-        now_s = node.running_s
-        if not node.settled:
-            self._stays_s = now_s + FULL_LEADER_S
-        elif not node.full:
-            self._stays_s = now_s
-        elif now_s > self._stays_s:
-            self._stays_s = now_s + FULL_LEADER_S
-            others = sorted(voter for voter in node.stable.conf.voters if voter != node.member and self._lives(voter))
-            if others:
-                following = next((voter for voter in others if voter > node.member), others[0])
-                log.warning("the disk is full: handing leadership over", to=following)
-                node.core.transfer_leader(following)
-
     def look_after(self) -> None:
         """Answer transfers of leadership, and hand it over where that is better; called every tick."""
-        self._make_way()
+        self._succession.look_after()
         if not self._moving:
             return
         waiting, self._moving = self._moving, []

@@ -37,7 +37,7 @@ from node.host.logging import get_logger
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import (
     RAFT_PATIENCE_S_MAX, RAFT_PATIENCE_SYNCS, RAFT_SYNC_SLOW_S, RAFT_TICK_S, READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX,
-    UNAPPLIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX,
+    RESIGNED_TICKS, UNAPPLIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX,
 )
 
 log = get_logger(__name__)
@@ -99,6 +99,8 @@ class Node:
         self.ticker = Ticker(RAFT_TICK_S, clock())
         self.turns = 0
         self.elections = 0
+        self.refusals = 0  # times that somebody was told to ask the leader
+        self.seeking: set[int] = set()  # who has asked for pre-votes since this was emptied
         self._hooks = hooks
         self._proposals: Proposals[Outcome] = Proposals()
         self._reads = Reads(READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX)
@@ -107,6 +109,7 @@ class Node:
         self._unapplied: list[StorageApply] = []  # of a follower: committed, and waiting for more
         self._unfit: Optional[Exception] = None  # why this member must end
         self._campaign_in = 0  # ticks until this member campaigns for a leader that was lost, 0: it does not
+        self._abstains_until = 0  # a tick of the core
         self._patience_s = 0.0  # by how long syncs took lately
         self._audited = machine.audited.index
         self._parked: Optional[trio.lowlevel.Task] = None
@@ -177,7 +180,14 @@ class Node:
         """Seconds that this process has been running, without those in which it was stopped."""
         return self.ticker.running_s(self._clock())
 
+    def resign(self) -> None:
+        """Lead no more, and leave the next election to the others."""
+        self.core.become_follower(self.core.term, 0)
+        self._abstains_until = self.core.ticks + RESIGNED_TICKS
+        self.wake()
+
     def not_leader(self) -> FsError:
+        self.refusals += 1
         hint = 0 if self.leader == self.member else self.leader
         return FsError(Code.NOT_LEADER, f"member {self.member} does not lead", hint=hint)
 
@@ -193,6 +203,8 @@ class Node:
 
     def step(self, message: Message) -> None:
         """Take a message from a peer."""
+        if message.kind == Kind.PRE_VOTE:
+            self.seeking.add(message.sender)
         if message.kind in VOTE_REQUESTS and (message.log_term, message.index) < self.stable.store.lost:
             return  # a member that has lost entries votes as it would with them (section 5.4.1)
         try:
@@ -294,7 +306,7 @@ class Node:
         self._catch_up()
         self._hooks.tick()
         self._flush_held()
-        self.core.may_campaign = not self.stable.store.damaged
+        self.core.may_campaign = not self.stable.store.damaged and self.core.ticks >= self._abstains_until
         self.core.tick()
         if self._campaign_in:
             self._campaign_in -= 1

@@ -281,6 +281,10 @@ TERMS_SKIPPED = 1_000_000
 INODES_SKIPPED = 1_000_000_000
 VOTERS_BEHIND_S = 10.0  # of most of those that a removal or a promotion would leave as voters
 PROMOTE_LAG_MAX = 1000  # entries that a learner may lack and still become a voter
+STUCK_LEADER_S = 10.0  # a leader whose entries reach nobody for so long, although the others answer, resigns
+RESIGNED_TICKS = 100  # and does not campaign for so long: its log is the longest
+CUT_LOOK_S = 1.5  # in such a time a voter without a leader seeks votes once at least
+CUT_LOOKS_MIN, CUT_LOOKS_MAX = 3, 400  # in a row that find it so, until one that reaches everybody asks to lead
 FULL_LEADER_S = 30.0  # a leader that has had no room on its disk from the beginning hands over after this
 TRANSFER_WAIT_S = 3.0  # the answer to a transfer of leadership waits this long for it
 

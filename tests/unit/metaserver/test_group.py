@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +20,7 @@ from metadata.sharing.timeslices import CHANGES
 from metadata.store.replay import Damaged
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
-    RAFT_ELECTION_TICKS, RAFT_PATIENCE_S_MAX, RAFT_TICK_S, SESSION_LEASE_S, UNAPPLIED_ENTRIES_MAX,
+    RAFT_ELECTION_TICKS, RAFT_PATIENCE_S_MAX, RAFT_TICK_S, SESSION_LEASE_S, STUCK_LEADER_S, UNAPPLIED_ENTRIES_MAX,
 )
 from tests.unit.metaserver.test_member import FaultyDisk
 from tests.unit.metaserver.world import Session, World, make, world
@@ -379,6 +381,67 @@ async def test_a_full_disk_of_the_leader_keeps_nobody_from_writing(tmp_path: Pat
         session.sequence -= 1
         await session.do(make(b"elsewhere"))
         disks[full].full = disks[full].tight = False
+
+
+async def test_a_leader_whose_heartbeats_arrive_but_not_its_entries_resigns(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    """As where its line drops large packets without a word."""
+    async with world(tmp_path, 3) as made:
+        session = await Session.open(made)
+        stuck = await made.leader()
+        hooks = node_of(made, stuck)._hooks
+        send = hooks.send
+        hooks.send = lambda messages: send([message for message in messages if not message.entries])
+        with trio.fail_after(2 * STUCK_LEADER_S):
+            await session.do(make(b"elsewhere"))
+        assert await made.leader() != stuck
+
+
+def cut_off(made: World, senders: Iterable[int], to: int) -> None:
+    """What these members send to that one is lost."""
+    for hooks in [node_of(made, sender)._hooks for sender in senders]:
+        hooks.send = partial(lambda send, messages: send([one for one in messages if one.to != to]), hooks.send)
+
+
+async def keep_asking(made: World, numbers: Iterable[int], seconds: int) -> None:
+    """As a mount does that finds no leader."""
+    for _ in range(2 * seconds):
+        for number in numbers:
+            with suppress(FsError):
+                await made.call(number, api.Read(0, (api.GetAttr(1),)))
+        await trio.sleep(0.5)
+
+
+async def test_who_reaches_both_ends_of_a_cut_leads_when_mounts_need_that(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    async with world(tmp_path, 3) as made:
+        await Session.open(made)
+        first = await made.leader()
+        apart, between = {1, 2, 3} - {first}
+        term = node_of(made, first).core.term
+        cut_off(made, [first], apart)
+        cut_off(made, [apart], first)
+        await trio.sleep(15)
+        assert node_of(made, first).leads(term), "nobody misses it"
+        await keep_asking(made, [apart, between], 8)
+        assert node_of(made, apart).leader == node_of(made, first).leader == between
+        await keep_asking(made, [first, apart], 15)
+        assert node_of(made, between).leads(term + 1)
+
+
+async def test_a_member_that_hears_nobody_moves_leadership_ever_more_seldom(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    async with world(tmp_path, 3) as made:
+        await Session.open(made)
+        first = await made.leader()
+        deaf, other = {1, 2, 3} - {first}
+        term = node_of(made, first).core.term
+        cut_off(made, [first, other], deaf)
+        await keep_asking(made, [first, other], 70)
+        assert node_of(made, first).core.term <= term + 6
 
 
 async def test_members_with_slow_disks_keep_a_leader_that_waits_for_its_own(
