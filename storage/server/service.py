@@ -37,6 +37,8 @@ _INLINE_S_MAX = 0.0005
 _SMOOTHING = 0.1
 _VERIFY_THREADS = 2
 _FETCH_THREADS = 4
+_FEW_RANGES = 4  # each may be a seek, however short it is: more of them are a batch, which may take seconds
+_BATCH_THREADS = 2
 _log = logging.getLogger(__name__)
 
 
@@ -81,6 +83,7 @@ class Service:
         self._tasks = Tasks()
         self._verifying = trio.CapacityLimiter(_VERIFY_THREADS)
         self._fetching = trio.CapacityLimiter(_FETCH_THREADS)
+        self._batching = trio.CapacityLimiter(_BATCH_THREADS)  # apart, so that no reader waits behind those who heal
         self._pending_bytes = 0  # payload of puts that are not answered yet
         self._unfinished = 0
         self._usual_get_s = 0.0  # how long small gets took to read lately
@@ -340,7 +343,9 @@ class Service:
         size_bytes = sum(map(self._estimate, request.ranges))
         if size_bytes > GET_BYTES_MAX and len(request.ranges) > 1:
             raise FsError(Code.TOO_BIG, f"a get of up to {size_bytes} bytes; ask for at most {GET_BYTES_MAX} at once")
-        if size_bytes < _THREAD_BYTES or (size_bytes <= _INLINE_GET_BYTES and self._usual_get_s <= _INLINE_S_MAX):
+        if len(request.ranges) > _FEW_RANGES:
+            self._tasks.start_soon(self._task, self._get_batch, call)
+        elif size_bytes < _THREAD_BYTES or (size_bytes <= _INLINE_GET_BYTES and self._usual_get_s <= _INLINE_S_MAX):
             self._get_done(call, self._fetch_timed(request.ranges))
         else:
             self._tasks.start_soon(self._task, self._get_large, call)
@@ -349,6 +354,13 @@ class Service:
         small = sum(map(self._estimate, call.request.ranges)) <= _INLINE_GET_BYTES
         work = partial(self._fetch_timed if small else self._fetch_all, call.request.ranges)
         self._get_done(call, await self._committer.watched(work, self._fetching))
+
+    async def _get_batch(self, call: Call) -> None:
+        async with self._batching:
+            if trio.current_time() >= call.deadline:  # it is asked again: reading for nobody would make that late too
+                call.fail(FsError(Code.TIMEOUT, "not begun before its deadline"))
+            else:
+                self._get_done(call, await self._committer.watched(partial(self._fetch_all, call.request.ranges)))
 
     def _fetch_timed(self, ranges: Sequence[api.BlockRange]) -> list[tuple[int, bytes]]:
         """As _fetch_all, for few bytes: on the loop while that takes less than handing it to a thread."""

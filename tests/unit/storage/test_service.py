@@ -5,7 +5,9 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 from unittest import mock
 
@@ -99,6 +101,43 @@ async def test_a_disk_that_hangs_in_a_read_is_noticed(monkeypatch: pytest.Monkey
         await send(server.client, [data])
         await get(server.client, api.BlockRange(api.name_block(data)))
         assert len(hung) >= 2 and all(hung) and not server.committer.hangs()
+
+
+@pytest.mark.parametrize("size", [100, 3000])
+async def test_batches_on_a_disk_that_seeks_hold_up_nobody_else(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One server that heals has 16 gets of 256 blocks under way: 40 s of a spinning disk."""
+    small, large = [plain(seed, size) for seed in range(64)], plain(64, 1 << 20)
+    batch = tuple(api.BlockRange(api.name_block(data)) for data in small)
+    read, sought, on_the_loop, reads = Segments.read, threading.Event(), [], []
+
+    def seeking(segments: Segments, number: int, length: int, offset: int) -> bytes:
+        if length < 10_000:
+            reads.append(offset)
+            if threading.current_thread() is threading.main_thread():
+                on_the_loop.append(offset)
+            else:
+                sought.wait(10)
+        return read(segments, number, length, offset)
+
+    async def give_up(client: Connection) -> None:
+        with suppress(FsError):
+            await client.call(api.Get(batch), timeout_s=0.5)
+
+    async with chunk_servers() as (server,):
+        await send(server.client, [*small, large])
+        monkeypatch.setattr(Segments, "read", seeking)
+        try:
+            async with trio.open_nursery() as nursery:
+                for _ in range(16):
+                    nursery.start_soon(give_up, server.client)
+            assert not on_the_loop
+            with trio.fail_after(5):
+                assert await get(server.client, api.BlockRange(api.name_block(large))) == [large]
+            await trio.sleep(0.5)
+        finally:
+            sought.set()
+        await server.service.finish()
+        assert len(reads) <= 2 * len(batch)  # what nobody waits for any more is not begun
 
 
 async def test_puts_that_wait_share_a_sync() -> None:
