@@ -404,17 +404,20 @@ class BlockStore:
             return max(0, end[1] - at[1])
         return sum(length for number, length in self._segments.lengths().items() if number >= at[0])
 
-    def unconfirmed(self, epoch: int, limit: int) -> tuple[list[bytes], Place, bool]:
+    def unconfirmed(
+        self, epoch: int, limit: int, late: Callable[[], bool] = lambda: False
+    ) -> tuple[list[bytes], Place, bool]:
         """Return blocks that were put, touched or brought back since the last ``confirm``, oldest first (rule 17).
 
         Only by records of ``epoch`` or before: at the first younger one the list ends. With it comes the place to
-        confirm, and whether there is more now. At most ``limit`` blocks, and a bounded stretch of the segments.
+        confirm, and whether there is more now. At most ``limit`` blocks, and a bounded stretch of the segments;
+        fewer when it is ``late``, for each header may be a seek.
         """
         end = self.journal.end()
         place = settle(self._segments, self._at.confirmed, end)
         found: dict[bytes, None] = {}
         for seen, (record, behind) in enumerate(walk(self._segments, place, end)):
-            if len(found) >= limit or seen >= _WALK_RECORDS_MAX:
+            if len(found) >= limit or seen >= _WALK_RECORDS_MAX or (seen and late()):
                 return list(found), self._list(place), True
             entry = self._catalog.get(record.block) if record.kind in _BRINGS else None
             if entry is not None and entry.state != State.QUARANTINED:

@@ -245,10 +245,14 @@ class Service:
     async def _list_unconfirmed(self, call: Call) -> None:
         request: api.ListUnconfirmed = call.request
         store = self._store
+        until_s = time.monotonic() + (call.deadline - trio.current_time()) / 2  # a list that is late would be for ever
+
+        def late() -> bool:
+            return time.monotonic() > until_s
 
         def look() -> tuple[list[bytes], tuple[int, int], bool, int]:
             store.confirm(request.confirm)
-            return *store.unconfirmed(request.epoch, request.limit), store.unconfirmed_bytes
+            return *store.unconfirmed(request.epoch, request.limit, late), store.unconfirmed_bytes
 
         try:
             blocks, place, more, left_bytes = await self._in_thread(look, limiter=self._fetching)

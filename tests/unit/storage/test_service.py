@@ -6,6 +6,7 @@ import errno
 import logging
 import os
 import threading
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -85,6 +86,26 @@ async def test_a_server_that_lacks_descriptors_lists_its_blocks_later() -> None:
         with mock.patch.object(Segments, "read", side_effect=OSError(errno.EMFILE, os.strerror(errno.EMFILE))):
             assert await refused(server.client, request) is Code.OVERLOADED
         assert (await server.client.call(request)).body.blocks == (api.name_block(plain(1)),)
+
+
+async def test_a_disk_that_seeks_lists_what_it_can_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    datas, read = [os.urandom(40_000) for _ in range(60)], Segments.read
+
+    def seeking(*arguments: Any) -> Any:
+        time.sleep(0.05)
+        return read(*arguments)
+
+    async with chunk_servers() as (server,):
+        await send(server.client, datas)
+        monkeypatch.setattr(Segments, "read", seeking)
+        listed: list[bytes] = []
+        place, more = (0, 0), True
+        while more:
+            request = api.ListUnconfirmed(server.store.identity, 1, 4096, place)
+            reply = (await server.client.call(request, timeout_s=2.0)).body
+            listed += reply.blocks
+            place, more = reply.place, reply.more
+        assert listed == [api.name_block(data) for data in datas]
 
 
 async def test_a_disk_that_hangs_in_a_read_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
