@@ -77,7 +77,8 @@ class Succession:
         voters = node.stable.conf.voters
         seeking, node.seeking = node.seeking.intersection(voters), set()
         follows = node.role is Role.FOLLOWER and node.leader and node.core.term == term and node.member in voters
-        cut = follows and seeking and node.refusals > refusals and all(map(self._lives, voters))
+        fit = not node.full and all(map(self._lives, voters))  # without room it would serve nobody
+        cut = follows and fit and seeking and node.refusals > refusals
         self._cut_looks = self._cut_looks + 1 if cut else 0
         if not seeking:
             self._cut_looks_needed = max(self._cut_looks_needed - 1, CUT_LOOKS_MIN)

@@ -431,6 +431,21 @@ async def test_who_reaches_both_ends_of_a_cut_leads_when_mounts_need_that(
         assert node_of(made, between).leads(term + 1)
 
 
+async def test_who_has_no_room_does_not_ask_to_lead_across_a_cut(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    async with world(tmp_path, 3) as made:
+        await Session.open(made)
+        first = await made.leader()
+        apart, between = {1, 2, 3} - {first}
+        term = node_of(made, first).core.term
+        monkeypatch.setattr(type(node_of(made, between)), "full", property(lambda node: node.member == between))
+        cut_off(made, [first], apart)
+        cut_off(made, [apart], first)
+        await keep_asking(made, [apart, between], 15)
+        assert node_of(made, first).leads(term)
+
+
 async def test_a_member_that_hears_nobody_moves_leadership_ever_more_seldom(
     tmp_path: Path, autojump_clock: object
 ) -> None:
