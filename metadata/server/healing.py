@@ -52,6 +52,7 @@ class Healing:
         self._consulted: set[tuple[int, int]] = set()  # server and group: a former member that its row has read
         self._draws = Draws()
         self._since_s = now_s
+        self._widened_s = now_s  # when sources that were left out were last tried again
         self.counts = {"suspect": 0, "out": 0, "back": 0, "substitutes": 0, "moves": 0}
 
     # --- servers ---------------------------------------------------------------------------------------------
@@ -228,6 +229,11 @@ class Healing:
         for number in list(self._reconcile):
             if number not in self.census.differing and now_s - self._reconcile[number] > self._again_s:
                 del self._reconcile[number]
+        if now_s - self._widened_s > self._again_s:
+            self._widened_s = now_s
+            for number in self.orders.partly_read():
+                group = volume.groups[number]
+                self.orders.again(number, group.servers, together=group.changing)
 
     def plan_orders(self, volume: Volume, view: View, lacking: Collection[int], away: Collection[int]) -> None:
         """Set what every server is to read and to drop. ``lacking``: groups whose rows have lost blocks. ``away``:

@@ -2,7 +2,8 @@
 
 An order is given again with every heartbeat until its report says that it is done. Its number is this leadership's, so
 that a report of an earlier one is taken for nothing else. An order is only good for the epoch of its group that it
-was made at, and for the sources that were there: when either changes it is replaced by a new one.
+was made at, and for the sources that were there: when either changes it is replaced by a new one. So is one
+whose server does not reach some of its sources, by one without these: the others may be enough.
 """
 
 from __future__ import annotations
@@ -29,6 +30,13 @@ class Task:
     pulled: int = 0  # likewise
     stuck: bool = False  # likewise
     turn: int = 0  # when it was given last
+    failed: frozenset[int] = frozenset()  # sources that did not answer, as last reported
+    without: frozenset[int] = frozenset()  # sources that are left out for that
+
+    @property
+    def asked(self) -> frozenset[int]:
+        """The sources that the order names."""
+        return self.sources - self.without
 
 
 Key = tuple[int, int]  # server, group
@@ -66,6 +74,10 @@ class OrderBook:
             task = self.tasks.get((server, group))
             if task is None or (task.epoch, task.sources) != (epoch, sources):
                 task = Task(self._number(), epoch, sources, given=task is not None and task.given and not task.done)
+            elif task.failed and not task.done:
+                without = task.without | task.failed if task.asked - task.failed else frozenset()
+                if without != task.without:
+                    task = Task(self._number(), epoch, sources, given=task.given, without=without)
             tasks[server, group] = task
             task.given = task.given and not task.stuck
             if task.given and not task.done:
@@ -104,7 +116,7 @@ class OrderBook:
     def orders_for(self, server: int, groups: int) -> tuple[Order, ...]:
         """What to tell a server now, at most ORDERS_MAX."""
         found: list[Order] = [
-            SyncGroup(task.order, group, groups, task.epoch, tuple(sorted(task.sources)))
+            SyncGroup(task.order, group, groups, task.epoch, tuple(sorted(task.asked)))
             for (target, group), task in self.tasks.items()
             if target == server and task.given and not task.done
         ]
@@ -129,6 +141,7 @@ class OrderBook:
                 if task is not None and task.order == report.order:
                     task.done = task.done or report.complete
                     task.stuck = report.stuck and not task.done
+                    task.failed = task.asked.intersection(report.failed)
                     task.missing = 0 if task.done else report.missing
                     self.pulled += max(0, report.pulled - task.pulled)
                     task.pulled = report.pulled
@@ -139,8 +152,12 @@ class OrderBook:
         for server in members:
             task = self.tasks.get((server, group))
             if task is not None and task.done and task.epoch == epoch:
-                found[server] = task.sources
+                found[server] = task.asked
         return found
+
+    def partly_read(self) -> set[int]:
+        """The groups that somebody has read without some of his sources."""
+        return {group for (_, group), task in self.tasks.items() if task.done and task.without}
 
     def stuck(self) -> set[int]:
         """The groups of which somebody cannot get, or cannot keep, all that he is to read."""

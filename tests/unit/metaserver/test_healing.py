@@ -73,6 +73,7 @@ class World:
         self.committed: set[Block] = set()
         self.lacking: set[int] = set()  # groups, as the search for lost blocks tells
         self.unsearched: set[int] = set()
+        self.apart: set[int] = set()  # servers that do not reach each other
         self.log: list[tuple[CommandKind, msgspec.Struct]] = []
         self.apply(CommandKind.FORMAT, Format(b"c" * 16, replicas))
         self.fleet = Fleet(0.0, replicas=replicas, expected=servers, silent_after_s=SILENT_S)
@@ -202,15 +203,16 @@ class World:
                 assert number not in self.machine.groups[order.group].servers
                 server.blocks = {block for block in server.blocks if block[0] != order.group}
             elif isinstance(order, SyncGroup) and self.random.random() < 0.8:
-                sources = [self.servers.get(source) for source in order.sources]
-                living = [source for source in sources if source is not None and source.up]
+                running = [one for one in order.sources if one in self.servers and self.servers[one].up]
+                failed = tuple([one for one in order.sources if one not in running or {one, number} <= self.apart])
+                living = [self.servers[one] for one in order.sources if one not in failed]
                 listed = [{block for block in source.blocks if block[0] == order.group} for source in living]
                 for source, blocks in zip(living, listed):
                     server.take(blocks - source.unreadable)
-                answered, whole = len(living) == len(sources), all(map(server.blocks.issuperset, listed))
+                answered, whole = not failed, all(map(server.blocks.issuperset, listed))
                 reports.append(GroupReport(
                     order.order, order.group, order.groups, order.pg_epoch, answered and whole, 0, 0, 0, 0, 0, b"", 0,
-                    stuck=answered and not whole,
+                    failed, stuck=answered and not whole,
                 ))
         self.healing.orders.reported(number, reports)
 
@@ -283,6 +285,30 @@ def test_a_silent_server_is_suspect_and_comes_back_without_a_refill() -> None:
     world.servers[2].up = True
     world.settle()
     assert world.state(2) == "serving" and world.table == before
+    world.check()
+
+
+def test_a_drain_ends_although_two_others_do_not_reach_each_other() -> None:
+    world = World(4, 3)
+    world.write(400)
+    world.apart = {2, 3}
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(4, "draining"))
+    world.settle()
+    assert world.state(4) == "out"
+    world.check()
+
+
+def test_a_source_that_was_left_out_is_asked_again_where_the_others_are_not_enough() -> None:
+    world = World(4, 3)
+    world.write(400)
+    world.apart = {2, 3}
+    del world.servers[4]
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(4, "out", note="lost"))
+    world.fleet.forget(4)
+    for _ in range(40):
+        world.step()
+    world.apart = set()
+    world.settle()
     world.check()
 
 
