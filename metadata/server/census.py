@@ -50,6 +50,11 @@ class Census:
         """A server is gone or does not tell, and may have changed since. What it said still tells what is missing."""
         self._current.discard(server)
 
+    def unanswered(self, server: int) -> None:
+        """A server lives and does not tell. If it never has, nothing is known to be there: writers may not reach it."""
+        self._held.setdefault(server, {})
+        self.outdated(server)
+
     def current(self, server: int) -> bool:
         """Whether the server was asked, and is not ``outdated`` since."""
         return server in self._current

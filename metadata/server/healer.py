@@ -125,7 +125,7 @@ class Healer:
                 digests += reply.digests
         except FsError as error:
             log.info("a chunk server does not say what it holds", server=record.server, reason=str(error))
-            self.healing.census.outdated(record.server)
+            self.healing.census.unanswered(record.server)
             return
         damaged = await self._damaged_on(record, [digest for digest in digests if digest.damaged])
         self.healing.census.asked(record.server, digests, self._needless(damaged, count))

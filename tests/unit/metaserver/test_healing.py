@@ -41,6 +41,7 @@ class FakeServer:
     address: str
     blocks: set[Block] = field(default_factory=set)
     up: bool = True
+    tells: bool = True  # the leader reaches it
     room: int = 1 << 20
     unreadable: set[Block] = field(default_factory=set)
     damaged: set[Block] = field(default_factory=set)  # and known to be, unless they are among ``blocks`` again
@@ -172,7 +173,9 @@ class World:
         self.beat()
         volume = self.volume
         for number, server in self.servers.items():
-            if server.up and asking:
+            if server.up and not server.tells:
+                self.healing.census.unanswered(number)
+            elif server.up and asking:
                 held: list[list[Block]] = [[] for _ in volume.groups]
                 for block in server.blocks:
                     held[block[0]].append(block)
@@ -310,6 +313,16 @@ def test_a_source_that_was_left_out_is_asked_again_where_the_others_are_not_enou
     world.apart = set()
     world.settle()
     world.check()
+
+
+def test_a_server_that_sends_heartbeats_and_cannot_be_asked_is_not_taken_for_whole() -> None:
+    world = World(3, 3)
+    world.write(400)
+    world.servers[3].tells = False
+    for _ in range(30):
+        world.step()
+    assert world.healing.under_replicated(world.volume, world.view) > 0
+    assert world.committed <= world.servers[3].blocks
 
 
 def test_what_a_group_lacks_that_never_rests_is_known_and_comes() -> None:
