@@ -30,7 +30,7 @@ be a candidate is deleted, or kept as a candidate, after that. Copies that repai
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Optional, Protocol
 
 import msgspec
@@ -50,7 +50,8 @@ from node.host.tasks import Tasks
 from node.rpc.server import Call
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import (
-    GC_CALL_S, GC_COUNT_MAX, GC_LOOK_S, GC_PAGE_BLOCKS, GC_PAGES_PER_ROUND_MAX, PUT_BLOCKS_MAX, SERVER_SILENT_S,
+    DUTY_STEP_S, GC_CALL_S, GC_COUNT_MAX, GC_DELETE_BLOCKS_MIN, GC_DELETE_S, GC_LOOK_S, GC_PAGE_BLOCKS,
+    GC_PAGES_PER_ROUND_MAX, GC_STEP_BLOCKS, PUT_BLOCKS_MAX, SERVER_SILENT_S,
 )
 from storage.api import Delete, ListUnconfirmed, Unconfirmed
 
@@ -213,12 +214,31 @@ class Collector:
             if not reply.blocks and not reply.more and reply.place == place:
                 break  # all that was listed is confirmed
             await self._group.barrier()
-            unknown = tuple([block for block in reply.blocks if not self._machine.knows(block)])
-            if unknown:
-                await self._group.propose(CommandKind.ADOPT_BLOCKS, AdoptBlocks(unknown))
-            listed, adopted = listed + len(reply.blocks), adopted + len(unknown)
+            for _, unknown in self._steps(reply.blocks):
+                if unknown:
+                    await self._group.propose(CommandKind.ADOPT_BLOCKS, AdoptBlocks(unknown))
+                    adopted += len(unknown)
+                else:
+                    await self._group.barrier()  # it may have been deposed meanwhile
+                    await trio.lowlevel.checkpoint()
+            listed += len(reply.blocks)
             place = reply.place
         return listed, adopted
+
+    def _steps(self, blocks: Sequence[bytes]) -> Iterator[tuple[tuple[bytes, ...], tuple[bytes, ...]]]:
+        """Yield (known, unknown) for as many blocks at a time as are looked up in DUTY_STEP_S. An entry about them
+        takes other members as long."""
+        at = 0
+        while at < len(blocks):
+            known: list[bytes] = []
+            unknown: list[bytes] = []
+            until_s = trio.current_time() + DUTY_STEP_S
+            for block in blocks[at : at + GC_STEP_BLOCKS]:
+                (known if self._machine.knows(block) else unknown).append(block)
+                at += 1
+                if trio.current_time() > until_s:
+                    break
+            yield tuple(known), tuple(unknown)
 
     # --- delete ----------------------------------------------------------------------------------------------
 
@@ -245,7 +265,7 @@ class Collector:
 
     async def _delete_page(self, blocks: Sequence[bytes], epoch: int) -> tuple[int, int]:
         """Have candidates deleted everywhere, then forget them; return how many were, and how many stay."""
-        machine, pg_epoch = self._machine, self._machine.pg_epoch
+        machine, pg_epoch, term = self._machine, self._machine.pg_epoch, self._group.term
         records = {record.server: record for record in machine.servers() if record.state not in GONE}
         away = {record.server for record in machine.servers() if record.state in GONE and record.note != "lost"}
         wanted: dict[int, list[bytes]] = {}
@@ -260,12 +280,14 @@ class Collector:
             for server, theirs in wanted.items():
                 nursery.start_soon(self._delete_on, records[server], theirs, epoch, pg_epoch, missing)
         gone = tuple([block for block in blocks if missing[block] == 0 and self._row(block)])
-        if machine.pg_epoch != pg_epoch:
-            gone = ()  # there may be servers by now that were not asked
-            self._again = True
-        if gone:
-            await self._group.propose(CommandKind.FORGET_BLOCKS, ForgetBlocks(gone, epoch))
-        return len(gone), len(blocks) - len(gone)
+        forgotten = 0
+        for known, unknown in self._steps(gone):
+            if machine.pg_epoch != pg_epoch or self._group.term != term:
+                break  # there may be servers by now that were not asked, or another leader's sweep
+            await self._group.propose(CommandKind.FORGET_BLOCKS, ForgetBlocks(known + unknown, epoch))
+            forgotten += len(known) + len(unknown)
+        self._again = self._again or machine.pg_epoch != pg_epoch
+        return forgotten, len(blocks) - forgotten
 
     def _row(self, block: bytes) -> Iterable[int]:
         table = self._machine.table
@@ -277,9 +299,12 @@ class Collector:
         if not self._fleet().alive(record.server):
             return  # asked again when it is back
         try:
-            for at in range(0, len(blocks), PUT_BLOCKS_MAX):
-                part = tuple(blocks[at : at + PUT_BLOCKS_MAX])
+            at, most = 0, GC_DELETE_BLOCKS_MIN
+            while part := tuple(blocks[at : at + most]):
+                at, began_s = at + most, trio.current_time()
                 reply = await self._call(record, Delete(part, epoch, pg_epoch), timeout_s=GC_CALL_S)
+                fast = trio.current_time() - began_s < GC_DELETE_S
+                most = min(2 * most, PUT_BLOCKS_MAX) if fast else max(most // 2, GC_DELETE_BLOCKS_MIN)
                 kept = set(reply.kept)
                 self._again = self._again or bool(kept)
                 for index, block in enumerate(part):

@@ -39,6 +39,7 @@ from node.host.logging import get_logger
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
+    DUTY_STEP_S,
     LEADER_DUTY_S,
     LOG_DATA_STATE_BYTES,
     RECLAIM_ROWS,
@@ -79,6 +80,7 @@ class Leader:
         self._sessions: dict[int, float] = {}  # when each was last heard of, in the leader's running time
         self._mark: Optional[int] = None  # of this leadership, until it is in the log
         self._tables = Tables(machine)
+        self._reclaim_rows = RECLAIM_ROWS // 8  # it is not known yet how fast they are read
         self._pending: set[object] = set()  # duties whose entry is on its way: one at a time of each
         self.fleet = self._new_fleet(0.0)
         self.reported: Callable[[int, Sequence[Report]], None] = lambda server, reports: None
@@ -405,15 +407,22 @@ class Leader:
     def _reclaim(self) -> None:
         if self._machine.reclaim_pending():
             self._counts["reclaims"] += 1
-            self._propose("reclaim", CommandKind.RECLAIM, Reclaim(RECLAIM_ROWS), self._reclaimed)
+            self._propose("reclaim", CommandKind.RECLAIM, Reclaim(self._reclaim_rows), self._reclaimed)
 
     def _reclaimed(self, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
         if error is None:
+            self._reclaim_rows = next_rows(self._reclaim_rows, self._node.apply_s)
             self._reclaim()  # at the pace of the log, one entry under way at a time
 
     def statistics(self) -> dict[str, float]:
         alive = sum(beat.alive for beat in self.fleet.beats.values())
         return {**self._counts, "sessions": len(self._sessions), "servers_alive": alive}
+
+
+def next_rows(rows: int, took_s: float) -> int:
+    """How many rows to free with the next entry, where so many took so long."""
+    in_time = round(rows * DUTY_STEP_S / took_s) if took_s > 0 else RECLAIM_ROWS
+    return max(1, min(in_time, 2 * rows, RECLAIM_ROWS))
 
 
 def number_of(*lists: Sequence[msgspec.Struct]) -> int:

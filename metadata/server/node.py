@@ -99,6 +99,7 @@ class Node:
         self.ticker = Ticker(RAFT_TICK_S, clock())
         self.turns = 0
         self.elections = 0
+        self.apply_s = 0.0  # how long the last entry took to apply
         self.refusals = 0  # times that somebody was told to ask the leader
         self.seeking: set[int] = set()  # who has asked for pre-votes since this was emptied
         self._hooks = hooks
@@ -436,11 +437,13 @@ class Node:
     def _apply(self, work: StorageApply) -> None:
         apply, applied = self.machine.apply, self._proposals.applied
         for entry in work.entries:
+            began_s = self._clock()
             if entry.kind == EntryKind.CONF:
                 self._change_conf(entry)
                 outcome = apply(entry.index, entry.term, b"")
             else:
                 outcome = apply(entry.index, entry.term, entry.data)
+            self.apply_s = self._clock() - began_s
             if self.settled:
                 self._hooks.applied(outcome)
             applied(entry.index, entry.term, outcome)
