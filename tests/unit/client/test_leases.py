@@ -124,6 +124,10 @@ class Call:
         self.body: Any = None
         self.error: FsError | None = None
 
+    @property
+    def answered(self) -> bool:
+        return self.done.is_set()
+
     def reply(self, body: Any) -> None:
         assert not self.done.is_set()
         self.body = body
