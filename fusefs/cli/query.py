@@ -81,7 +81,7 @@ async def ask_one(connection: Connection, request: Any, timeout_s: float) -> Any
     """Put one question over a connection of its own; return the reply's body or the FsError."""
     answer: Any = FsError(Code.UNREACHABLE, f"{connection.address} does not answer")
     longest_s = REACHED_TIMES * timeout_s
-    asking = trio.move_on_after(longest_s)
+    asking = trio.move_on_at(trio.current_time() + longest_s)
 
     async def give_up_on_nobody() -> None:
         await trio.sleep(timeout_s)
