@@ -3,26 +3,17 @@
 from __future__ import annotations
 
 import ast
-import hashlib
-import os
-import re
 import subprocess
 import sys
-from importlib.metadata import distributions
+from argparse import ArgumentParser
 from pathlib import Path
 
 import pytest
-
-from node.host.paths import replace_file
+from flake8_async import Plugin
+from flake8_async.runner import Flake8AsyncRunner
 
 TOP = Path(__file__).parent.parent
-CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "fusefs"
-CLEAN = CACHE / "async-clean"  # what flake8-async found nothing in, in any checkout
-CLEAN_MAX = 5000
 ENTERED = "run,_connection,serve_http,_attend,describe_when_asked"  # they say when they have started; nobody need wait
-UNUSED = "ASYNC9,ASYNC300"  # those that are off by default, and one about asyncio
-# Without any of these words a function has nothing that a rule of flake8-async is about
-CONCERNED = re.compile(r"async|trio|yield|except|finally|nursery|cancel|scope", re.IGNORECASE)
 PACKAGES = ("node", "storage", "metadata", "fusefs")
 LMDB = ("metadata/store/engine_lmdb.py", "storage/catalog.py", "node/host/lmdbrows.py")
 PURE = (
@@ -37,9 +28,9 @@ ALLOWED = set(
 )
 
 
-def tool(*command: str, cwd: Path = TOP) -> None:
+def tool(*command: str) -> None:
     program = str(Path(sys.executable).parent / command[0])
-    done = subprocess.run([program, *command[1:]], cwd=cwd, capture_output=True, text=True)
+    done = subprocess.run([program, *command[1:]], cwd=TOP, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -52,40 +43,23 @@ def test_style() -> None:
     tool("ruff", "check")
 
 
-def excerpt(code: str) -> str:
-    """A module whose functions are left out where they are not ``CONCERNED``; all lines keep their numbers. The tool
-    walks each tree some twenty times."""
+def asynchronous_faults(code: str) -> list[str]:
+    """By the rules of flake8-async that need only the syntax tree. Its command spends ten times as long on three
+    more, which ruff has too."""
+    parser = ArgumentParser()
+    Plugin.add_options(parser)
+    Plugin.parse_options(parser.parse_args(["--startable-in-context-manager", ENTERED]))
+    assert Plugin._options is not None
     lines = code.splitlines()
-    for top in ast.parse(code).body:
-        for node in top.body if isinstance(top, ast.ClassDef) else [top]:
-            if isinstance(node, ast.FunctionDef):
-                own = slice((node.decorator_list or [node])[0].lineno - 1, node.end_lineno)
-                if not any(map(CONCERNED.search, lines[own])):
-                    lines[own] = [" " * node.col_offset + "pass", *[""] * (len(lines[own]) - 1)]
-    return "\n".join(lines) + "\n"
+    found = sorted(Flake8AsyncRunner.run(ast.parse(code), Plugin._options))
+    return [str(error) for error in found if error.code not in lines[error.line - 1].partition("# noqa:")[2]]
 
 
-@pytest.mark.timeout(900)
-def test_asynchronous_code(tmp_path: Path) -> None:
-    """It is looked at one file at a time, so a file that was clean need not be looked at again."""
-    versions = sorted(f"{known.name} {known.version}" for known in distributions())
-    rules = " ".join([ENTERED, UNUSED, CONCERNED.pattern, *versions]).encode()
-    clean = CLEAN.read_text().split() if CLEAN.exists() else []
-    known = set(clean)
-    digests = {}
-    for path in sorted(path for top in PACKAGES for path in (TOP / top).rglob("*.py")):
-        code = path.read_bytes()
-        if b"async " in code:
-            name = str(path.relative_to(TOP))
-            digests[name] = hashlib.sha256(rules + name.encode() + code).hexdigest()
-    fresh = [name for name, digest in digests.items() if digest not in known]
-    for name in fresh:
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(excerpt((TOP / name).read_text()))
-    if fresh:
-        tool("flake8-async", "--disable", UNUSED, "--startable-in-context-manager", ENTERED, *fresh, cwd=tmp_path)
-        CACHE.mkdir(parents=True, exist_ok=True)
-        replace_file(CLEAN, "\n".join([*clean, *(digests[name] for name in fresh)][-CLEAN_MAX:]).encode())
+def test_asynchronous_code() -> None:
+    assert asynchronous_faults("import time\nasync def sleep():\n    time.sleep(1)"), "it finds nothing"
+    codes = {path.relative_to(TOP): path.read_text() for top in PACKAGES for path in (TOP / top).rglob("*.py")}
+    found = [f"{path}:{one}" for path, code in codes.items() if "async " in code for one in asynchronous_faults(code)]
+    assert not found, "\n".join(found)
 
 
 def test_layers() -> None:
