@@ -299,11 +299,13 @@ class Collector:
         if not self._fleet().alive(record.server):
             return  # asked again when it is back
         try:
-            at, most = 0, GC_DELETE_BLOCKS_MIN
+            at, most, least_s = 0, GC_DELETE_BLOCKS_MIN, GC_CALL_S
             while part := tuple(blocks[at : at + most]):
                 at, began_s = at + most, trio.current_time()
                 reply = await self._call(record, Delete(part, epoch, pg_epoch), timeout_s=GC_CALL_S)
-                fast = trio.current_time() - began_s < GC_DELETE_S
+                took_s = trio.current_time() - began_s
+                least_s = min(least_s, took_s)
+                fast = took_s < max(GC_DELETE_S, 1.5 * least_s)  # a slow sync takes as long for few as for many
                 most = min(2 * most, PUT_BLOCKS_MAX) if fast else max(most // 2, GC_DELETE_BLOCKS_MIN)
                 kept = set(reply.kept)
                 self._again = self._again or bool(kept)

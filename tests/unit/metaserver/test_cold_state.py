@@ -69,3 +69,14 @@ async def test_a_chunk_server_that_seeks_gets_short_deletes(autojump_clock: Mock
     await made.collect(7)
     assert not any(store.live() for store in made.reals)
     assert max(len(delete.blocks) for store in made.reals for delete in store.deletes) * SEEK_S < 1
+
+
+async def test_a_chunk_server_that_syncs_slowly_gets_long_deletes(autojump_clock: MockClock) -> None:
+    class Syncing(GcWorld):
+        async def call_server(self, record: Any, request: Any, data: Any = (), *, timeout_s: float) -> Any:
+            await trio.sleep(0.6)
+            return await super().call_server(record, request, data, timeout_s=timeout_s)
+
+    made = littered(Syncing())
+    await made.collect(7)
+    assert all(len(store.deletes) < 5 and not store.live() for store in made.reals)
