@@ -50,6 +50,7 @@ class Healing:
         self._again_s = HEAL_AGAIN_ASKS * ask_s
         self._reconcile: dict[int, float] = {}  # groups whose members shall read from each other, since when
         self._consulted: set[tuple[int, int]] = set()  # server and group: a former member that its row has read
+        self._left_read: set[tuple[int, int]] = set()  # likewise: it was there when it left, and so was read
         self._draws = Draws()
         self._since_s = now_s
         self._widened_s = now_s  # when sources that were left out were last tried again
@@ -123,6 +124,9 @@ class Healing:
             after = settled(group, view, read, shares.preference(number), volume.pg_epoch + 1)
             if after is not None:
                 changed[number] = after
+                gone = {(server, number) for server in group.servers if server not in after.servers}
+                self._left_read -= gone
+                self._left_read |= {key for key in gone if view.living(key[0])}
         self._welcome(volume, view, changed, {server for server, known in view.servers.items() if known.note == "lost"})
         held_up = self._held_up(volume, view)
         moves = HEAL_MOVES_MAX - sum(g.changing for n, g in enumerate(volume.groups) if n not in held_up)
@@ -231,15 +235,14 @@ class Healing:
                 del self._reconcile[number]
         if now_s - self._widened_s > self._again_s:
             self._widened_s = now_s
-            for number in self.orders.partly_read():
-                group = volume.groups[number]
-                self.orders.again(number, group.servers, together=group.changing)
+            self.orders.widen()
 
     def plan_orders(self, volume: Volume, view: View, lacking: Collection[int], away: Collection[int]) -> None:
         """Set what every server is to read and to drop. ``lacking``: groups whose rows have lost blocks. ``away``:
         servers that rows may have left unread since that was looked into."""
         strangers = {(server, n) for server, n in self.census.strangers(volume.groups) if server in view.servers}
         self._consulted &= strangers
+        self._left_read &= strangers
         unread: dict[int, set[int]] = {}
         for server, number in strangers - self._consulted:
             group = volume.groups[number]
@@ -257,7 +260,8 @@ class Healing:
         self.orders.want([(server, number, epoch, sources) for _, number, server, epoch, sources in wanted])
         drops = {}
         for server, number in sorted(strangers) if view.pg_epoch <= volume.pg_epoch else ():
-            needed = server in away or server in unread.get(number, ()) or view.servers[server].note == "lost"
+            unsearched = server in away and (server, number) not in self._left_read
+            needed = unsearched or server in unread.get(number, ()) or view.servers[server].note == "lost"
             if not volume.groups[number].changing and not needed:
                 drops[server, number] = volume.pg_epoch
         self.orders.drop(drops, len(volume.groups))

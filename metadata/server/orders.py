@@ -32,6 +32,12 @@ class Task:
     turn: int = 0  # when it was given last
     failed: frozenset[int] = frozenset()  # sources that did not answer, as last reported
     without: frozenset[int] = frozenset()  # sources that are left out for that
+    before: frozenset[int] = frozenset()  # sources that were read to their end by the orders that this one replaces
+
+    @property
+    def read(self) -> frozenset[int]:
+        """The sources that were read to their end."""
+        return self.before | self.asked if self.done else self.before
 
     @property
     def asked(self) -> frozenset[int]:
@@ -77,7 +83,7 @@ class OrderBook:
             elif task.failed and not task.done:
                 without = task.without | task.failed if task.asked - task.failed else frozenset()
                 if without != task.without:
-                    task = Task(self._number(), epoch, sources, given=task.given, without=without)
+                    task = Task(self._number(), epoch, sources, given=task.given, without=without, before=task.before)
             tasks[server, group] = task
             task.given = task.given and not task.stuck
             if task.given and not task.done:
@@ -99,6 +105,12 @@ class OrderBook:
         if not together or all(task.done or task.stuck for task in tasks.values()):
             for key in [key for key, task in tasks.items() if task.done]:
                 del self.tasks[key]
+
+    def widen(self) -> None:
+        """Who has got all that he can without some of his sources asks them again. What he has read still counts."""
+        for key, task in self.tasks.items():
+            if task.without and (task.done or task.stuck):
+                self.tasks[key] = Task(self._number(), task.epoch, task.sources, before=task.read)
 
     def drop(self, wanted: Mapping[Key, int], groups: int) -> None:
         """Set what servers are to give up: (server, group) -> the table's epoch."""
@@ -151,13 +163,9 @@ class OrderBook:
         found = {}
         for server in members:
             task = self.tasks.get((server, group))
-            if task is not None and task.done and task.epoch == epoch:
-                found[server] = task.asked
+            if task is not None and (task.done or task.before) and task.epoch == epoch:
+                found[server] = task.read
         return found
-
-    def partly_read(self) -> set[int]:
-        """The groups that somebody has read without some of his sources."""
-        return {group for (_, group), task in self.tasks.items() if task.done and task.without}
 
     def stuck(self) -> set[int]:
         """The groups of which somebody cannot get, or cannot keep, all that he is to read."""

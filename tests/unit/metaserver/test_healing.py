@@ -315,6 +315,28 @@ def test_a_source_that_was_left_out_is_asked_again_where_the_others_are_not_enou
     world.check()
 
 
+def test_a_source_that_was_left_out_is_asked_again_where_the_others_cannot_give_all() -> None:
+    world = World(4, 2)
+    world.write(400)
+    world.servers[1].unreadable = set(sorted(world.servers[1].blocks)[::3])
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "draining"))
+    world.apart = {2, 3, 4}
+    for _ in range(2):
+        world.step()
+    world.apart = set()
+    world.settle()
+    world.check()
+
+
+def test_a_server_that_was_away_drops_what_it_has_given_to_others_since() -> None:
+    world = World(4, 2, block_bytes=1 << 20)
+    world.write(1600)
+    one, world.unsearched = world.servers[1], {1}
+    one.room, rows = int(len(one.blocks) / 0.97), sum(1 in row for row in world.table)
+    world.rest()
+    assert len(one.blocks) < 0.95 * one.room and sum(1 in row for row in world.table) > rows / 2
+
+
 def test_a_server_that_sends_heartbeats_and_cannot_be_asked_is_not_taken_for_whole() -> None:
     world = World(3, 3)
     world.write(400)

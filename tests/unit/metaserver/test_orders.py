@@ -72,3 +72,16 @@ def test_orders_that_are_stuck_are_repeated_in_turns() -> None:
                 stuck = GroupReport(order.order, order.group, 64, 20, False, 1, 1, 0, 0, 0, b"", 0, stuck=True)
                 book.reported(7, [stuck])
         assert len(given) == len(wanted)
+
+
+def test_a_source_that_was_left_out_is_asked_again_while_what_was_read_counts() -> None:
+    book, wanted = OrderBook(3), [(7, 5, 20, frozenset({8, 9})), (8, 5, 20, frozenset({7, 9}))]
+    for complete, failed in ((False, (9,)), (True, ())):
+        book.want(wanted)
+        (order,) = book.orders_for(7, 64)
+        book.reported(7, [GroupReport(order.order, 5, 64, 20, complete, 0, 0, 0, 10, 0, b"", 0, failed)])
+    book.widen()
+    book.want(wanted)
+    (order,) = book.orders_for(7, 64)
+    assert isinstance(order, SyncGroup) and order.sources == (8, 9)
+    assert book.read_by(5, 20, (7, 8)) == {7: {8}}
