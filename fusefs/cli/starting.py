@@ -23,6 +23,7 @@ from metadata.api import StatusReply
 from node.host.cluster import ClusterConfig, split_address
 from node.host.daemon import stop_signals
 from node.host.exitcodes import Exit
+from node.rpc.names import bind_each, look_up
 from node.rpc.security import CurveKeys
 
 READY_S = 60.0  # without any sign of progress
@@ -61,16 +62,21 @@ def check_ports(config: ClusterConfig, names: list[str]) -> None:
 
 def _check_port(name: str, address: str) -> None:
     host, port = split_address(address)
-    host = host.strip("[]")
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-        except OSError as error:
-            hint = "end the program that has it, or " if error.errno == errno.EADDRINUSE else ""
-            raise Failure(f"{name}: cannot listen on {address}: {error.strerror}; "
-                          f"{hint}change the address in cluster.toml") from None
+
+    def probe(number: str) -> None:
+        with socket.socket(socket.AF_INET6 if ":" in number else socket.AF_INET, socket.SOCK_STREAM) as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind((number, port))
+
+    numbers = look_up(host.strip("[]"))
+    if not numbers:
+        raise Failure(f"{name}: cannot listen on {address}: its host name is not known")
+    try:
+        bind_each(numbers, probe)
+    except OSError as error:
+        hint = "end the program that has it, or " if error.errno == errno.EADDRINUSE else ""
+        raise Failure(f"{name}: cannot listen on {address}: {error.strerror}; "
+                      f"{hint}change the address in cluster.toml") from None
 
 
 class Cluster:

@@ -6,10 +6,12 @@ peer and a slow name server would stall the connections to everybody else. So it
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 import logging
 import math
 import socket
+from collections.abc import Callable, Sequence
 
 import trio
 
@@ -37,7 +39,7 @@ def at(address: str, host: str) -> str:
 
 
 def look_up(name: str) -> tuple[str, ...]:
-    """The numbers of a name, those of IPv6 first, as libzmq listens; none where that fails. May take long."""
+    """The numbers of a name, those of IPv6 first; none where that fails. May take long."""
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
@@ -45,13 +47,33 @@ def look_up(name: str) -> tuple[str, ...]:
     return tuple(sorted(dict.fromkeys(str(entry[4][0]) for entry in found), key=lambda host: ":" not in host))
 
 
-def to_listen_at(address: str) -> str:
-    """Where a server binds that others know by this address: everywhere, where its name is for it alone a loopback."""
+def to_listen_at(address: str) -> tuple[str, ...]:
+    """Where a server binds that others know by this address: each number of its name, as a client may reach one only;
+    everywhere, where its name is for it alone a loopback. Raises OSError."""
     name = host_name(address)
-    if name and look_up(name) == (_OWN_NAME,):
+    if not name:
+        return (address,)
+    hosts = look_up(name)
+    if not hosts:
+        raise OSError(errno.EADDRNOTAVAIL, "its host name is not known", address)
+    if hosts == (_OWN_NAME,):
         log.info("%s is %s here, which no other host reaches: listening on all interfaces", name, _OWN_NAME)
-        return at(address, "*")
-    return address
+        return (at(address, "*"),)
+    if "localhost" not in name and all(ipaddress.ip_address(host).is_loopback for host in hosts):
+        log.warning("%s is %s here, which no other host reaches: see /etc/hosts", name, " and ".join(hosts))
+    return tuple(at(address, host) for host in hosts)
+
+
+def bind_each(places: Sequence[str], bind: Callable[[str], object]) -> None:
+    """Bind those of the places that are this host's. Raises OSError where none is, or another program has one."""
+    failures = []
+    for place in places:
+        try:
+            bind(place)
+        except OSError as error:
+            failures.append(error)
+            if error.errno == errno.EADDRINUSE or len(failures) == len(places):
+                raise
 
 
 class Name:

@@ -20,7 +20,7 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from node.rpc.link import ClientEvents, ServerReceive
-from node.rpc.names import Name, at, to_listen_at
+from node.rpc.names import Name, at, bind_each, to_listen_at
 from node.rpc.owner import OwnedSocket, never
 from node.rpc.security import Security
 from node.wire.errors import Code, FsError
@@ -164,7 +164,7 @@ class ZmqClientLink:
             await trio.sleep(NAME_AGAIN_S)
 
     def _try_next_host(self) -> None:
-        """An attempt has failed. A server listens on one of the numbers of its name only."""
+        """An attempt has failed. Not each number of a name need be reached from here."""
         hosts = self._name.hosts if self._name is not None else ()
         if hosts and hosts != (self._host,) and self._owned is not None and not self._stands:
             self._host = hosts[(hosts.index(self._host) + 1) % len(hosts) if self._host in hosts else 0]
@@ -335,8 +335,7 @@ class ZmqServerLink:
                 sock.set(zmq.CURVE_SERVER, 1)
                 sock.set(zmq.CURVE_SECRETKEY, self._security.keys.secret)
                 sock.set(zmq.ZAP_DOMAIN, self._transport.zap.admit(self._security.allowed))
-            with _os_errors(self._address):
-                sock.bind(to_listen_at(self._address))
+            bind_each(to_listen_at(self._address), _os_errors(self._address)(sock.bind))
         except BaseException:
             sock.close(0)
             raise

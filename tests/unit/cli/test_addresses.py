@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
 import pytest
@@ -9,8 +10,10 @@ import pytest
 from fusefs.cli.create import Flags, create_cluster
 from fusefs.cli.layout import layout_of
 from fusefs.cli.main import main
+from fusefs.cli.starting import check_ports
 from node.host.cluster import load_cluster
 from node.host.exitcodes import Exit
+from tests.harness import free_port
 
 
 @pytest.fixture
@@ -52,3 +55,11 @@ def test_a_weight_that_is_no_finite_number_is_not_written(weight: str, cluster: 
     flags = ["--address=localhost:7101", f"--weight={weight}"]
     assert main(["server", "add", str(cluster), "storage-2", *flags]) == Exit.USAGE
     assert "storage-2" not in (cluster / "cluster.toml").read_text()
+
+
+def test_the_port_is_tried_where_the_server_will_listen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    addresses = {"metadata-1": "alpha.invalid:7000", "storage-1": f"alpha.invalid:{free_port()}"}
+    create_cluster(layout_of(tmp_path / "d"), Flags(addresses=addresses))
+    found = [(0, 0, 0, "", (number, 0)) for number in ("2001:db8::1", "127.0.0.2")]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+    check_ports(load_cluster(tmp_path / "d" / "cluster.toml"), ["storage-1"])

@@ -103,7 +103,8 @@ async def test_the_last_number_serves_while_the_name_server_does_not(monkeypatch
 
 @pytest.mark.parametrize(
     ("address", "bound"),
-    [("tcp://alpha:7", "tcp://*:7"), ("tcp://localhost:7", ""), ("tcp://127.0.1.1:7", ""), ("ipc://alpha:7", "")],
+    [("tcp://alpha:7", "tcp://*:7"), ("tcp://localhost:7", "tcp://127.0.0.1:7"), ("tcp://127.0.1.1:7", ""),
+     ("ipc://alpha:7", "")],
 )
 def test_who_is_a_loopback_only_for_himself_listens_everywhere(
     monkeypatch: pytest.MonkeyPatch, address: str, bound: str
@@ -112,7 +113,16 @@ def test_who_is_a_loopback_only_for_himself_listens_everywhere(
         return [(0, 0, 0, "", ("127.0.0.1" if name == "localhost" else "127.0.1.1", 0))]
 
     monkeypatch.setattr(socket, "getaddrinfo", numbers)
-    assert names.to_listen_at(address) == (bound or address)
+    assert names.to_listen_at(address) == (bound or address,)
+
+
+async def test_a_server_listens_at_each_number_of_its_name_that_its_host_has(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with hosts(monkeypatch, alpha=("2001:db8::1", "127.0.0.2", "127.0.0.3")) as made:
+        with pytest.raises(OSError, match="host name is not known"):
+            names.to_listen_at("tcp://beta:7")
+        await made.serve("alpha")
+        for number in "127.0.0.2", "127.0.0.3":
+            await (await made.connect(number)).wait_connected()
 
 
 async def test_work_waits_for_a_thread_and_is_done_once(monkeypatch: pytest.MonkeyPatch) -> None:
