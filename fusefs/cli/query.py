@@ -13,6 +13,7 @@ from node.host.cluster import ChunkServer, ClusterConfig, Member
 from node.host.keys import client_security
 from node.rpc.client import Connection
 from node.rpc.context import Transport
+from node.rpc.names import Name, host_name
 from node.rpc.security import CurveKeys
 from node.wire.catalogue import Catalogue
 from node.wire.errors import Code, FsError
@@ -21,6 +22,7 @@ from storage.api import GetServerStatus, ServerStatus
 
 ASK_TIMEOUT_S = 2.0
 REACHED_TIMES = 2.5  # as long where somebody is there: connection, handshake and question take seven round trips
+NAME_S = 12.0  # a resolver waits 5 s for each name server that is dead
 # What a peer says of us rather than of itself: the same will be true of the next attempt.
 REFUSALS = frozenset({Code.UNAUTHORIZED, Code.FOREIGN_CLUSTER, Code.UNSUPPORTED_VERSION})
 
@@ -31,6 +33,7 @@ class Answers:
 
     members: dict[str, StatusReply | FsError] = field(default_factory=dict)
     servers: dict[str, ServerStatus | FsError] = field(default_factory=dict)
+    unknown: set[str] = field(default_factory=set)  # host names that have no number here
 
     @property
     def leader(self) -> StatusReply | None:
@@ -60,6 +63,10 @@ async def ask_all(config: ClusterConfig, keys: CurveKeys | None, timeout_s: floa
         async def ask(
             into: dict[str, Any], entry: Member | MemberAddress | ChunkServer, service: Catalogue, request: Any
         ) -> None:
+            if not await _is_known(transport.name_in(entry.address)):
+                into[entry.name] = FsError(Code.UNREACHABLE, f"{entry.address}: its host name is not known")
+                answers.unknown.add(host_name(entry.address))
+                return
             security = client_security(config, keys, entry.public_key)
             connection = Connection(
                 transport, entry.address, service, cluster_id=config.cluster_id_bytes, security=security
@@ -75,6 +82,16 @@ async def ask_all(config: ClusterConfig, keys: CurveKeys | None, timeout_s: floa
         for server in config.servers:
             nursery.start_soon(ask, answers.servers, server, STORAGE, GetServerStatus())
     return answers
+
+
+async def _is_known(name: Name | None) -> bool:
+    """Wait for the name server, whose time is not that of the process which is asked."""
+    if name is None:
+        return True
+    name.refresh()
+    with trio.move_on_after(NAME_S):
+        await name.ended.wait()
+    return bool(name.hosts)
 
 
 async def ask_one(connection: Connection, request: Any, timeout_s: float) -> Any:

@@ -44,6 +44,7 @@ def troubles(answers: Answers) -> list[str]:
             found.append(f"the disk of {name} is full")
         elif isinstance(reply, StatusReply) and reply.status.role == "candidate" and answers.leader is not None:
             found.append(f"{name} does not hear the leader")
+    found += [f"the host name {name} is not known here" for name in sorted(answers.unknown)]
     return found + too_few_servers(answers)
 
 

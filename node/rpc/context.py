@@ -77,9 +77,12 @@ class Transport:
     def client_link(self, address: str, security: Security, events: ClientEvents) -> ClientLink:
         """A link for a Connection."""
         self._check(address, security)
+        return ZmqClientLink(self, address, security, events, self.name_in(address))
+
+    def name_in(self, address: str) -> Name | None:
+        """What is known of the host name in an address, where it has one."""
         name = host_name(address)
-        known = self._names.setdefault(name, Name(name, self._nursery)) if name else None
-        return ZmqClientLink(self, address, security, events, known)
+        return self._names.setdefault(name, Name(name, self._nursery)) if name else None
 
     def server_link(self, address: str, security: Security) -> ServerLink:
         """A link for a Server."""

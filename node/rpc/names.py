@@ -81,10 +81,15 @@ class Name:
 
     def __init__(self, name: str, nursery: trio.Nursery) -> None:
         self.hosts: tuple[str, ...] = ()
-        self.tried = False  # a look-up has ended
+        self.ended = trio.Event()  # a look-up has
         self._name = name
         self._nursery = nursery
         self._due_s = -math.inf
+
+    @property
+    def tried(self) -> bool:
+        """Whether a look-up has ended."""
+        return self.ended.is_set()
 
     def refresh(self) -> None:
         """Look it up in the background, unless that is under way or was done a moment ago."""
@@ -95,4 +100,5 @@ class Name:
     async def _look_up(self) -> None:
         own = trio.CapacityLimiter(1)  # a name server that hangs must not take the threads of others
         self.hosts = await in_thread(look_up, self._name, abandon_on_cancel=True, limiter=own) or self.hosts
-        self.tried, self._due_s = True, trio.current_time() + NAME_AGAIN_S
+        self.ended.set()
+        self._due_s = trio.current_time() + NAME_AGAIN_S

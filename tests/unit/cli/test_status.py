@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,7 +11,8 @@ import pytest
 import trio
 
 from fusefs.cli.cmd_status import report_of
-from fusefs.cli.query import ASK_TIMEOUT_S, Answers, ask_one
+from fusefs.cli.output import Output
+from fusefs.cli.query import ASK_TIMEOUT_S, Answers, ask_all, ask_one
 from fusefs.cli.rows import troubles
 from metadata.api import MemberAddress, MemberStatus, ServerRecord, SessionStatus, StatusReply, VolumeStat
 from node.host.cluster import ChunkServer, ClusterConfig, Member
@@ -197,3 +199,18 @@ async def test_a_far_process_is_not_down(autojump_clock: object, there: bool) ->
     began_s = trio.current_time()
     answer = await ask_one(connection, None, ASK_TIMEOUT_S)
     assert answer == "well" if there else trio.current_time() - began_s == pytest.approx(ASK_TIMEOUT_S)
+
+
+def test_an_address_of_ipv6_is_printed_as_it_is(capsys: pytest.CaptureFixture[str]) -> None:
+    Output().table(["ADDRESS"], [["tcp://[fd00:ab:cd::1]:7000"]])
+    assert "tcp://[fd00:ab:cd::1]:7000" in capsys.readouterr().out
+
+
+async def test_a_slow_name_server_is_waited_for_and_an_unknown_name_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+    def look_up(_name: str) -> tuple[str, ...]:
+        time.sleep(0.3)
+        return ()
+
+    monkeypatch.setattr("node.rpc.names.look_up", look_up)
+    config: Any = SimpleNamespace(members=[SimpleNamespace(name="metadata-1", address="tcp://alpha:7")], servers=[])
+    assert troubles(await ask_all(config, None, 0.01)) == ["the host name alpha is not known here"]
