@@ -6,8 +6,11 @@ have leases on, and says which it has dropped as the least recently used. Only t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from bisect import bisect_left, insort
+from collections.abc import Collection, Iterable, Sequence
 from itertools import chain, filterfalse, islice
+
+FEW = 8  # holders of an inode; more are kept in a sorted list, which is not copied for each that comes or goes
 
 
 class Holdings:
@@ -15,7 +18,7 @@ class Holdings:
 
     def __init__(self) -> None:
         self._held: dict[int, dict[int, None]] = {}  # session -> inodes, least recently granted first
-        self._holders: dict[int, tuple[int, ...]] = {}  # the inverse; a set would take 216 bytes each
+        self._holders: dict[int, tuple[int, ...] | list[int]] = {}  # the inverse; a set would take 216 bytes each
         self._unused: dict[int, dict[int, None]] = {}  # session -> of these, what it has dropped, in that order
 
     def __len__(self) -> int:
@@ -25,8 +28,8 @@ class Holdings:
         """The inodes of a session."""
         return self._held.get(session, ())
 
-    def holders(self, ino: int) -> tuple[int, ...]:
-        """The sessions of an inode."""
+    def holders(self, ino: int) -> Sequence[int]:
+        """The sessions of an inode, until the next change."""
         return self._holders.get(ino, ())
 
     def add(self, session: int, inos: Collection[int]) -> None:
@@ -39,8 +42,10 @@ class Holdings:
             if ino in held:
                 del held[ino]  # to the end
                 unused.pop(ino, None)
+            elif isinstance(others := holders.get(ino, ()), list):
+                insort(others, session)
             else:
-                holders[ino] = holders.get(ino, ()) + alone
+                holders[ino] = others + alone if len(others) < FEW else sorted(others + alone)
             held[ino] = None
 
     def discard(self, session: int, ino: int) -> None:
@@ -49,7 +54,10 @@ class Holdings:
             del self._held[session][ino]
             self._unused[session].pop(ino, None)
             holders = self._holders.pop(ino)
-            if len(holders) > 1:
+            if isinstance(holders, list):
+                del holders[bisect_left(holders, session)]
+                self._holders[ino] = holders if len(holders) > FEW else tuple(holders)
+            elif len(holders) > 1:
                 at = holders.index(session)
                 self._holders[ino] = holders[:at] + holders[at + 1 :]
             if not self._held[session]:

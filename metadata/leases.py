@@ -52,6 +52,8 @@ from metadata.sharing.timeslices import TimeSlices
 from metadata.sharing.turns import Turns
 
 SURPLUS_SHARE = 100  # of the leases that a session may hold, one in so many is recalled when they are too many
+LAPSE_WORK_MAX = 20_000  # soft: leases and recalls gone through in one ``lapse``; the leader is silent meanwhile
+CROWD = 8  # debts; all who wait for the same, and for more than so many, are noted as one
 
 AGAIN_S_MIN, AGAIN_S_MAX = 0.5, 4.0  # until a recall is sent again: for the first time, and at most
 RECALLS_BITS = 32  # of a recall's number; above them is the term
@@ -462,8 +464,9 @@ class LeaseTable:
         for waiter in self._waiting.pop(debt, ()):
             waiter.debts.discard(debt)
             if not waiter.debts:
-                self.counts["released"] += 1
-                waiter.fire()
+                self.counts["released"] += len(waiter.fires)
+                for fire in waiter.fires:
+                    fire()
 
     def outstanding(self, session: int) -> list[Recall]:
         """What the session has not acknowledged, to be sent again on another connection."""
@@ -500,6 +503,11 @@ class LeaseTable:
 
     def wait(self, debts: set[Debt], fire: Fire) -> None:
         """Call ``fire`` when all of ``debts``, which is not empty, are paid."""
+        if len(debts) > CROWD:  # each who has acknowledged asks again, and waits for all who have not
+            before = self._waiting.get(next(iter(debts)))
+            if before and before[-1].debts == debts:
+                before[-1].fires.append(fire)
+                return
         waiter = _Waiter(debts, fire)
         for debt in debts:
             self._waiting.setdefault(debt, []).append(waiter)
@@ -507,7 +515,8 @@ class LeaseTable:
     # --- ends -------------------------------------------------------------------------------------------------
 
     def lapse(self, now_s: float) -> list[int]:
-        """Break the leases that have ended, and end grace when it is over. Returns the sessions that owed something."""
+        """Break the leases that have ended, and end grace when it is over. Returns the sessions that owed something.
+        Where many have ended at once some are left for the next time: later is always safe."""
         self._turns.forget(now_s, self._contend_s)
         self.precedence.lapse(now_s)
         if self._doubtful and now_s >= self._grace_s:
@@ -515,11 +524,14 @@ class LeaseTable:
             if not self._fencing:
                 self._doubtful.clear()
                 self._end_grace()
-        broken = []
+        broken, work = [], 0
         for session in list(self._until_s):
             # Looked up each time: dropping one session answers others, and a grant in that answer counts.
             if now_s < self._until_s.get(session, now_s + 1):
                 continue
+            if work >= LAPSE_WORK_MAX:
+                break
+            work += self.held(session) + len(self._recalls)
             if any(debt[0] == session for debt in self._recalls):
                 broken.append(session)
             self._silence(session)
@@ -581,8 +593,8 @@ class LeaseTable:
 
 
 class _Waiter:
-    __slots__ = ("debts", "fire")
+    __slots__ = ("debts", "fires")
 
     def __init__(self, debts: set[Debt], fire: Fire) -> None:
         self.debts = debts
-        self.fire = fire
+        self.fires = [fire]

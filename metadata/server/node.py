@@ -43,6 +43,7 @@ from node.wire.limits import (
 log = get_logger(__name__)
 
 READIES_PER_TURN_MAX = 16  # then the sockets get their turn
+READING_S = RAFT_TICK_S / 2  # for answers to reads; then ticks and sockets get their turn
 SYNC_SHARE = 0.2  # of the last sync in what is expected of the next
 
 
@@ -105,6 +106,7 @@ class Node:
         self._hooks = hooks
         self._proposals: Proposals[Outcome] = Proposals()
         self._reads = Reads(READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX)
+        self._reading = False  # confirmed reads were left for the next turn
         self._stuck: Optional[StorageAppend] = None  # written, but the disk is full: not durable yet
         self._held: dict[int, Message] = {}  # to each follower: an append that tells only the commit index
         self._unapplied: list[StorageApply] = []  # of a follower: committed, and waiting for more
@@ -281,6 +283,8 @@ class Node:
             raise self._unfit
         if self.ticker.due(now_s):
             self._tick()
+        if self._reading:
+            self._answer_reads()
         if self._stuck is not None:
             # Whoever waits here has to ask another one. Also when there is room again: the core tells only what differs
             # from its last Ready
@@ -327,7 +331,14 @@ class Node:
             self._unapplied.append(ready.apply)
             if not self._may_wait(ready.apply):
                 self._catch_up()
-        self._reads.applied(self.stable.applied)
+        if not self._reading:
+            self._answer_reads()
+
+    def _answer_reads(self) -> None:
+        """One round may confirm a listing for each of hundreds of mounts, and followers wait for half a second only."""
+        until_s = self._clock() + READING_S
+        self._reading = self._reads.applied(self.stable.applied, lambda: self._clock() >= until_s)
+        self._woken |= self._reading
 
     # --- the disk --------------------------------------------------------------------------------------------
 

@@ -244,6 +244,8 @@ class Service:
         self.node.read(partial(self._when_readable, call, then))
 
     def _when_readable(self, call: Call, then: Callable[[Call], None], error: Optional[FsError]) -> None:
+        if error is None and call.expired and type(call.request) is api.Read:
+            error = FsError(Code.TIMEOUT, "waited behind other reads for too long")  # and is being asked again
         if error is None:
             try:
                 then(call)

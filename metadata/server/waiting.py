@@ -65,7 +65,7 @@ class Reads:
         self._waiting: list[Callable[[Optional[FsError]], None]] = []
         self._asked: deque[tuple[int, list[Callable[[Optional[FsError]], None]]]] = deque()
         self._asked_s = 0.0
-        self._confirmed: deque[tuple[int, list[Callable[[Optional[FsError]], None]]]] = deque()
+        self._confirmed: deque[tuple[int, deque[Callable[[Optional[FsError]], None]]]] = deque()
 
     def __len__(self) -> int:
         asked = sum(len(batch) for _, batch in self._asked)
@@ -91,17 +91,24 @@ class Reads:
         while self._asked and self._asked[0][0] <= context:
             batch.extend(self._asked.popleft()[1])
         if batch:
-            self._confirmed.append((index, batch))
+            self._confirmed.append((index, deque(batch)))
 
-    def applied(self, index: int) -> None:
-        """State is applied up to ``index``: answer what waited for that."""
+    def applied(self, index: int, enough: Callable[[], bool] = lambda: False) -> bool:
+        """State is applied up to ``index``: answer what waited for that, until it is ``enough`` for now. Return whether
+        it was, so that this has to be called again."""
         while self._confirmed and self._confirmed[0][0] <= index:
-            for done in self._confirmed.popleft()[1]:
-                done(None)
+            batch = self._confirmed[0][1]
+            done = batch.popleft()
+            if not batch:
+                self._confirmed.popleft()
+            done(None)
+            if enough():
+                return True
+        return False
 
     def fail(self, error: FsError) -> None:
         """Leadership is gone. Confirmed reads too: what they wait for may take long to be applied here."""
-        batches = [batch for _, batch in self._confirmed] + [batch for _, batch in self._asked] + [self._waiting]
+        batches = [*[list(batch) for _, batch in self._confirmed], *[batch for _, batch in self._asked], self._waiting]
         self._confirmed.clear()
         self._asked.clear()
         self._waiting = []

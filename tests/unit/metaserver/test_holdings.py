@@ -27,3 +27,18 @@ def test_a_word_about_leases_that_are_not_held_leaves_nothing() -> None:
     holdings.add(2, ())
     assert (holdings.holders(7), holdings.holders(8), len(holdings)) == ((1,), (1,), 2)
     assert 2 not in holdings._held and 2 not in holdings._unused, "sessions come and go"
+
+
+def test_hundreds_of_holders_come_and_go_without_being_copied() -> None:
+    holdings = Holdings()
+    sessions = [number * 37 % 301 for number in range(1, 301)]
+    for session in sessions:
+        holdings.add(session, (7,))
+    before = holdings.holders(7)
+    holdings.discard(sessions[0], 7)
+    holdings.add(sessions[0], (7,))
+    assert holdings.holders(7) is before
+    while sessions:
+        assert sorted(holdings.holders(7)) == sorted(sessions)
+        holdings.discard(sessions.pop(), 7)
+    assert not holdings._holders

@@ -1,0 +1,68 @@
+"""The table of leases with hundreds of sessions: a leader that is busy for half a second is voted out."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+from pathlib import Path
+
+import trio
+import trio.testing
+
+from metadata.leases import LeaseTable
+from node.wire.errors import FsError
+
+from .world import world
+
+
+def _leased(sessions: int, inos: range) -> LeaseTable:
+    table = LeaseTable(10.0, 0.5, 100_000, fencing=True)
+    table.begin(1, (), 0.0)
+    for session in range(1, sessions + 1):
+        assert table.grant(session, inos, 0.0)
+    return table
+
+
+def test_leases_of_many_who_fall_silent_together_end_in_steps() -> None:
+    table = _leased(30, range(2000))
+    left = []
+    for _ in range(3):
+        table.lapse(11.0)
+        left.append(len(table.holdings))
+    assert left == [40_000, 20_000, 0]
+
+
+def test_all_who_ask_again_after_a_recall_are_noted_once_and_wait_for_the_last() -> None:
+    table = _leased(300, range(7, 8))
+    *prompt, last = table.change((7,), 1000, 1)
+    fired: list[int] = []
+    noted = 0
+    for session, number, _ in prompt:
+        table.acknowledge(session, number)
+        table.wait(table.debts((7,), session), partial(fired.append, session))
+        noted = max(noted, sum(map(len, table._waiting.values())))
+    assert noted <= 300 and not fired
+    table.acknowledge(*last[:2])
+    assert fired == [session for session, _, _ in prompt]
+
+
+def test_a_leader_goes_on_ticking_while_it_answers_many_long_reads(tmp_path: Path) -> None:
+    clock = trio.testing.MockClock(autojump_threshold=0)
+
+    async def main() -> None:
+        async with world(tmp_path, 3) as made:
+            node = made[await made.leader()].node
+            assert node is not None
+            term, ticks = node.core.term, []
+
+            def listing(error: FsError | None) -> None:
+                assert error is None
+                clock.jump(0.01)
+                ticks.append(node.ticker.ticks)
+
+            for _ in range(300):
+                node.read(listing)
+            await made.until(lambda: len(ticks) == 300)
+            assert max(Counter(ticks).values()) <= 10 and node.leads(term)
+
+    trio.run(main, clock=clock)
