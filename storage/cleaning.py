@@ -36,6 +36,7 @@ _ROLL_BYTES_MIN = MIB  # a shorter active segment is not worth beginning another
 _PURGE_MAX = 256  # with the lock held
 _WALK_RECORDS_MAX = 16_384
 _STEP_RECORDS_MAX = 512
+_STEP_S = 1.0  # for looking at records: writers that find no room wait for a step, and so does a stop
 _LATER = PASSING | {errno.ENOSPC, errno.EDQUOT}
 _log = logging.getLogger(__name__)
 
@@ -222,6 +223,7 @@ class Cleaner:
         copied, but remembered as damaged."""
         batch: list[tuple[Record, Entry, Buffer]] = []
         size_bytes = seen = 0
+        until_s = self._clock() + _STEP_S
         for at, record in records:
             payload_at = at + RECORD_HEADER_BYTES
             entry = self._journal.catalog.get(record.block) if record.stored else None
@@ -233,7 +235,8 @@ class Cleaner:
                     batch.append((record, entry, payload))
                     size_bytes += len(payload)
             seen += 1
-            if size_bytes >= COMPACTION_STEP_BYTES or len(batch) >= _STEP_RECORDS_MAX or seen >= _WALK_RECORDS_MAX:
+            full = size_bytes >= COMPACTION_STEP_BYTES or len(batch) >= _STEP_RECORDS_MAX
+            if full or seen >= _WALK_RECORDS_MAX or self._clock() > until_s:
                 return batch, True
         return batch, False
 

@@ -30,6 +30,7 @@ from node.wire.errors import Code, FsError
 from storage.api import CATALOGUE, LIVE, FindBlocks, FindBlocksReply, ListBlocks, ListBlocksReply, StoredBlock, group_of
 
 PAGE_BLOCKS = 4096
+FIND_BLOCKS = 256  # asked of a server at once: each may be a seek in its catalog
 CALL_TIMEOUT_S = 30.0
 WINDOW_EPOCHS = 3  # a block that nobody references is a candidate, or young, for so long
 SHOWN_MAX = 20
@@ -173,8 +174,10 @@ async def _stored(blocks: Sequence[bytes], servers: dict[int, AskServer]) -> dic
     """What each server has of these blocks."""
     found: dict[int, dict[bytes, StoredBlock]] = {}
     for server, one in servers.items():
-        reply: FindBlocksReply = await one(FindBlocks(tuple(blocks)))
-        found[server] = {block.block: block for block in reply.blocks}
+        found[server] = {}
+        for at in range(0, len(blocks), FIND_BLOCKS):
+            reply: FindBlocksReply = await one(FindBlocks(tuple(blocks[at : at + FIND_BLOCKS])))
+            found[server].update({block.block: block for block in reply.blocks})
     return found
 
 

@@ -6,10 +6,11 @@ requests would end at their time-outs, be sent again, and none would ever arrive
 
 from __future__ import annotations
 
-from node.wire.limits import BLOCK_STORED_BYTES_MAX, PUT_BYTES_MAX
+from node.wire.limits import BLOCK_STORED_BYTES_MAX, PUT_BLOCKS_MAX, PUT_BYTES_MAX
 
 BYTES_MIN = BLOCK_STORED_BYTES_MAX
 BYTES_MAX = 4 * PUT_BYTES_MAX
+BLOCKS_MIN = 64  # of a put: each may be a seek or two for the server, however small it is
 CALM = 0.2  # of its time: a request that takes less leaves room for much more
 SLOW = 0.5  # and one that takes more has been given too much company
 IDLE_S = 30.0  # after that the line may be another one
@@ -19,12 +20,12 @@ TIMEOUT_S_MAX = 25.0  # where all takes long that is answered
 class Pace:
     """Of one way. ``bytes_max`` is what may be under way: more with each request that is answered soon, half of it
     after one that took long. ``timeout_s`` is the time of the next request: as given, and more where all take long.
-    ``took_s`` is how long the last one did."""
+    ``took_s`` is how long the last one did. ``blocks_max`` is what one put may have, and goes the same way."""
 
-    __slots__ = ("bytes_max", "timeout_s", "took_s", "_timeout_s_min", "_used_s")
+    __slots__ = ("blocks_max", "bytes_max", "timeout_s", "took_s", "_timeout_s_min", "_used_s")
 
     def __init__(self, timeout_s: float) -> None:
-        self.bytes_max = BYTES_MIN
+        self.bytes_max, self.blocks_max = BYTES_MIN, BLOCKS_MIN
         self.timeout_s = self._timeout_s_min = timeout_s
         self.took_s = 0.0
         self._used_s = 0.0
@@ -33,12 +34,17 @@ class Pace:
         """A request begins."""
         if now_s > self._used_s + IDLE_S:
             self.bytes_max, self.timeout_s, self.took_s = BYTES_MIN, self._timeout_s_min, 0.0
+            self.blocks_max = BLOCKS_MIN
         self._used_s = now_s
 
-    def done(self, took_s: float, now_s: float) -> None:
+    def done(self, took_s: float, now_s: float, blocks: int = 0) -> None:
         """A request was answered."""
         self._used_s, self.took_s = now_s, took_s
         self.timeout_s = min(max(self._timeout_s_min, 3.0 * took_s), TIMEOUT_S_MAX)
+        if took_s > CALM * self._timeout_s_min:
+            self.blocks_max = max(self.blocks_max // 2, BLOCKS_MIN)
+        else:  # a short one shows nothing of long ones
+            self.blocks_max = min(max(self.blocks_max, 2 * blocks), PUT_BLOCKS_MAX)
         if took_s > SLOW * self._timeout_s_min:
             self.bytes_max = max(self.bytes_max // 2, BYTES_MIN)
         else:
@@ -48,3 +54,4 @@ class Pace:
     def missed(self, timeout_s: float) -> None:
         """A request was not answered in so long. Where many share the line, none might ever be."""
         self.bytes_max, self.timeout_s = BYTES_MIN, min(max(self.timeout_s, 2.0 * timeout_s), TIMEOUT_S_MAX)
+        self.blocks_max = BLOCKS_MIN

@@ -348,7 +348,7 @@ class Writer:
         size = 0
         lagging = outbox.waiting_bytes > LAG_BYTES_MAX
         size_max = min(PUT_BYTES_MAX, outbox.pace.bytes_max - outbox.flying_bytes)
-        while outbox.waiting and len(batch) < PUT_BLOCKS_MAX:
+        while outbox.waiting and len(batch) < outbox.pace.blocks_max:
             item = outbox.waiting[0]
             length = len(item.encoded.frame)
             if batch and size + length > size_max:
@@ -382,7 +382,7 @@ class Writer:
         try:
             answer = await self._placement.call(server, request, [item.encoded.frame for item in batch], timeout_s)
             outbox.moved_s = trio.current_time()
-            outbox.pace.done(outbox.moved_s - began_s, outbox.moved_s)
+            outbox.pace.done(outbox.moved_s - began_s, outbox.moved_s, len(batch))
             outbox.moves_until_s = outbox.moved_s + outbox.pace.timeout_s
             codes, copies = answer.body.codes, answer.body.copies
             self._placement.learn(answer.body.table)

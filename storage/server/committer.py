@@ -21,6 +21,8 @@ from storage.store import BlockStore, Operation
 
 INLINE_BYTES_MAX = 256 * KIB
 INLINE_S_MAX = 0.002
+INLINE_OPERATIONS_MAX = 32  # each may be a seek in the catalog, also where syncs are fast or none is needed
+GROUP_OPERATIONS_MAX = 1024  # and so many must not take STORE_HUNG_S
 _SMOOTHING = 0.2
 _CLEANER = 0  # no thread has this number
 _T = TypeVar("_T")
@@ -99,17 +101,19 @@ class Committer:
 
     def _take(self) -> list[_Batch]:
         group: list[_Batch] = []
-        size_bytes = 0
+        size_bytes = count = 0
         while self._waiting:
             size_bytes += self._waiting[0].size_bytes
-            if group and size_bytes > STORE_GROUP_BYTES_MAX:
+            count += len(self._waiting[0].operations)
+            if group and (size_bytes > STORE_GROUP_BYTES_MAX or count > GROUP_OPERATIONS_MAX):
                 break
             group.append(self._waiting.popleft())
         return group
 
     async def _commit(self, group: list[_Batch]) -> None:
         operations = [operation for batch in group for operation in batch.operations]
-        small = sum(batch.size_bytes for batch in group) <= INLINE_BYTES_MAX
+        few = len(operations) <= INLINE_OPERATIONS_MAX
+        small = few and sum(batch.size_bytes for batch in group) <= INLINE_BYTES_MAX
         begun = time.perf_counter()
         if small and self._usual_s <= INLINE_S_MAX:
             self._counts["inline"] += 1

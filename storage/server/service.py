@@ -27,13 +27,14 @@ from storage import api
 from storage.block import verify
 from storage.order import is_table_length
 from storage.records import Kind, payload_checksum
-from storage.server.committer import Committer
+from storage.server.committer import INLINE_OPERATIONS_MAX, Committer
 from storage.server.tables import KnownTable
 from storage.store import EPOCH_MAX, BlockStore, Operation
 
 _THREAD_BYTES = 64 * KIB  # below, the hop to a thread costs more than the work
 _INLINE_GET_BYTES = 2 * PIECE_BYTES + 4 * KIB  # at most: read on the loop while the disk is fast
 _INLINE_S_MAX = 0.0005
+_SEEKING_S = 0.003  # where small gets take longer, not even the smallest is looked up on the loop
 _SMOOTHING = 0.1
 _VERIFY_THREADS = 2
 _FETCH_THREADS = 4
@@ -84,6 +85,7 @@ class Service:
         self._verifying = trio.CapacityLimiter(_VERIFY_THREADS)
         self._fetching = trio.CapacityLimiter(_FETCH_THREADS)
         self._batching = trio.CapacityLimiter(_BATCH_THREADS)  # apart, so that no reader waits behind those who heal
+        self._finding = trio.CapacityLimiter(1)  # likewise
         self._pending_bytes = 0  # payload of puts that are not answered yet
         self._unfinished = 0
         self._usual_get_s = 0.0  # how long small gets took to read lately
@@ -135,7 +137,8 @@ class Service:
         names = [info.block for info in request.blocks]
         stale = self._table.stale(names, request.pg_epoch)
         self._pending_bytes += size_bytes
-        if size_bytes < _THREAD_BYTES and not request.forward and not any(map(self._store.find, names)):
+        small = size_bytes < _THREAD_BYTES and len(names) <= INLINE_OPERATIONS_MAX
+        if small and not request.forward and not any(map(self._store.find, names)):
             operations = _verified(request, call.data, stale)
             self._committer.submit(operations, partial(self._put_done, call, operations, size_bytes))
         else:
@@ -286,7 +289,9 @@ class Service:
         self._tasks.start_soon(self._task, self._find_blocks, call)
 
     async def _find_blocks(self, call: Call) -> None:
-        call.reply(await self._in_thread(found_in, self._store, call.request, limiter=self._fetching))
+        async with self._finding:
+            if not _late(call):
+                call.reply(await self._in_thread(found_in, self._store, call.request))
 
     def group_digests(self, call: Call) -> None:
         """Say what groups add up to."""
@@ -344,31 +349,46 @@ class Service:
         _check_epoch(request.pg_epoch)
         self._counts["gets"] += 1
         self._table.heard(request.pg_epoch)
-        size_bytes = sum(map(self._estimate, request.ranges))
-        if size_bytes > GET_BYTES_MAX and len(request.ranges) > 1:
-            raise FsError(Code.TOO_BIG, f"a get of up to {size_bytes} bytes; ask for at most {GET_BYTES_MAX} at once")
         if len(request.ranges) > _FEW_RANGES:
             self._tasks.start_soon(self._task, self._get_batch, call)
-        elif size_bytes < _THREAD_BYTES or (size_bytes <= _INLINE_GET_BYTES and self._usual_get_s <= _INLINE_S_MAX):
-            self._get_done(call, self._fetch_timed(request.ranges))
-        else:
-            self._tasks.start_soon(self._task, self._get_large, call)
+            return
+        if self._usual_get_s <= _SEEKING_S:
+            begun = time.perf_counter()
+            size_bytes = self._size_of(request.ranges)
+            if size_bytes < _THREAD_BYTES or (size_bytes <= _INLINE_GET_BYTES and self._usual_get_s <= _INLINE_S_MAX):
+                self._get_done(call, self._fetch_timed(request.ranges, begun))
+                return
+        self._tasks.start_soon(self._task, self._get_large, call, self._fetching)
 
-    async def _get_large(self, call: Call) -> None:
-        small = sum(map(self._estimate, call.request.ranges)) <= _INLINE_GET_BYTES
-        work = partial(self._fetch_timed if small else self._fetch_all, call.request.ranges)
-        self._get_done(call, await self._committer.watched(work, self._fetching))
+    async def _get_large(self, call: Call, limiter: Optional[trio.CapacityLimiter] = None) -> None:
+        ranges = call.request.ranges
+
+        def work() -> list[tuple[int, bytes]]:
+            begun = time.perf_counter()
+            small = self._size_of(ranges) <= _INLINE_GET_BYTES and len(ranges) <= _FEW_RANGES
+            return self._fetch_timed(ranges, begun) if small else self._fetch_all(ranges)
+
+        try:
+            found = await self._committer.watched(work, limiter)
+        except FsError as error:
+            call.fail(error)
+        else:
+            self._get_done(call, found)
 
     async def _get_batch(self, call: Call) -> None:
         async with self._batching:
-            if trio.current_time() >= call.deadline:  # it is asked again: reading for nobody would make that late too
-                call.fail(FsError(Code.TIMEOUT, "not begun before its deadline"))
-            else:
-                self._get_done(call, await self._committer.watched(partial(self._fetch_all, call.request.ranges)))
+            if not _late(call):
+                await self._get_large(call)
 
-    def _fetch_timed(self, ranges: Sequence[api.BlockRange]) -> list[tuple[int, bytes]]:
+    def _size_of(self, ranges: Sequence[api.BlockRange]) -> int:
+        """Return at most how many bytes the answer will have. Raises TOO_BIG. Any thread."""
+        size_bytes = sum(map(self._estimate, ranges))
+        if size_bytes > GET_BYTES_MAX and len(ranges) > 1:
+            raise FsError(Code.TOO_BIG, f"a get of up to {size_bytes} bytes; ask for at most {GET_BYTES_MAX} at once")
+        return size_bytes
+
+    def _fetch_timed(self, ranges: Sequence[api.BlockRange], begun: float) -> list[tuple[int, bytes]]:
         """As _fetch_all, for few bytes: on the loop while that takes less than handing it to a thread."""
-        begun = time.perf_counter()
         found = self._fetch_all(ranges)
         self._usual_get_s += _SMOOTHING * (time.perf_counter() - begun - self._usual_get_s)
         return found
@@ -436,6 +456,13 @@ class Service:
     def statistics(self) -> dict[str, int]:
         """Return counters since the start."""
         return {**self._counts, "pending_bytes": self._pending_bytes}
+
+
+def _late(call: Call) -> bool:
+    """Fail a request whose time is over. It is asked again: reading for nobody would make that late too."""
+    if late := trio.current_time() >= call.deadline:
+        call.fail(FsError(Code.TIMEOUT, "not begun before its deadline"))
+    return late
 
 
 def _check_put(request: api.Put, data: Sequence[memoryview]) -> int:
