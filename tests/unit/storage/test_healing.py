@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from random import Random
 from typing import Any
@@ -237,8 +238,10 @@ async def test_an_order_that_fails_is_given_up_when_nobody_repeats_it(autojump_c
             one.healing.take(order(0, (9,)))
             await trio.sleep(2 * SYNC_PAUSE_S_MAX)
             assert one.healing.statistics()["orders"] == 1
-        await trio.sleep(SYNC_UNASKED_ROUNDS_MAX * SYNC_PAUSE_S_MAX)
-        assert one.healing.statistics()["orders"] == 0
+        with trio.fail_after(1000 * SYNC_PAUSE_S_MAX):
+            while one.healing.statistics()["orders"]:
+                time.sleep(0.01)  # the clock does not wait for threads
+                await trio.sleep(SYNC_PAUSE_S_MAX)
 
 
 async def test_pulls_get_the_time_that_a_slow_line_takes(monkeypatch: pytest.MonkeyPatch) -> None:
