@@ -39,9 +39,10 @@ class Pace:
 
     def done(self, took_s: float, now_s: float, blocks: int = 0) -> None:
         """A request was answered."""
+        steady = took_s <= min(1.25 * self.took_s, SLOW * self._timeout_s_min)  # as where only the sync is slow
         self._used_s, self.took_s = now_s, took_s
         self.timeout_s = min(max(self._timeout_s_min, 3.0 * took_s), TIMEOUT_S_MAX)
-        if took_s > CALM * self._timeout_s_min:
+        if took_s > CALM * self._timeout_s_min and not steady:
             self.blocks_max = max(self.blocks_max // 2, BLOCKS_MIN)
         else:  # a short one shows nothing of long ones
             self.blocks_max = min(max(self.blocks_max, 2 * blocks), PUT_BLOCKS_MAX)

@@ -233,6 +233,22 @@ async def test_who_writes_waits_for_room_also_while_another_file_fails(autojump_
         await volume.setattr(damaged.ino, size=0)
 
 
+async def test_small_files_go_in_long_puts_where_only_the_syncs_are_slow(autojump_clock: object) -> None:
+    world, rng = World(servers=3, replicas=3, alone=True), random.Random(1)
+    async with world.mount() as volume:
+        directory = await own_directory(volume)
+        for store in world.stores.values():
+            store.before.append(lambda request: trio.sleep(2.5 if isinstance(request, storage.Put) else 0))
+        began_s = trio.current_time()
+        for number in range(2000):
+            handle, _ = await volume.create(directory, b"%d" % number, 0o600, os.O_WRONLY, 0, 0)
+            await volume.write(handle, 0, rng.randbytes(500))
+            await volume.flush(handle)
+            await volume.release(handle)
+        await volume.syncfs()
+        assert trio.current_time() - began_s < 30
+
+
 def run(pace: Pace, seconds: Any) -> list[int]:
     """Fill it a dozen times; return how much was under way."""
     sizes, now_s = [], 0.0
