@@ -64,16 +64,18 @@ def to_listen_at(address: str) -> tuple[str, ...]:
     return tuple(at(address, host) for host in hosts)
 
 
-def bind_each(places: Sequence[str], bind: Callable[[str], object]) -> None:
-    """Bind those of the places that are this host's. Raises OSError where none is, or another program has one."""
-    failures = []
+def bind_each(places: Sequence[str], bind: Callable[[str], object]) -> dict[str, OSError]:
+    """Bind those of the places that are this host's; return the others. Raises OSError where none is, or another
+    program has one."""
+    failures = {}
     for place in places:
         try:
             bind(place)
         except OSError as error:
-            failures.append(error)
+            failures[place] = error
             if error.errno == errno.EADDRINUSE or len(failures) == len(places):
                 raise
+    return failures
 
 
 class Name:

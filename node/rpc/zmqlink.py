@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import math
 import os
 import socket
@@ -44,6 +45,8 @@ from node.wire.types import Buffer
 
 if TYPE_CHECKING:
     from node.rpc.context import Transport
+
+log = logging.getLogger(__name__)
 
 _BROKEN_OFF_MAX = 3  # a peer that just died accounts for one
 _RELEASE_POLL_S = 0.002
@@ -335,7 +338,8 @@ class ZmqServerLink:
                 sock.set(zmq.CURVE_SERVER, 1)
                 sock.set(zmq.CURVE_SECRETKEY, self._security.keys.secret)
                 sock.set(zmq.ZAP_DOMAIN, self._transport.zap.admit(self._security.allowed))
-            bind_each(to_listen_at(self._address), _os_errors(self._address)(sock.bind))
+            for place, error in bind_each(to_listen_at(self._address), _os_errors(self._address)(sock.bind)).items():
+                log.warning("not listening at %s: %s", place, error.strerror)
         except BaseException:
             sock.close(0)
             raise
