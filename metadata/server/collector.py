@@ -305,7 +305,8 @@ class Collector:
                 reply = await self._call(record, Delete(part, epoch, pg_epoch), timeout_s=GC_CALL_S)
                 took_s = trio.current_time() - began_s
                 least_s = min(least_s, took_s)
-                fast = took_s < max(GC_DELETE_S, 1.5 * least_s)  # a slow sync takes as long for few as for many
+                # A slow sync takes as long for few as for many; twice as many seeks must be in time too
+                fast = took_s < min(max(GC_DELETE_S, 1.5 * least_s), GC_CALL_S / 3)
                 most = min(2 * most, PUT_BLOCKS_MAX) if fast else max(most // 2, GC_DELETE_BLOCKS_MIN)
                 kept = set(reply.kept)
                 self._again = self._again or bool(kept)
