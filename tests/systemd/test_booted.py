@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import children, need_fuse, wait_for
+from tests.harness import LONG, children, need_fuse, wait_for
 
 CHECKOUT = Path(__file__).parents[2]
 CGROUPS = "/sys/fs/cgroup/unified/cgroup.procs", "/sys/fs/cgroup/cgroup.procs"
@@ -100,3 +100,21 @@ def test_a_host_serves_and_mounts(inside: Inside) -> None:
     inside("cd /srv/data/many; stat $(seq 200); sleep 0.3; stat $(seq 201 400)")
     wait_for(listed, 10, "the unit to let it list ahead of look-ups")
     assert inside("systemctl stop fusefs@srv-data; ls -A /srv/data") == ""
+
+
+@pytest.mark.skipif(not LONG, reason="it waits for longer than systemd goes on with what fails at once")
+def test_servers_come_up_however_late_their_name_is_known(inside: Inside) -> None:
+    inside("""
+        cd /root
+        fusefs up new --no-start --capacity 100MiB --address metadata-1=late:7000 --address storage-1=late:7100
+        install -D -m 644 new/cluster.toml /etc/fusefs/cluster.toml
+        install -D -m 600 -t /etc/fusefs/keys new/keys/*.key
+        systemctl start --no-block fusefs-meta@metadata-1 fusefs-chunk@storage-1
+        sleep 70
+        echo 127.0.0.7 late >> /etc/hosts
+    """)
+
+    def active() -> bool:
+        return inside("systemctl is-active fusefs-meta@metadata-1 fusefs-chunk@storage-1 || :").split() == ["active"] * 2
+
+    wait_for(active, 60, "the servers to be started once more")
