@@ -119,6 +119,7 @@ def test_sizes_and_times_may_be_text(tmp_path: Path) -> None:
     loaded = load_cluster(write(tmp_path, client={"dirty_bytes": "8MiB", "request_timeout": "250ms"}))
     assert (loaded.client.dirty_bytes, loaded.client.request_timeout) == (8 * MIB, 0.25)
     assert load_cluster(write(tmp_path, client={})).client.dirty_bytes == DIRTY_BYTES_MAX
+    assert load_cluster(write(tmp_path, client={"log_data_bytes": "4KiB"})).client.log_data_bytes == 4096
 
 
 MEMBER = {"id": 1, "name": "m", "address": "ipc://m", "peer_address": "ipc://p"}
