@@ -50,9 +50,9 @@ from metadata.sharing.cooling import Cooling
 from metadata.sharing.precedence import Precedence
 from metadata.sharing.timeslices import TimeSlices
 from metadata.sharing.turns import Turns
+from node.wire.limits import LAPSE_WORK_MAX
 
 SURPLUS_SHARE = 100  # of the leases that a session may hold, one in so many is recalled when they are too many
-LAPSE_WORK_MAX = 20_000  # soft: leases and recalls gone through in one ``lapse``; the leader is silent meanwhile
 CROWD = 8  # debts; all who wait for the same, and for more than so many, are noted as one
 
 AGAIN_S_MIN, AGAIN_S_MAX = 0.5, 4.0  # until a recall is sent again: for the first time, and at most

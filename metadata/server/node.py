@@ -37,13 +37,12 @@ from node.host.logging import get_logger
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import (
     RAFT_PATIENCE_S_MAX, RAFT_PATIENCE_SYNCS, RAFT_SYNC_SLOW_S, RAFT_TICK_S, READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX,
-    RESIGNED_TICKS, UNAPPLIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX,
+    READING_S, RESIGNED_TICKS, UNAPPLIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX,
 )
 
 log = get_logger(__name__)
 
 READIES_PER_TURN_MAX = 16  # then the sockets get their turn
-READING_S = RAFT_TICK_S / 2  # for answers to reads; then ticks and sockets get their turn
 SYNC_SHARE = 0.2  # of the last sync in what is expected of the next
 
 

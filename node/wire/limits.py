@@ -26,6 +26,7 @@ PUT_BYTES_MAX = 4 * BLOCK_STORED_BYTES_MAX
 GET_RANGES_MAX = 1024
 GET_BYTES_MAX = 8 * MIB  # encoded, of one reply
 STORE_GROUP_BYTES_MAX = 16 * MIB  # what one fdatasync of a chunk server covers
+GROUP_OPERATIONS_MAX = 1024  # likewise; each may be a seek in the catalog, and so many must not take STORE_HUNG_S
 STORE_PENDING_BYTES_MAX = 64 * MIB  # puts that a chunk server holds in memory; beyond: OVERLOADED
 STORE_RESERVE_BYTES = 16 * MIB  # of a disk, kept free of data so that touches and deletions work on a full one
 STORE_HUNG_S = 30.0  # a chunk server whose disk takes longer for one group sends no heartbeats meanwhile
@@ -138,6 +139,7 @@ RECLAIM_AFTER_S = 2.0  # to bring it to a new leader, who is told of it instead 
 LEASES_PER_SESSION_MAX = 100_000
 LEASES_USED_MAX = 95_000  # inodes that a mount remembers, whatever memory it has: the rest goes first, as unused
 LEASES_UNUSED_MAX = 1000  # that it names at once
+LAPSE_WORK_MAX = 20_000  # soft: leases and recalls gone through in one ``lapse``; the leader is silent meanwhile
 SESSION_EXPIRY_S = 60.0
 ROOM_BYTES_MAX = 1 * GIB  # what a session may acknowledge before it is durable
 ROOM_MARGIN_BYTES = 64 * MIB  # of the free space; heartbeats tell of it a little late
@@ -173,6 +175,7 @@ INVENTORY_PLACE_BYTES_MAX = 64  # of where it goes on
 
 # Raft
 RAFT_TICK_S = 0.05
+READING_S = RAFT_TICK_S / 2  # for a member's answers to reads; then ticks and sockets get their turn
 STALL_COUNTED_S = 1.0  # of each time that a member's loop stands still, so much counts for leases and sessions
 RAFT_ELECTION_TICKS = 10
 RAFT_HEARTBEAT_TICKS = 2

@@ -15,14 +15,15 @@ import trio
 
 from node.threads import in_thread
 from node.wire.errors import Code
-from node.wire.limits import CATALOG_COMMIT_S, KIB, MAKE_ROOM_AGAIN_S, MAKE_ROOM_S, STORE_GROUP_BYTES_MAX, STORE_HUNG_S
+from node.wire.limits import (
+    CATALOG_COMMIT_S, GROUP_OPERATIONS_MAX, KIB, MAKE_ROOM_AGAIN_S, MAKE_ROOM_S, STORE_GROUP_BYTES_MAX, STORE_HUNG_S,
+)
 from storage.records import RECORD_HEADER_BYTES
 from storage.store import BlockStore, Operation
 
 INLINE_BYTES_MAX = 256 * KIB
 INLINE_S_MAX = 0.002
 INLINE_OPERATIONS_MAX = 32  # each may be a seek in the catalog, also where syncs are fast or none is needed
-GROUP_OPERATIONS_MAX = 1024  # and so many must not take STORE_HUNG_S
 _SMOOTHING = 0.2
 _CLEANER = 0  # no thread has this number
 _T = TypeVar("_T")
