@@ -15,7 +15,7 @@ from storage.server.forward import Connection
 
 HEARTBEAT_TIMEOUT_S = 2.0
 BAD_BLOCKS_MAX = 256  # in one heartbeat; the others go with the next
-_INTERVAL_S_MIN, _INTERVAL_S_MAX = SERVER_BEAT_S_MIN, 60.0
+_INTERVAL_S_MAX = 60.0
 _SPACE_S = 0.1
 _RETRY_S = 0.25  # while no leader answers
 _log = logging.getLogger(__name__)
@@ -85,7 +85,7 @@ class Heartbeats:
                     problem = str(error)
                 self._target = self._next(error, tried)
                 continue
-            self._interval_s = min(max(reply.body.interval_s, _INTERVAL_S_MIN), _INTERVAL_S_MAX)
+            self._interval_s = min(max(reply.body.interval_s, SERVER_BEAT_S_MIN), _INTERVAL_S_MAX)
             if not self._answered:
                 _log.info("registered as server %d with member %d", reply.body.server, self._target)
             self._answered = self._registered = True
