@@ -89,11 +89,12 @@ class Hedging:
 
     def answered(self, server: int, size_bytes: int, elapsed_s: float, now_s: float) -> None:
         """A server answered, whatever it said."""
-        if self._class(size_bytes).far(server, elapsed_s):
+        latencies = self._class(size_bytes)
+        latencies.add(elapsed_s)
+        if latencies.far(server, elapsed_s):
             self._far[server] = now_s + FAR_KNOWN_S
         else:
             self._far.pop(server, None)
-        self._class(size_bytes).add(elapsed_s)
         self._silent.pop(server, None)
         self._avoided.pop(server, None)
 
