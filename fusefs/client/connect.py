@@ -17,7 +17,7 @@ from fusefs.client.roster import Roster
 from fusefs.client.volume import Volume
 from metadata import api as metadata_api
 from metadata.api import ServerRecord
-from node.host.clock import SystemClock
+from node.host.clock import boottime_s
 from node.host.identity import certainly_gone
 from node.rpc.client import Connection
 from node.rpc.context import Transport
@@ -113,7 +113,7 @@ async def open_volume(
                 options=options,
                 now_ns=time.time_ns,
                 random_bytes=os.urandom,
-                clock_s=SystemClock().monotonic_s,
+                clock_s=boottime_s,
                 awake_s=time.monotonic,
                 gone=certainly_gone,
             )

@@ -51,7 +51,7 @@ from fusefs.mount.requests import KernelRequests
 from fusefs.mount.statahead import Lister, Statahead
 from fusefs.mount.state import MountState, claim
 from fusefs.mount.wakeup import Wakeup
-from node.host.clock import SystemClock
+from node.host.clock import boottime_s
 from node.host.cluster import ClusterConfig
 from node.host.daemon import Lifecycle
 from node.host.exitcodes import describe
@@ -377,7 +377,7 @@ class _Kernel:
                 self._volume.leased,
                 operations.kernel,
                 self._notifier,
-                SystemClock().monotonic_s,
+                boottime_s,
                 operations.busy,
                 limits.kernel_names_bytes,
                 operations.mappable,

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.host import keys, paths, units
-from node.host.clock import FakeClock, SystemClock
+from node.host.clock import boottime_s
 from node.host.cluster import ChunkServer, ClientOptions, ClusterConfig, Member
 from node.host.cluster import load_cluster, new_cluster_id, save_cluster
 from node.host.exitcodes import ConfigError, Exit, UsageError, describe, exit_code
@@ -418,16 +418,9 @@ def test_a_lock_ends_with_its_process(tmp_path: Path) -> None:
     assert lock_holder(path) is None
 
 
-def test_clocks() -> None:
-    fake = FakeClock(5.0, 1000)
-    fake.advance(2.5)
-    assert (fake.monotonic_s(), fake.wall_ns()) == (7.5, 2_500_001_000)
-    fake.jump_wall(-1)
-    assert (fake.monotonic_s(), fake.wall_ns()) == (7.5, 1_500_001_000)
-    real = SystemClock()
-    first = real.monotonic_s()
-    assert real.monotonic_s() >= first > 0
-    assert real.wall_ns() > 1_700_000_000 * 10**9
+def test_clock() -> None:
+    first = boottime_s()
+    assert boottime_s() >= first > 0
 
 
 @pytest.mark.parametrize(
