@@ -5,9 +5,9 @@ Import this and ``node.host.http`` only where metrics are asked for: their libra
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -21,20 +21,6 @@ class Metrics:
     def __init__(self, service: str) -> None:
         self._prefix = f"fusefs_{service}"
         self.registry = CollectorRegistry()
-
-    def counter(self, name: str, help: str, labels: Iterable[str] = ()) -> Counter:
-        """Something that only grows."""
-        return Counter(f"{self._prefix}_{name}", help, tuple(labels), registry=self.registry)
-
-    def gauge(self, name: str, help: str, labels: Iterable[str] = ()) -> Gauge:
-        """Something that goes up and down."""
-        return Gauge(f"{self._prefix}_{name}", help, tuple(labels), registry=self.registry)
-
-    def histogram(
-        self, name: str, help: str, labels: Iterable[str] = (), buckets: Sequence[float] = LATENCY_BUCKETS_S
-    ) -> Histogram:
-        """A distribution, of seconds unless other buckets are given."""
-        return Histogram(f"{self._prefix}_{name}", help, tuple(labels), buckets=tuple(buckets), registry=self.registry)
 
     def collect_from(self, prefix: str, statistics: Callable[[], Mapping[str, float]]) -> None:
         """Show what a ``statistics()`` returns, read when somebody asks: it costs nothing in between."""

@@ -315,19 +315,11 @@ def test_the_journal_gets_priorities(tmp_path: Path) -> None:
 
 def test_metrics_are_named_alike() -> None:
     metrics = Metrics("storage")
-    metrics.counter("puts", "Blocks put.", ["outcome"]).labels("ok").inc(3)
-    metrics.gauge("used_bytes", "On disk.").set(5)
-    metrics.histogram("fsync_seconds", "Of a batch.").observe(0.0002)
     values = {"connected": 1.0}
     metrics.collect_from("rpc", lambda: values)
     values["in_flight"] = 2.0  # read when asked, not when registered
     text = metrics.render().decode()
-    for wanted in (
-        'fusefs_storage_puts_total{outcome="ok"} 3.0', "fusefs_storage_used_bytes 5.0",
-        'fusefs_storage_fsync_seconds_bucket{le="0.00025"} 1.0', "fusefs_storage_rpc_connected 1.0",
-        "fusefs_storage_rpc_in_flight 2.0",
-    ):
-        assert wanted in text
+    assert "fusefs_storage_rpc_connected 1.0" in text and "fusefs_storage_rpc_in_flight 2.0" in text
 
 
 async def fetch(port: int, request: bytes) -> bytes:
@@ -351,11 +343,11 @@ async def test_who_says_nothing_is_not_kept(nursery: trio.Nursery, monkeypatch: 
 
 async def test_health_over_http(nursery: trio.Nursery) -> None:
     metrics = Metrics("meta")
-    metrics.gauge("term", "Of the group.").set(4)
+    metrics.collect_from("raft", lambda: {"term": 4})
     problem: list[str | None] = [None]
     port: int = await nursery.start(serve_http, "127.0.0.1:0", metrics, lambda: None, lambda: problem[0])
     with trio.fail_after(20):
-        assert b"fusefs_meta_term 4.0" in await fetch(port, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")
+        assert b"fusefs_meta_raft_term 4.0" in await fetch(port, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")
         assert b" 200 " in await fetch(port, b"GET /healthz?x=1 HTTP/1.1\r\nHost: x\r\n\r\n")
         assert b" 200 " in await fetch(port, b"HEAD /readyz HTTP/1.1\r\nHost: x\r\n\r\n")
         problem[0] = "no quorum"
