@@ -11,23 +11,8 @@ from typing import NewType, Union
 Ino = NewType("Ino", int)
 """Inode number: 20-bit slot | 44-bit sequence, never reused."""
 
-SessionId = NewType("SessionId", int)
-"""One mount's registration; assigned by the log, never reused, never 0."""
-
-MemberId = NewType("MemberId", int)
-"""A Raft member: never reused, never 0."""
-
-ServerId = NewType("ServerId", int)
-"""A chunk server: never reused, never 0."""
-
-GroupId = NewType("GroupId", int)
-"""A Raft group. Group 0 hosts the root and, until slots move, every shard."""
-
 BlockId = NewType("BlockId", bytes)
 """BLAKE3-256 of a block's plaintext, 32 bytes."""
-
-Epoch = NewType("Epoch", int)
-"""A garbage-collection epoch."""
 
 Buffer = Union[bytes, bytearray, memoryview]
 """What travels as a payload frame: never copied on the way."""
@@ -35,7 +20,6 @@ Buffer = Union[bytes, bytearray, memoryview]
 ROOT_INO = Ino(1)
 SLASH, NUL = b"/\0"  # what no name has; a number is found in bytes eight times as fast as bytes are
 BLOCK_ID_BYTES = 32
-SLOT_BITS = 20
 SEQUENCE_BITS = 44
 
 
