@@ -105,7 +105,6 @@ class Recovery:
 
     rebuilt: bool = False
     records: int = 0
-    scanned_bytes: int = 0
     cut_bytes: int = 0
     unfinished: int = 0  # bad records of the last group, which was probably never acknowledged
     damaged: list[Stretch] = field(default_factory=list)
@@ -218,7 +217,6 @@ def _read_segment(
     doubtful: list[Found | Damage] = []  # bad, and nothing yet proves that they were ever durable
     good_end, misreads = start, segments.misreads
     for item in scan(partial(segments.read_round, number), salt, start, end):
-        found.scanned_bytes += item.length if isinstance(item, Damage) else RECORD_HEADER_BYTES + item.record.stored
         if isinstance(item, Damage) or not item.good:
             doubtful.append(item)
             continue

@@ -240,7 +240,6 @@ class Lesson:
     def __init__(
         self, leases: Leases, change: Change, ops: Sequence[api.Op], reply: api.SubmitReply, *, granted: bool
     ) -> None:
-        self._leases = leases
         self._facts = leases.facts
         self._ticket = change.ticket
         # Success without an inode changed: it answers a repetition, and the results are from long ago

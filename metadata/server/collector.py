@@ -113,7 +113,6 @@ class Collector:
         self._not_led_s = 0.0  # when this member was last seen not to lead, or began
         self._turn = trio.Lock()
         self._tasks = Tasks()
-        self._last = Round()
         self._totals = {"rounds": 0, "listed": 0, "adopted": 0, "deleted": 0, "kept": 0, "advanced": 0}
 
     async def run(self, kept: Optional[File], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -170,7 +169,7 @@ class Collector:
             listed, adopted = await self._sweep()
             deleted, kept = await self._delete()
             advanced = self._machine.gc_epoch == epoch and await self._advance()  # else another one led meanwhile
-            self._last = done = Round(listed, adopted, deleted, kept, advanced)
+            done = Round(listed, adopted, deleted, kept, advanced)
         self._totals["rounds"] += 1
         for name in ("listed", "adopted", "deleted", "kept", "advanced"):
             self._totals[name] += int(getattr(done, name))

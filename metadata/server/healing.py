@@ -52,7 +52,6 @@ class Healing:
         self._consulted: set[tuple[int, int]] = set()  # server and group: a former member that its row has read
         self._left_read: set[tuple[int, int]] = set()  # likewise: it was there when it left, and so was read
         self._draws = Draws()
-        self._since_s = now_s
         self._widened_s = now_s  # when sources that were left out were last tried again
         self.counts = {"suspect": 0, "out": 0, "back": 0, "substitutes": 0, "moves": 0}
 

@@ -49,9 +49,6 @@ class OwnedSocket:
         self._readable = functools.partial(zmq.zmq_poll, [(sock, _POLLIN)], 0)  # EVENTS, without its enumeration
         self._awake = True  # the owner will look at EVENTS before it waits
         self._park: trio.CancelScope | None = None
-        self.received = 0
-        self.sent = 0
-        self.wakes = 0
 
     def send(self, frames: Sequence[bytes], data: Sequence[Buffer] = ()) -> None:
         """Send one message. Raises zmq.Again (no connection) or zmq.ZMQError EHOSTUNREACH (no such peer)."""
@@ -66,7 +63,6 @@ class OwnedSocket:
             send(data[-1], _NOBLOCK, copy=len(data[-1]) < _COPY_BELOW_BYTES)
         else:
             send(last, _NOBLOCK)
-        self.sent += 1
         if not self._awake and self._readable():
             self.wake()
 
@@ -106,7 +102,6 @@ class OwnedSocket:
                 park.deadline = due = deadline
             self._awake = False
             await trio.lowlevel.wait_readable(descriptor)
-            self.wakes += 1
 
     def drain(self) -> None:
         """Receive what is there. From another task than the owner's too: what comes later is a new edge for it."""
@@ -124,7 +119,6 @@ class OwnedSocket:
                     heads.append(frame.bytes)
                 elif len(data) <= FRAME_PARTS_MAX:  # one more than allowed is enough to be refused
                     data.append(frame.buffer)
-            self.received += 1
             self._receive(heads, data)
             if not self._readable():  # cheaper than the exception
                 return
