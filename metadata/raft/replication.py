@@ -150,7 +150,7 @@ def send_due(core: Core, to: int, progress: Progress) -> None:
 def send_append(core: Core, to: int, progress: Progress, even_if_empty: bool, *, again: bool = False) -> bool:
     """Send the next entries, or a snapshot where the log no longer has them. False when nothing was sent. ``again``:
     they may be on their way still, and go only where they are little."""
-    if progress.paused or progress.state == State.SNAPSHOT:
+    if progress.is_paused():
         return False
     log: RaftLog = core.log
     following = progress.next
