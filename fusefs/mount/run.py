@@ -253,7 +253,7 @@ class _Kernel:
                 await in_thread(utab.note, table.source_of(self._plan.cluster_path), self._plan.mount)
                 serving()
                 nursery.start_soon(self._unmount_on_stop)
-        except Exception:
+        except BaseException:  # where a task of the client's has failed, this one is only cancelled
             stays = not self._life.stopping.is_set() and (self._life.served or replaced)
             raise
         finally:

@@ -33,6 +33,17 @@ from fusefs.mount import main, run
 run._Kernel._statistics = lambda self: 1 / 0
 raise SystemExit(main.main())
 """
+# The same in a task of the client's, which the kernel's side knows of only by being cancelled.
+FAULTY_CLIENT = """
+from fusefs.client.volume import Volume
+from fusefs.mount import main, run
+async def bug(): 1 / 0
+def remember(self, nursery, *rest, made=Volume.__init__, **named):
+    run._Kernel._statistics = lambda self: nursery.start_soon(bug) or {}
+    made(self, nursery, *rest, **named)
+Volume.__init__ = remember
+raise SystemExit(main.main())
+"""
 
 
 @pytest.fixture(scope="module")
@@ -66,9 +77,10 @@ def test_who_insists_never_meets_the_directory_below(made: Cluster, tmp_path: Pa
     assert not layers(mount)
 
 
-def test_a_mount_that_crashes_stays_like_one_that_was_killed(made: Cluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("program", [FAULTY, FAULTY_CLIENT], ids=["mount", "client"])
+def test_a_mount_that_crashes_stays_like_one_that_was_killed(made: Cluster, tmp_path: Path, program: str) -> None:
     made.mounts.append(tmp_path)
-    command = [sys.executable, "-c", FAULTY, "--cluster", str(made.config), "--mount", str(tmp_path)]
+    command = [sys.executable, "-c", program, "--cluster", str(made.config), "--mount", str(tmp_path)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         try:
             assert process.stderr is not None and any("mount serves" in line for line in process.stderr)
