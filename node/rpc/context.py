@@ -45,6 +45,9 @@ class Transport:
         self._names: dict[str, Name] = {}
 
     async def __aenter__(self) -> Transport:
+        # pyzmq starts three threads for the first frame that is not copied, and libzmq aborts where it gets none. Later
+        # on the user or slice may have no task to spare.
+        zmq.Frame(b"now", copy=False)
         self._nursery = nursery = await self._tasks.__aenter__()
         self._context = zmq.Context(self._io_threads)
         self._context.set(zmq.MAX_SOCKETS, _SOCKETS_MAX)

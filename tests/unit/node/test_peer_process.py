@@ -19,6 +19,20 @@ from node.wire.limits import HEARTBEAT_TIMEOUT_S
 from tests.harness import free_port
 from tests.unit.node.echo_process import CATALOGUE, CLUSTER, Echo, EchoReply, Forget
 
+# Says how many threads its first large message has started.
+SENDING = """
+import os, trio, zmq
+from node.rpc.context import Transport
+from node.rpc.owner import OwnedSocket, never
+async def main():
+    async with Transport() as transport:
+        with transport.context.socket(zmq.PUB) as sock:
+            before = len(os.listdir("/proc/self/task"))
+            OwnedSocket(sock, 1, print, never).send([b"head"], [bytes(1 << 20)])
+            print(len(os.listdir("/proc/self/task")) - before)
+trio.run(main)
+"""
+
 
 @contextlib.asynccontextmanager
 async def peer(address: str) -> AsyncIterator[subprocess.Popen[bytes]]:
@@ -97,3 +111,8 @@ async def test_a_killed_peer_fails_requests_at_once_and_its_successor_serves(
         await connected(connection)
         assert (await connection.call(Echo(3))).body == EchoReply(3)
         assert connection.peer_incarnation != first
+
+
+def test_the_first_large_message_needs_no_new_thread() -> None:
+    """It may come days after the start, when the slice has no task to spare."""
+    assert subprocess.check_output([sys.executable, "-c", SENDING], timeout=60) == b"0\n"
