@@ -20,6 +20,7 @@ from node.host import notify
 from node.host.cluster import load_cluster
 from node.host.daemon import Lifecycle, describe_when_asked, run_daemon
 from node.host.exitcodes import Exit
+from node.host.lmdbfile import check_machine
 from node.host.lmdbrows import deaths_noted
 from node.host.lock import LivenessLock
 from node.host.logging import get_logger, setup_logging
@@ -109,6 +110,7 @@ def main(arguments: list[str] | None = None) -> int:
     options = parser.parse_args(arguments)
 
     async def start(life: Lifecycle) -> None:
+        check_machine()
         config = load_cluster(options.cluster)
         setup_logging(options.name, config.log.level, json=config.log.json)
         data = options.data or options.cluster.resolve().parent / options.name

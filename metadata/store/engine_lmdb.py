@@ -8,8 +8,8 @@ The directory holds ``CURRENT``, which names one environment, and that environme
 file there is the remains of a replacement that did not finish or had just finished. But for ``DAMAGED``: with it the
 state is opened only where there is no other. Rows have checksums (``node.host.lmdbrows``).
 
-Memory: dirty pages of the open transaction are private memory, 4 KiB each; everything else is page cache. The owner
-commits by ``dirty``.
+Memory: dirty pages of the open transaction are private memory; everything else is page cache. The owner commits by
+``dirty``. A page is as large as those of the machine that began the file, up to 32 KiB.
 """
 
 from __future__ import annotations
@@ -39,8 +39,7 @@ _CURRENT = "CURRENT"
 _DAMAGED = "DAMAGED"  # what was found wrong with the state while it was in use
 _LENGTHS = struct.Struct("<II")
 _FILE = re.compile(r"state-\d{8}\.mdb")
-_PAGE_BYTES = 4096
-_EMPTY_BYTES = 2 * _PAGE_BYTES  # of an environment in which nothing was ever committed
+_EMPTY_BYTES = 2 * 4096  # nothing was ever committed in an environment of this length, whatever its pages
 _PAGES_PER_CHANGE = 3  # a leaf, its path shared with others, and the list of freed pages
 _FREED_PAGE_BYTES = 16  # in that list, which is half full at least
 
@@ -80,9 +79,10 @@ class _Environment:
             raise FsError(Code.STATE_DAMAGED, f"{path}: the state is damaged: {error}") from error
         except lmdb.Error as error:
             raise FsError(Code.IO, f"{path}: the state cannot be opened: {error}") from error
+        self.page_bytes = int(self.lmdb.stat()["psize"])
 
     def used_bytes(self) -> int:
-        return int(self.lmdb.info()["last_pgno"] + 1) * _PAGE_BYTES
+        return int(self.lmdb.info()["last_pgno"] + 1) * self.page_bytes
 
     def map_bytes(self) -> int:
         return int(self.lmdb.info()["map_size"])
@@ -356,10 +356,10 @@ class LmdbEngine:
     def _commit_bytes(self) -> int:
         """At most how much a commit writes: no more than the whole tree and a list of all pages as free, however many
         changes there were. Else removing files from a full disk would raise this faster than it makes room."""
-        tree = self._transaction.stat()
+        tree, page_bytes = self._transaction.stat(), self._environment.page_bytes
         pages = tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"]
-        whole_bytes: int = pages * tree["psize"] + self._environment.used_bytes() // _PAGE_BYTES * _FREED_PAGE_BYTES
-        return min(whole_bytes, self._dirty_bytes + self.dirty * _PAGES_PER_CHANGE * _PAGE_BYTES)
+        whole_bytes: int = pages * page_bytes + self._environment.used_bytes() // page_bytes * _FREED_PAGE_BYTES
+        return min(whole_bytes, self._dirty_bytes + self.dirty * _PAGES_PER_CHANGE * page_bytes)
 
     def _grow(self) -> None:
         """Keep the map twice as large as what is used. Only between transactions, so a view puts it off."""

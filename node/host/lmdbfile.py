@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import os
 import struct
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from node.host.exitcodes import UsageError
 from node.wire.limits import MIB, SEALED_BYTES_MAX
 
 _HEADER = struct.Struct("=QHHHH")  # number, pad, flags, lower, upper; in an overflow page the last two are its length
@@ -36,6 +38,12 @@ class _Meta(NamedTuple):
 
 class _CutOff(Exception):
     """A page that is needed is not there, or is none."""
+
+
+def check_machine() -> None:
+    """Raise UsageError where a process has too few addresses for our maps, and LMDB another format."""
+    if sys.maxsize < 1 << 32:
+        raise UsageError("a server needs a system of 64 bits, and this Python has 32")
 
 
 def read_through(*paths: Path) -> None:

@@ -20,6 +20,7 @@ from node.host.cluster import ChunkServer, ClusterConfig, load_cluster
 from node.host.daemon import Lifecycle, describe_when_asked, run_daemon
 from node.host.disk import SystemDisk
 from node.host.keys import client_security, process_keys, server_security
+from node.host.lmdbfile import check_machine
 from node.host.lmdbrows import deaths_noted
 from node.host.lock import LivenessLock
 from node.host.logging import setup_logging
@@ -278,6 +279,7 @@ def main(arguments: list[str] | None = None) -> int:
     keep_freed_buffers(buffer_bytes_max=BUFFER_BYTES_MAX, kept_bytes_max=BUFFERS_KEPT_BYTES)
 
     async def start(life: Lifecycle) -> None:
+        check_machine()
         config = load_cluster(options.cluster)
         setup_logging(options.name, config.log.level, json=config.log.json)
         data = options.data or options.cluster.resolve().parent / options.name

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 from random import Random
 
 import lmdb
 import pytest
 
-from node.host.lmdbfile import is_cut_off
+from node.host.exitcodes import UsageError
+from node.host.lmdbfile import check_machine, is_cut_off
 
 PAGE_BYTES = 4096
 
@@ -27,7 +29,7 @@ def grown(path: Path, seed: int) -> int:
                     transaction.put(key, bytes(random.choice((30, 1000, 9000))))
                 for key in keys[random.randrange(len(keys)) :]:
                     transaction.delete(key)
-            said = int(environment.info()["last_pgno"] + 1) * PAGE_BYTES
+            said = int(environment.info()["last_pgno"] + 1) * int(environment.stat()["psize"])
             if number > 2000 and path.stat().st_size < said:
                 return said
 
@@ -43,6 +45,13 @@ def test_a_short_file_is_whole_where_only_free_pages_are_missing(tmp_path: Path,
     for part in (0.5, 0.1, 0.0):
         os.truncate(path, int(length * part))
         assert is_cut_off(path)
+
+
+def test_a_python_of_32_bits_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    check_machine()
+    monkeypatch.setattr(sys, "maxsize", (1 << 31) - 1)
+    with pytest.raises(UsageError, match="64 bits"):
+        check_machine()
 
 
 def test_what_is_no_lmdb_file_is_for_lmdb_to_refuse(tmp_path: Path) -> None:

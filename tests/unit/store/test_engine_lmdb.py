@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 import signal
+import struct
 import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from mmap import PAGESIZE
 from pathlib import Path
 
+import lmdb
 import pytest
 
 from metadata.store.disk import File, RealDisk
@@ -47,6 +50,49 @@ def test_the_map_grows_between_commits_without_loss(tmp_path: Path) -> None:
     fill(engine, 8000, 200)
     engine.commit()
     assert engine.get(b"%08d" % 8199) == b"x" * 1000 and engine.statistics()["keys"] == 8200
+    engine.close()
+
+
+def begun_with_pages_of(page_bytes: int, path: Path) -> str:
+    """An empty state as another machine would have begun it: LMDB goes by the file."""
+    path.mkdir()
+    file = path / "state-00000001.mdb"
+    lmdb.open(str(file), subdir=False, lock=False).close()
+    with open(file, "r+b") as opened:
+        meta = bytearray(opened.read(512).ljust(page_bytes, b"\0"))
+        struct.pack_into("=I", meta, 40, page_bytes)
+        opened.seek(0)
+        opened.write(meta + struct.pack("=Q", 1) + meta[8:])
+        opened.truncate()
+    (path / "CURRENT").write_text("1\n")
+    return str(path)
+
+
+@pytest.mark.parametrize("page_bytes", [4096, 16384, 32768])
+def test_the_map_grows_whatever_the_size_of_pages(tmp_path: Path, page_bytes: int) -> None:
+    engine = LmdbEngine(RealDisk(), begun_with_pages_of(page_bytes, tmp_path / "state"), map_bytes=2 * MIB)
+    for turn in range(20):
+        fill(engine, turn * 200, 200)
+        engine.commit()
+    assert engine.statistics()["used_bytes"] > 4000 * 1000
+    engine.close()
+
+
+@pytest.mark.parametrize("page_bytes", [4096, 16384, 32768])
+def test_a_commit_asks_for_the_room_that_its_pages_take(tmp_path: Path, page_bytes: int) -> None:
+    disk, file = SmallDisk(), tmp_path / "state" / "state-00000001.mdb"
+    engine = LmdbEngine(disk, begun_with_pages_of(page_bytes, file.parent))
+    fill(engine, 0, 30_000)
+    engine.commit()
+    before = file.stat().st_size
+    for index in range(0, 30_000, 32):
+        fill(engine, index, 1)
+    disk.room = 0
+    while engine.dirty:
+        disk.room += MIB
+        with suppress(FsError):
+            engine.commit()
+    assert file.stat().st_size - before < disk.room - MIB
     engine.close()
 
 
@@ -281,7 +327,7 @@ def test_what_was_found_damaged_is_not_opened_again(tmp_path: Path, monkeypatch:
     path = tmp_path / "state" / "state-00000001.mdb"
     assert unseal(path)  # as if it had been killed
     length = path.stat().st_size
-    os.truncate(path, 3 * 4096)
+    os.truncate(path, 3 * min(PAGESIZE, 32768))
     os.truncate(path, length)  # zeros, as a file system may leave them
     with pytest.raises(FatalDiskError):
         engine = LmdbEngine(RealDisk(), f"{tmp_path}/state")
