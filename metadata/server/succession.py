@@ -53,13 +53,15 @@ class Succession:
                 node.core.transfer_leader(following)
 
     def _resign(self, now_s: float) -> None:
-        """Where heartbeats are answered and entries reach nobody, as behind a line that drops large packets, and the
+        """Where heartbeats are answered and entries reach too few, as behind a line that drops large packets, and the
         others are enough to go on. Leadership cannot be handed over then: the heir would need those entries."""
         node, core = self._node, self._node.core
         waits = core.role is Role.LEADER and core.log.committed < core.log.last
         others = [core.progress[voter] for voter in self._others() if voter in core.progress] if waits else []
-        matches = [other.match for other in others]
-        needed = 2 * len(others) <= len(node.stable.conf.voters)
+        voters = len(node.stable.conf.voters)
+        # Those furthest ahead do not count as far as they are too few for a quorum
+        matches = sorted([other.match for other in others], reverse=True)[voters // 2 - 1 :]
+        needed = 2 * len(others) <= voters
         if needed or matches != self._spread[0] or any(other.state == State.SNAPSHOT for other in others):
             self._spread = matches, now_s
         elif now_s > self._spread[1] + STUCK_LEADER_S + core.patience * RAFT_TICK_S:
@@ -69,7 +71,8 @@ class Succession:
     def _step_in(self, now_s: float) -> None:
         """Ask for leadership where the line between the leader and another voter's host is cut, and this member reaches
         both: that voter goes on seeking votes, and mounts or chunk servers go on asking here. Each time it waits twice
-        as long, for as long as anybody seeks votes: the cause may be another."""
+        as long, for as long as anybody seeks votes: the cause may be another. One that misses other voters, which may
+        be dead, lets those go first that miss none, and gets no quicker again: maybe nobody reaches all that live."""
         node, (looked_s, term, refusals) = self._node, self._looked
         if now_s < looked_s + CUT_LOOK_S:
             return
@@ -77,12 +80,14 @@ class Succession:
         voters = node.stable.conf.voters
         seeking, node.seeking = node.seeking.intersection(voters), set()
         follows = node.role is Role.FOLLOWER and node.leader and node.core.term == term and node.member in voters
-        fit = not node.full and all(map(self._lives, voters))  # without room it would serve nobody
-        cut = follows and fit and seeking and node.refusals > refusals
+        reached = {node.member, *self._others()}
+        misses = not reached.issuperset(voters)
+        fit = not node.full and 2 * len(reached) > len(voters)  # else it would serve nobody
+        cut = follows and fit and seeking and reached >= {node.leader, *seeking} and node.refusals > refusals
         self._cut_looks = self._cut_looks + 1 if cut else 0
-        if not seeking:
+        if not seeking and not misses:
             self._cut_looks_needed = max(self._cut_looks_needed - 1, CUT_LOOKS_MIN)
-        elif self._cut_looks >= self._cut_looks_needed:
+        elif self._cut_looks >= self._cut_looks_needed * (2 if misses else 1):
             log.warning("some do not reach the leader: asking for its place", members=sorted(seeking))
             self._cut_looks, self._cut_looks_needed = 0, min(2 * self._cut_looks_needed, CUT_LOOKS_MAX)
             node.core.transfer_leader(node.member)

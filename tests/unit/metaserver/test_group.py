@@ -398,6 +398,22 @@ async def test_a_leader_whose_heartbeats_arrive_but_not_its_entries_resigns(
         assert await made.leader() != stuck
 
 
+async def test_a_leader_of_five_resigns_although_its_entries_reach_one(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    async with world(tmp_path, 5) as made:
+        session = await Session.open(made)
+        stuck = await made.leader()
+        near, node = stuck % 5 + 1, node_of(made, stuck)
+        term, send = node.core.term, node._hooks.send
+        node._hooks.send = lambda messages: send([one for one in messages if not one.entries or one.to == near])
+        for number in range(int(STUCK_LEADER_S)):
+            with suppress(FsError):
+                await made.call(stuck, session.request(make(b"%d" % number)), 2.0)
+        assert not node.leads(term)
+        await Session.open(made)
+
+
 def cut_off(made: World, senders: Iterable[int], to: int) -> None:
     """What these members send to that one is lost."""
     for hooks in [node_of(made, sender)._hooks for sender in senders]:
@@ -429,6 +445,20 @@ async def test_who_reaches_both_ends_of_a_cut_leads_when_mounts_need_that(
         assert node_of(made, apart).leader == node_of(made, first).leader == between
         await keep_asking(made, [first, apart], 15)
         assert node_of(made, between).leads(term + 1)
+
+
+async def test_a_dead_member_of_five_keeps_nobody_from_leading_across_a_cut(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    async with world(tmp_path, 5) as made:
+        await Session.open(made)
+        first = await made.leader()
+        apart, dead, *between = {1, 2, 3, 4, 5} - {first}
+        await made.running[dead].crash()
+        cut_off(made, [first], apart)
+        cut_off(made, [apart], first)
+        await keep_asking(made, [apart, *between], 14)
+        assert node_of(made, apart).leader == node_of(made, first).leader in between
 
 
 async def test_who_has_no_room_does_not_ask_to_lead_across_a_cut(
