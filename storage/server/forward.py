@@ -72,7 +72,8 @@ class Peers:
             connection = self._connections.get(server)
             if connection is None and server in self._addresses:
                 connection = self._connections[server] = self._connect(self._addresses[server])
-                await self._tasks.start(connection.run)
+                with trio.CancelScope(shield=True):  # until it runs it would be cancelled with its caller, for good
+                    await self._tasks.start(connection.run)
             return connection
 
 

@@ -542,3 +542,16 @@ async def test_a_drop_ends_although_a_block_comes_behind_its_last_look(monkeypat
         one.healing.take(api.DropGroup(1, 0, 1, 7))
         await until(lambda: one.finished == 1)
         assert list(one.reports()) == [api.DropReport(1, 0, 1, 7, 0)]
+
+
+async def test_an_order_that_is_replaced_while_it_dials_a_source_leaves_the_connection_alive() -> None:
+    for steps in [*range(16)] * 4:  # trio runs what is ready in any order
+        async with chunk_servers(2) as (one, two):
+            two.healing.take(order(0, (1,)))
+            for _ in range(steps):
+                await trio.lowlevel.checkpoint()
+            two.healing.take(order(0, (1,), number=2))
+            await trio.testing.wait_all_tasks_blocked()
+            connection = await two.peers.connection(one.number)
+            assert connection is not None
+            await connection.call(api.GroupDigests(GROUPS, (0,)))
