@@ -7,6 +7,9 @@ time, and asks for each. It counts them; ``fusefs fsck`` names the files. Damage
 What is only in quarantine, as after the only member was put back from a backup, is brought back by a touch. One that
 comes too late does no harm: the collector's next sweep lists the block. A group moves without its quarantine, so those
 outside the row are asked for it too; the row reads from them then, as from any former member (``server.healing``).
+
+A member of a row that lives and does not answer holds up no other row. What only it may have is in doubt: that is not
+counted, but all else is done as for what is lost, so that no former member drops it unread.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from metadata.server.fleet import Fleet
 from metadata.state.machine import Machine
 from node.host.logging import get_logger
 from node.wire.errors import FsError
-from node.wire.limits import HEAL_CALL_S, LOSS_PAGE_BLOCKS, LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX
+from node.wire.limits import HEAL_CALL_S, LOSS_PAGE_BLOCKS, LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX, LOSS_TRIES
 from storage.api import LIVE, QUARANTINED, FindBlocks, FindBlocksReply, Touch
 
 log = get_logger(__name__)
@@ -43,13 +46,14 @@ class Losses:
         self._term = -1
         self._servers: object = None  # as they were when the last pass began
         self._rests_until_s = 0.0
-        self._before: Counter[int] = Counter()  # what the last whole pass has found, by group
+        self._before: Counter[int] = Counter()  # what the last whole pass has found, by group; 0: only doubts
         self._away_before: set[int] = set()  # who was silent during that pass
         self._begin_pass()
 
     def _begin_pass(self) -> None:
         self._found: Counter[int] = Counter()  # as ``_before``, so far
         self._away: set[int] = set()
+        self._failures: Counter[int] = Counter()  # by server, since it has last answered
         self._after, self._pages = b"", 0
 
     @property
@@ -59,7 +63,7 @@ class Losses:
 
     @property
     def groups(self) -> Collection[int]:
-        """The groups of those."""
+        """The groups of those, and of blocks in doubt."""
         return self._before.keys() | self._found.keys()
 
     @property
@@ -68,7 +72,7 @@ class Losses:
         return self._away_before | self._away
 
     async def turn(self) -> None:
-        """Look at the next page, unless it is time to rest. Raises FsError where a chunk server does not answer."""
+        """Look at the next page, unless it is time to rest. Raises FsError where that page is to be taken again."""
         if self._term != self._group.term:
             self._term, self._servers, self._before = self._group.term, None, Counter()
             self._begin_pass()
@@ -83,7 +87,8 @@ class Losses:
             self._servers, self._rests_until_s = servers, 0.0
         page = self._machine.blocks(self._after, LOSS_PAGE_BLOCKS)
         lost = await self._lost_among([block for block, references in page if references])
-        self._found.update([group_of(block, len(self._machine.table)) for block in lost])
+        for block, certainly in lost.items():
+            self._found[group_of(block, len(self._machine.table))] += certainly
         self._pages += 1
         if len(page) == LOSS_PAGE_BLOCKS:
             self._after = page[-1][0]
@@ -98,21 +103,31 @@ class Losses:
         self._before, self._away_before = self._found, self._away
         self._begin_pass()
 
-    async def _lost_among(self, blocks: Sequence[bytes]) -> set[bytes]:
-        """A block that is referenced, and not in the log, is on its row from before it is asked for until after, unless
+    async def _lost_among(self, blocks: Sequence[bytes]) -> dict[bytes, bool]:
+        """Those that nobody has shown, and whether all their row has answered.
+
+        A block that is referenced, and not in the log, is on its row from before it is asked for until after, unless
         the row changes or the last reference goes."""
         machine, pg_epoch = self._machine, self._machine.pg_epoch
         table, records = machine.table, [record for record in machine.servers() if record.note != "lost"]
         if not table:
-            return set()
+            return {}
         logged = set(machine.logged_among(blocks))
         rows = {block: table[group_of(block, len(table))] for block in blocks if block not in logged}
         deleted: list[tuple[ServerRecord, list[bytes]]] = []
-        for record in records:
-            states = await self._states(record, [block for block, row in rows.items() if record.server in row])
+        mute: set[int] = set()
+        for record in sorted(records, key=lambda one: self._failures[one.server] >= LOSS_TRIES):
+            try:
+                states = await self._states(record, [block for block, row in rows.items() if record.server in row])
+            except FsError:
+                self._failures[record.server] += 1
+                if self._failures[record.server] < LOSS_TRIES:
+                    raise  # a slow disk has read some of it by then
+                mute.add(record.server)
+                continue
             rows = {block: row for block, row in rows.items() if states.get(block, QUARANTINED) == QUARANTINED}
             deleted.append((record, [block for block, state in states.items() if state == QUARANTINED]))
-        for record in records:
+        for record in [record for record in records if record.server not in mute]:
             with suppress(FsError):  # the count does not depend on it, and the next pass asks again
                 states = await self._states(record, [block for block, row in rows.items() if record.server not in row])
                 deleted.append((record, [block for block, state in states.items() if state == QUARANTINED]))
@@ -124,11 +139,12 @@ class Losses:
                 log.warning("files need blocks that are in quarantine", server=record.server, blocks=len(wanted))
                 with suppress(FsError):  # as above
                     await self._call(record, Touch(wanted, machine.gc_epoch, pg_epoch), timeout_s=HEAL_CALL_S)
-        return lost
+        return {block: mute.isdisjoint(rows[block]) for block in lost}
 
     async def _states(self, record: ServerRecord, blocks: Sequence[bytes]) -> dict[bytes, int]:
         """Of those that a server has. One that is away may have all."""
         if not blocks or not self._fleet().alive(record.server):
             return dict.fromkeys(blocks, LIVE)
         reply: FindBlocksReply = await self._call(record, FindBlocks(tuple(blocks)), timeout_s=HEAL_CALL_S)
+        del self._failures[record.server]
         return {found.block: found.state for found in reply.blocks}

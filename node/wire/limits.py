@@ -257,6 +257,7 @@ CENSUS_BUSY_ROUNDS = 10  # of questions, about a group that never gives the same
 LOSS_PAGE_BLOCKS = 512  # references that the leader looks for on chunk servers in one HEAL_DUTY_S
 LOSS_REST_PER_PAGE_S = 30.0  # so long it pauses for each page of a pass that has found everything
 LOSS_REST_S_MAX = 86_400.0
+LOSS_TRIES = 3  # a page is taken so often for a chunk server that does not answer; then the pass goes on without it
 HEAL_GROUPS_MAX = 64  # reading orders under way in the whole cluster
 HEAL_GROUPS_PER_SERVER_MAX = 16
 HEAL_FILL_SHARE = 0.9  # of a server's capacity: no group moves there beyond it; the rest is for writers and garbage

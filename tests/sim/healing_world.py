@@ -190,7 +190,8 @@ class HealingWorld(GcWorld):
             with contextlib.suppress(FsError):
                 await self.healer.losses.turn()
             self.check_nothing_lost()
-            assert self.bare >= set(self.healer.losses.groups), "blocks are said to be lost"
+            counted = self.healer.losses._before | self.healer.losses._found  # without what is only in doubt
+            assert self.bare >= set(counted), "blocks are said to be lost"
 
     def elect(self) -> None:
         """Another one leads, and knows only what is in the log."""

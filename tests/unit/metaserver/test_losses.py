@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,11 +12,18 @@ import pytest
 from metadata.server.losses import Losses
 from metadata.state.records import Group
 from node.wire.errors import Code, FsError
-from node.wire.limits import LOSS_PAGE_BLOCKS, LOSS_REST_PER_PAGE_S
+from node.wire.limits import LOSS_PAGE_BLOCKS, LOSS_REST_PER_PAGE_S, LOSS_TRIES
 from storage.api import LIVE, QUARANTINED, FindBlocksReply, StoredBlock, Touch
 
 PAGES = 3
 BLOCKS = [number.to_bytes(32, "big") for number in range(1, PAGES * LOSS_PAGE_BLOCKS)]
+
+
+class Failing(dict[bytes, int]):
+    """The store of a server that sends heartbeats, and does not tell what it has."""
+
+    def __contains__(self, block: object) -> bool:
+        raise FsError(Code.TIMEOUT, "its disk hangs")
 
 
 class World:
@@ -70,6 +78,12 @@ class World:
         for _ in range(PAGES):
             await self.losses.turn()
         return self.losses.count
+
+    async def search(self) -> None:
+        """Take as many turns as a pass does while one server fails."""
+        for _ in range(PAGES + LOSS_TRIES):
+            with suppress(FsError):
+                await self.losses.turn()
 
 
 async def test_what_nobody_has_counts_for_as_long_as_a_file_needs_it() -> None:
@@ -153,13 +167,43 @@ async def test_what_a_former_member_has_in_quarantine_comes_out_too() -> None:
 
 async def test_one_outside_the_row_who_does_not_tell_stops_nothing() -> None:
     """Such as one that was drained because its disk fails."""
-
-    class Failing(dict[bytes, int]):
-        def __contains__(self, block: object) -> bool:
-            raise FsError(Code.TIMEOUT, "its disk hangs")
-
     world = World()
     world.lose(BLOCKS[0], BLOCKS[1])
     world.stores[1][BLOCKS[1]] = QUARANTINED
     world.stores[3] = Failing()
     assert [await world.count(), await world.count()] == [2, 1]
+
+
+async def test_a_member_who_does_not_tell_stops_nothing_where_others_have_it() -> None:
+    world = World()
+    world.stores[3], world.away = {}, {3}
+    await world.count()
+    world.stores[1], world.away = Failing(), set()
+    await world.search()
+    assert not world.losses.away and not world.losses.groups
+    assert world.asked == 2 * PAGES + LOSS_TRIES, "he is asked last then, as each question takes its whole time"
+
+
+async def test_what_only_he_may_have_is_not_counted_but_nobody_drops_it_unread() -> None:
+    world = World()
+    world.stores[3], world.away = {BLOCKS[0]: LIVE, BLOCKS[-1]: QUARANTINED}, {3}
+    await world.count()
+    del world.stores[2][BLOCKS[0]], world.stores[2][BLOCKS[-1]]
+    world.stores[1], world.away = Failing(), set()
+    for _ in range(3):
+        await world.search()
+        assert not world.losses.away and world.losses.groups == {0} and world.losses.count == 0
+    assert world.stores[3][BLOCKS[-1]] == LIVE
+    world.stores[1] = dict.fromkeys(BLOCKS[1:], LIVE)
+    assert [await world.count(), await world.count()][-1] == 1, "there is no rest until it is known"
+
+
+async def test_a_member_who_is_late_is_asked_the_same_again() -> None:
+    """What a slow disk has looked up in vain is in memory then."""
+    world = World()
+    world.lose(BLOCKS[0])
+    store, world.stores[1] = world.stores[1], Failing()
+    with pytest.raises(FsError):
+        await world.losses.turn()
+    world.stores[1] = store
+    assert await world.count() == 1
