@@ -479,7 +479,11 @@ class _Kernel:
             syncing.write_pages_back(path)
         except (OSError, FsError) as error:
             log.warning("flushing before the lazy unmount failed", mount=path, error=str(error))
-        table.unmount(path, lazy=True)
+        try:
+            if self._is_ours():  # somebody may have been faster, and what lies below is not ours to take away
+                table.unmount(path, lazy=True)
+        except OSError as error:  # mapped pages are still to be fetched
+            log.warning("the lazy unmount failed", mount=path, error=str(error))
         return True
 
     def _is_ours(self) -> bool:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -42,6 +44,12 @@ def remember(self, nursery, *rest, made=Volume.__init__, **named):
     run._Kernel._statistics = lambda self: nursery.start_soon(bug) or {}
     made(self, nursery, *rest, **named)
 Volume.__init__ = remember
+raise SystemExit(main.main())
+"""
+# Somebody says umount -l while the mount, which was told to stop, looks who uses it.
+OVERTAKEN = """
+from fusefs.mount import main, table
+table.users_of = lambda path: table.unmount(path, lazy=True) or []
 raise SystemExit(main.main())
 """
 
@@ -92,6 +100,23 @@ def test_a_mount_that_crashes_stays_like_one_that_was_killed(made: Cluster, tmp_
         (tmp_path / "below").touch()
     made.umount(made.mount(tmp_path))
     assert not layers(tmp_path)
+
+
+def test_a_stop_that_an_unmount_overtakes_takes_mapped_pages_along(made: Cluster, tmp_path: Path) -> None:
+    made.mounts.append(tmp_path)
+    command = [sys.executable, "-c", OVERTAKEN, "--cluster", str(made.config), "--mount", str(tmp_path)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stderr is not None and any("mount serves" in line for line in process.stderr)
+            write_synced(tmp_path / "mapped", "old")
+            with suppress(OSError), (tmp_path / "mapped").open("r+b") as file, mmap.mmap(file.fileno(), 3) as pages:
+                pages[:] = b"new"
+                process.terminate()
+                process.communicate(timeout=30)
+        finally:
+            process.kill()
+    assert (made.mount(tmp_path) / "mapped").read_text() == "new" and process.returncode == 0
+    made.umount(tmp_path)
 
 
 @pytest.mark.parametrize("kernel", ["new", "old", "refusing"])
