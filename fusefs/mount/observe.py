@@ -13,6 +13,7 @@ import trio
 from fusefs.mount.profile import READ_S, MountProfile
 
 READERS_MAX = 8
+ACCEPT_AGAIN_S = 0.1
 
 
 async def serve_profile(path: Path, document: Callable[[], MountProfile]) -> None:
@@ -26,8 +27,12 @@ async def serve_profile(path: Path, document: Callable[[], MountProfile]) -> Non
         try:
             async with trio.open_nursery() as nursery:
                 while True:
-                    connection, _ = await listener.accept()
-                    nursery.start_soon(_answer, trio.SocketStream(connection), document, limit)
+                    try:
+                        connection, _ = await listener.accept()
+                    except OSError:  # no descriptor is left, say: no reason to end the mount
+                        await trio.sleep(ACCEPT_AGAIN_S)
+                    else:
+                        nursery.start_soon(_answer, trio.SocketStream(connection), document, limit)
         finally:
             path.unlink(missing_ok=True)
 

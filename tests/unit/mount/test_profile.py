@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import resource
+import socket
 import stat
 from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -76,6 +79,22 @@ async def test_the_socket_gives_it_to_the_owner_only(tmp_path: Path) -> None:
     with pytest.raises(FsError) as error:
         read_profile(path)
     assert error.value.code is Code.UNREACHABLE
+
+
+async def test_the_socket_outlives_a_lack_of_descriptors(tmp_path: Path) -> None:
+    path, limits = tmp_path / "s.sock", resource.getrlimit(resource.RLIMIT_NOFILE)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(serve_profile, path, lambda: document(profile()))
+        with trio.fail_after(30), socket.socket(socket.AF_UNIX) as early:
+            await until(lambda: path.exists() and stat.S_IMODE(path.stat().st_mode) == 0o600)
+            early.connect(str(path))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+            try:
+                await trio.testing.wait_all_tasks_blocked()
+            finally:
+                resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+            assert (await trio.to_thread.run_sync(read_profile, path)).mount == "/mnt"
+        nursery.cancel_scope.cancel()
 
 
 def test_what_is_printed() -> None:
