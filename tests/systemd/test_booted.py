@@ -115,6 +115,6 @@ def test_servers_come_up_however_late_their_name_is_known(inside: Inside) -> Non
     """)
 
     def active() -> bool:
-        return inside("systemctl is-active fusefs-meta@metadata-1 fusefs-chunk@storage-1 || :").split() == ["active"] * 2
+        return inside("systemctl is-active fusefs-meta@metadata-1 fusefs-chunk@storage-1 || :") == "active\n" * 2
 
     wait_for(active, 60, "the servers to be started once more")
