@@ -26,6 +26,7 @@ from fusefs.mount import table
 from fusefs.mount.launch import MountRequest
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.exitcodes import Exit, UsageError
+from node.host.libc import pidfd_open
 from node.host.lock import LivenessLock
 from node.host.paths import private_directory
 from node.host.units import format_size
@@ -211,7 +212,7 @@ async def _cancel_when(event: trio.Event, scope: trio.CancelScope) -> None:
 
 async def _report_mount(mount: str, pid: int, output: Output) -> None:
     """Say so when the mount ends by itself."""
-    pidfd = os.pidfd_open(pid)
+    pidfd = pidfd_open(pid)
     try:
         await trio.lowlevel.wait_readable(pidfd)
     finally:

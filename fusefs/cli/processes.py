@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from fusefs.cli.layout import MEMBER_PREFIX, Layout
+from node.host.libc import pidfd_open, pidfd_send_signal
 from node.host.paths import replace_file
 
 _TAIL_BYTES = 16_384
@@ -77,7 +78,7 @@ def start(layout: Layout, name: str, notify_address: str) -> Child:
         process.kill()
         process.wait()
         raise
-    return Child(name, process, os.pidfd_open(process.pid), log, log_start)
+    return Child(name, process, pidfd_open(process.pid), log, log_start)
 
 
 class Ending:
@@ -93,14 +94,14 @@ class Ending:
         self._pidfd: int | None = None
         if self.pid:
             with contextlib.suppress(ProcessLookupError, PermissionError):
-                self._pidfd = os.pidfd_open(self.pid)
-                signal.pidfd_send_signal(self._pidfd, signal.SIGCONT)
+                self._pidfd = pidfd_open(self.pid)
+                pidfd_send_signal(self._pidfd, signal.SIGCONT)
 
     def terminate(self) -> None:
         """Ask it to stop; one that has gone already is as good."""
         if self._pidfd is not None:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfd, signal.SIGTERM)
+                pidfd_send_signal(self._pidfd, signal.SIGTERM)
 
     def wait(self, timeout_s: float) -> bool:
         """Wait until it has ended; False when that takes too long."""

@@ -7,6 +7,8 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from node.host.libc import memfd_create
+
 STDERR = 2
 
 
@@ -23,7 +25,7 @@ def hearing() -> Iterator[Said]:
     said is known when the context has ended."""
     said = Said()
     stderr = os.dup(STDERR)
-    heard = os.memfd_create("stderr")
+    heard = memfd_create("stderr")
     try:
         os.dup2(heard, STDERR)
         try:

@@ -86,6 +86,27 @@ def test_the_files_of_a_cluster(running: Cluster) -> None:
         assert (top / "log" / f"{name}.log").stat().st_size > 0
 
 
+@pytest.mark.root
+def test_a_python_that_was_built_for_an_old_linux(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    need_fuse()
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os, signal\n"
+        "for name in 'pidfd_open', 'pidfd_send_signal', 'memfd_create':\n"
+        "    vars(os).pop(name, None), vars(signal).pop(name, None)\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    data, path = tmp_path / "d", tmp_path / "m"
+    path.mkdir()
+    try:  # not by ``run``, which forks from a Python that has begun already
+        subprocess.run([FUSEFS, "up", data, "--mount", path, "--detach"], check=True, timeout=120)
+        write_synced(path / "f", "x")
+        subprocess.run([FUSEFS, "down", data], check=True, timeout=120)
+        assert not is_mounted(path)
+    finally:
+        monkeypatch.undo()
+        run(FUSEFS, "down", data, check=False)
+
+
 def test_a_second_up_says_who_is_there(running: Cluster) -> None:
     line = refused("up", running.directory, "--detach", code=1)
     assert "is up already" in line and "fusefs down" in line

@@ -15,6 +15,7 @@ from subprocess import DEVNULL, PIPE
 import pytest
 
 from fusefs.mount import table
+from node.host.libc import pidfd_open, pidfd_send_signal
 from tests.harness import cluster, need_fuse, wait_for
 
 ENDED_S = 10.0
@@ -128,9 +129,9 @@ def test_who_has_mapped_a_file_that_mounts_contend_for_does_not_hang_when_they_e
             assert all(mapper.stdout is not None and mapper.stdout.readline() for mapper in mappers)
             time.sleep(3)
             assert all(mapper.poll() is None for mapper in mappers)
-            pidfds = [os.pidfd_open(made.mount_pid(mount)) for mount in mounts]
+            pidfds = [pidfd_open(made.mount_pid(mount)) for mount in mounts]
             for pidfd in pidfds:
-                signal.pidfd_send_signal(pidfd, how)
+                pidfd_send_signal(pidfd, how)
             for pidfd in pidfds:
                 poll = select.poll()
                 poll.register(pidfd, select.POLLIN)

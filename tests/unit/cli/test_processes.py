@@ -21,13 +21,14 @@ from fusefs.cli.layout import layout_of
 from fusefs.cli.notifications import Notifications
 from fusefs.cli.processes import Child, Ending, command_of
 from fusefs.cli.starting import ROOM_BYTES, look_at
+from node.host.libc import pidfd_open
 
 
 def child(tmp_path: Path, text: str = "", before: str = "") -> Child:
     log = tmp_path / "x.log"
     log.write_text(before + text)
     process = subprocess.Popen([sys.executable, "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE)
-    return Child("x", process, os.pidfd_open(process.pid), log, len(before))
+    return Child("x", process, pidfd_open(process.pid), log, len(before))
 
 
 def end(one: Child) -> None:
