@@ -11,7 +11,7 @@ from fusefs.cli.layout import Layout, can_do_without, check_entry, layout_of, na
 from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Ending
-from fusefs.cli.unmounting import LocalMount, MountedElsewhere, detach, mounts_here, synced, unmount, users
+from fusefs.cli.unmounting import Busy, LocalMount, MountedElsewhere, detach, mounts_here, synced, unmount, users
 from fusefs.mount import table
 from node.host.cluster import load_cluster
 from node.host.exitcodes import ConfigError, Exit
@@ -100,9 +100,7 @@ def _end_living(mount: LocalMount, output: Output) -> None:
     except MountedElsewhere as error:
         output.warning(f"{error.message}, or now")
         detach(mount)
-    except Failure:
-        if not mount.on_top:
-            raise
+    except Busy:  # also where another has detached it since: its process needs the servers until it has ended
         output.warning(f"{mount.path} is busy ({users(mount)}): flushing, then detaching it from them")
         detach(mount)
 

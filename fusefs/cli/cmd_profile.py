@@ -41,7 +41,8 @@ def profile(context: click.Context, mnt: str) -> None:
     entry = table.mounted_at(path)
     if entry is None or entry.type != table.FUSE_TYPE:
         raise Failure(f"{path} is not a fusefs mount")
-    cluster, places = table.cluster_of(entry.source), table.places_of(entry.device)  # this may be a bind mount
+    cluster = table.cluster_of(entry.source)
+    places = table.places_of(entry.device, entry.source)  # this may be a bind mount
     state = next(filter(None, (find_state(cluster, place) for place in places)), None)
     if state is None:
         raise Failure(f"the process that serves {path} left no trace on this host")

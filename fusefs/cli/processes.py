@@ -114,7 +114,9 @@ class Ending:
             self._pidfd = None
             if not ended:
                 return False
-        while self._holder() is not None:
+        while (holder := self._holder()) is not None:
+            if holder and self.pid not in (holder, 0):
+                break  # that is its successor
             if time.monotonic() > deadline:
                 return False
             time.sleep(_POLL_S)

@@ -6,7 +6,7 @@ import errno
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from fusefs.cli.mounted import interruptibly
@@ -14,8 +14,9 @@ from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Ending
 from fusefs.mount import syncing, table, utab
 from fusefs.mount.plan import STOP_S
-from fusefs.mount.state import MountState, find_state, states_of
+from fusefs.mount.state import MountState, Receipt, find_state, states_of
 from node.host.exitcodes import describe
+from node.host.identity import is_ending
 from node.wire.errors import FsError
 
 WAIT_S = STOP_S + 10.0  # the process gives up by itself before
@@ -28,7 +29,9 @@ class LocalMount:
 
     path: str
     device: str
+    source: str
     state: MountState | None
+    receipt: Receipt | None = field(default=None, compare=False)  # of a process that lived when it was found
 
     def process(self) -> Ending:
         """Return the process that serves it; taken before it is told to end."""
@@ -48,7 +51,11 @@ class LocalMount:
     @property
     def places(self) -> list[str]:
         """Where its filesystem is mounted now."""
-        return table.places_of(self.device)
+        return table.places_of(self.device, self.source)
+
+
+class Busy(Failure):
+    """Somebody uses it: nothing was changed."""
 
 
 class MountedElsewhere(Failure):
@@ -61,12 +68,15 @@ def mounts_here(cluster_path: Path) -> list[LocalMount]:
     found = [_local(mount) for mount in reversed(table.mounts_of(cluster_path))]
     for state, info in states_of(cluster_path):
         if all(mount.state != state for mount in found) and state.holder() is not None:
-            found.append(LocalMount(info.mount, "", state))
+            found.append(LocalMount(info.mount, "", "", state, state.receipt()))
     return found
 
 
 def _local(mount: table.Mount) -> LocalMount:
-    return LocalMount(mount.path, mount.device, find_state(table.cluster_of(mount.source), mount.path))
+    state = find_state(table.cluster_of(mount.source), mount.path)
+    process = state.holder() if state else None
+    living = process is not None and not (process and is_ending(process))
+    return LocalMount(mount.path, mount.device, mount.source, state, state.receipt() if state and living else None)
 
 
 def end(path: str) -> None:
@@ -106,21 +116,24 @@ def synced(mount: LocalMount) -> Iterator[None]:
 
 def unmount(mount: LocalMount, *, insist: bool = False) -> None:
     """Unmount as umount(8) does, and wait for the process unless that serves on at another place. While somebody uses
-    the mount: Failure, nothing changed. MountedElsewhere where a container keeps it. ``insist``: the process is to end
+    the mount: Busy, nothing changed. MountedElsewhere where a container keeps it. ``insist``: the process is to end
     even where it is still used, through a place that was unmounted lazily."""
     process, several = mount.process(), len(mount.places) > 1
     try:
         with Progress(f"unmounting {mount.path}"):
-            table.unmount(mount.path)
+            if mount.on_top:  # still: else another filesystem would go
+                table.unmount(mount.path)
     except OSError as error:
         if error.errno == errno.EBUSY:
             busy = f"{mount.path} is busy: {users(mount)} uses it; end that or leave it, then try again"
-            raise Failure(busy) from None
+            raise Busy(busy) from None
         if mount.on_top:  # else somebody has been faster
             raise
     if several and mount.places:  # they may have gone with this one, by propagation
         utab.forget(mount.path)
-    elif keeper := _keeper(mount.device):
+    elif not several and (places := mount.places):
+        raise Failure(f"{mount.path} was moved or covered meanwhile: it is still mounted on {places[0]}")
+    elif keeper := _keeper(mount):
         raise MountedElsewhere(f"{mount.path} is unmounted here, but {keeper} has it still, in a container or another "
                                "mount namespace: it is served, and flushed, until that ends")
     else:
@@ -135,10 +148,10 @@ def users(mount: LocalMount) -> str:
     return ", ".join([*table.users_of(mount.path), *inside[:1]]) or "a process that cannot be seen from here"
 
 
-def _keeper(device: str) -> str:
+def _keeper(mount: LocalMount) -> str:
     """Who has a mount in another namespace, and not just for a moment, as ip(8) has of all while it runs."""
     end_s = time.monotonic() + table.KEPT_S
-    while (keeper := table.keeper_of(device)) and time.monotonic() < end_s:
+    while (keeper := table.keeper_of(mount.device, mount.source)) and time.monotonic() < end_s:
         time.sleep(table.KEPT_S / 20)
     return keeper
 
@@ -148,7 +161,7 @@ def detach(mount: LocalMount) -> None:
     process = mount.process()
     process.terminate()
     _wait_flushed(mount, process)
-    if mount.on_top:
+    if mount.on_top and not mount.traced:  # the next one there may have the same device
         table.unmount(mount.path, lazy=True)
         utab.forget(mount.path)
 
@@ -161,9 +174,12 @@ def _wait_flushed(mount: LocalMount, process: Ending) -> None:
         raise Failure(f"{mount.path}: its process ({process.pid}) has not ended within {WAIT_S:g}s; it may be flushing")
     if mount.state is None:
         return
-    mount.state.clear()  # what a killed process could not
+    if not mount.traced:  # else these are the files of the next one
+        mount.state.clear()  # what a killed process could not
     if warning := mount.state.take_warning():
         Output().warning(f"{mount.path}: {warning}")
     failure = mount.state.take_failure()
+    if not failure and mount.receipt is not None and not mount.receipt.signed:
+        failure = "its process was killed, or has failed; see its log"
     if failure:
         raise Failure(f"{mount.path} is unmounted, but not everything was flushed: {failure}")

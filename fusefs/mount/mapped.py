@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
 
 import trio
 
-from fusefs.mount.mappings import mapped
+from fusefs.mount.mappings import mapped, mapped_by
 from fusefs.mount.names import Busy
 from node.threads import in_thread
 
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 
 MAPS_S = 0.1  # to look at lists of mappings
+LAST_MAPS_S = 2.0  # and when the mount has gone: no request waits for it then
 
 _NOTHING = nullcontext()
 
@@ -191,6 +192,19 @@ class Mappable:
 
     def _reads(self, ino: int) -> bool:
         return ino in self._readable and ino not in self._open
+
+    async def still_mapped(self) -> bool:
+        """Whether a program is seen to have pages mapped that it may have changed. To be open is not enough: the
+        kernel does not tell of the last closes before an unmount."""
+        openers = [(ino, thread) for ino in self._open for thread in self._readable.get(ino, {}).values()]
+
+        def look() -> bool:
+            seen = {thread: mapped_by(thread, self.device) for thread in {thread for _, thread in openers}}
+            return any(ino in (seen[thread] or ()) for ino, thread in openers)
+
+        with trio.move_on_after(LAST_MAPS_S):
+            return bool(openers) and await in_thread(look, abandon_on_cancel=True)
+        return False
 
     async def mapped(self, inos: Collection[int]) -> list[int]:
         """Those of these open inodes that are mapped, as far as it can be told."""

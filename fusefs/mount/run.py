@@ -120,6 +120,8 @@ async def serve(life: Lifecycle, plan: Plan, announcer: Announcer) -> None:
             state.leave_failure(_last_word(error))
         raise
     finally:
+        if not life.served:  # there was nothing to flush
+            state.sign()
         state.clear()
     if starting.cancelled_caught:
         raise FsError(Code.INTERRUPTED, _STOPPED_EARLY)
@@ -182,7 +184,9 @@ async def _serve_volume(
     elif uncertain := volume.losses.uncertain():
         log.warning("the session is closed, but something was lost before", mount=plan.mount, reason=uncertain)
         state.leave_warning(uncertain)
+        state.sign()
     else:
+        state.sign()
         log.info("everything is durable, the session is closed", mount=plan.mount)
 
 
@@ -224,6 +228,7 @@ class _Kernel:
         self._device = ""
         self.warning = ""  # for who mounts
         self.lost = ""  # what the kernel could not hand over at the end
+        self._brought = False  # it has handed over all
         self._guard: Guard | None = None
         self._lister: Lister | None = None
         self._loop_of_ours = Loop(WORKERS_MAX) if plan.options.fast_loop else None
@@ -253,6 +258,8 @@ class _Kernel:
                 await in_thread(utab.note, table.source_of(self._plan.cluster_path), self._plan.mount)
                 serving()
                 nursery.start_soon(self._unmount_on_stop)
+            if not (self._brought or self.lost) and await self._operations.mappable.still_mapped():
+                self.lost = "its connection was aborted, as by umount -f: stores to mapped pages may be lost"
         except BaseException:  # where a task of the client's has failed, this one is only cancelled
             stays = not self._life.stopping.is_set() and (self._life.served or replaced)
             raise
@@ -461,6 +468,7 @@ class _Kernel:
         try:
             with trio.fail_after(STOP_FLUSH_S / 2):  # they may store on and on, and the rest needs time too
                 await self._operations.bring_all()
+            self._brought = True
         except (FsError, trio.TooSlowError):
             self.lost = "mapped pages of programs that still used it could not be written back"
         pyfuse3.terminate()

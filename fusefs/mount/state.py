@@ -10,6 +10,7 @@ import contextlib
 import hashlib
 import os
 import string
+import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +23,7 @@ from node.wire.limits import SOCKET_PATH_BYTES_MAX
 
 LABEL_MAX = 150
 FILE_BYTES_MAX = 65_536
+_BLANK, _SIGNED = b"-", b"+"  # one replaces the other, for which a full disk has room
 _PLAIN = frozenset(string.ascii_letters + string.digits + "_.")
 
 
@@ -77,6 +79,18 @@ def _take(path: Path) -> str | None:
     return text.decode(errors="replace").strip()
 
 
+class Receipt:
+    """Whether one process has flushed everything. It stays his for who has it, whoever mounts there next."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        weakref.finalize(self, os.close, descriptor)
+
+    @property
+    def signed(self) -> bool:
+        return os.pread(self._descriptor, 1, 0) == _SIGNED
+
+
 @dataclass(frozen=True, slots=True)
 class MountState:
     """The state files of one mount point in one directory."""
@@ -113,6 +127,22 @@ class MountState:
     def failure_path(self) -> Path:
         return self.directory / f"{self.label}.failed"
 
+    @property
+    def receipt_path(self) -> Path:
+        return self.directory / f"{self.label}.flushed"
+
+    def receipt(self) -> Receipt | None:
+        """That of the process that has claimed the place last."""
+        with contextlib.suppress(OSError):
+            if (descriptor := open_plain(self.receipt_path)) is not None:
+                return Receipt(descriptor)
+        return None
+
+    def sign(self) -> None:
+        """Everything is durable. Silence does not say so: a process that is killed is silent too."""
+        with contextlib.suppress(OSError), self.receipt_path.open("r+b") as file:
+            file.write(_SIGNED)
+
     def holder(self) -> int | None:
         """Return the pid of the living mount process (0: alive, pid unknown), None when there is none."""
         return lock_holder(self.lock_path)
@@ -144,7 +174,7 @@ class MountState:
 
     def clear(self) -> None:
         """Remove what told about the mount. The lock file stays: removing it would let two processes hold it."""
-        for path in (self.pid_path, self.info_path, self.socket_path):
+        for path in (self.pid_path, self.info_path, self.socket_path, self.receipt_path):
             path.unlink(missing_ok=True)
 
 
@@ -160,6 +190,7 @@ def claim(cluster_path: Path, mount: str, log: str) -> tuple[MountState, Livenes
     lock.acquire()
     state.failure_path.unlink(missing_ok=True)
     state.warning_path.unlink(missing_ok=True)
+    replace_file(state.receipt_path, _BLANK)
     info = MountInfo(mount=mount, cluster=str(cluster_path), log=log)
     replace_file(state.info_path, msgspec.json.encode(info))
     replace_file(state.pid_path, f"{os.getpid()}\n".encode())

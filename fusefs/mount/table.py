@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import logging
 import os
@@ -113,22 +112,18 @@ def mounts_of(cluster_path: Path) -> list[Mount]:
     return [mount for mount in mounts if os.path.realpath(cluster_of(mount.source)) == real]
 
 
-def places_of(device: str) -> list[str]:
-    """Return where a filesystem is mounted, in order: bind mounts show it at several places."""
-    return [mount.path for mount in read_table() if mount.device == device]
+def places_of(device: str, source: str) -> list[str]:
+    """Return where a filesystem is mounted, in order: bind mounts show it at several places. Its number alone does not
+    tell, for Linux gives that to the next one as soon as it is free."""
+    return [mount.path for mount in read_table() if (mount.device, mount.source) == (device, source)]
 
 
-def keeper_of(device: str) -> str:
+def keeper_of(device: str, source: str) -> str:
     """A process, as a person knows it, for which this filesystem is mounted, in whatever namespace; "" where there is
     none, as far as we may look."""
-    seen: set[str] = set()
-    for process in filter(str.isdigit, os.listdir("/proc")):
-        with contextlib.suppress(OSError):  # it has ended, or is another user's
-            namespace = os.readlink(f"/proc/{process}/ns/mnt")
-            if namespace not in seen:
-                seen.add(namespace)
-                if any(mount.device == device for mount in read_table(process=process)):
-                    return f"{_name(process)} ({process})"
+    for process, mounts in _tables():
+        if any((mount.device, mount.source) == (device, source) for mount in mounts):
+            return f"{_name(process)} ({process})"
     return ""
 
 
@@ -136,23 +131,29 @@ def carries_mounts(device: str) -> bool:
     """Whether something is mounted on a directory of this filesystem, or an overlayfs shows one, in any namespace:
     containers have their own, and what is mounted there on a directory of a volume that they were given is not in our
     table. As far as we may look."""
-    seen: set[str] = set()
     places: set[str] = set()
     layers: set[str] = set()
+    for _, mounts in _tables():
+        ours = {mount.number for mount in mounts if mount.device == device}
+        if any(mount.below in ours for mount in mounts):
+            return True
+        places.update(mount.path for mount in mounts if mount.number in ours)
+        layers.update(layer for mount in mounts for layer in mount.layers)
+    return any(_may_be_below(layer, place) for layer in layers for place in places)
+
+
+def _tables() -> Iterator[tuple[str, list[Mount]]]:
+    """A process of each mount namespace that we may look at, and its table; ours first."""
+    seen: set[str] = set()
     for process in ["self", *filter(str.isdigit, os.listdir("/proc"))]:
         try:
             namespace = os.readlink(f"/proc/{process}/ns/mnt")
-            if namespace not in seen:
-                seen.add(namespace)
-                mounts = read_table(process=process)
-                ours = {mount.number for mount in mounts if mount.device == device}
-                if any(mount.below in ours for mount in mounts):
-                    return True
-                places.update(mount.path for mount in mounts if mount.number in ours)
-                layers.update(layer for mount in mounts for layer in mount.layers)
+            mounts = [] if namespace in seen else read_table(process=process)
         except OSError:
             continue  # it has ended, or is another user's
-    return any(_may_be_below(layer, place) for layer in layers for place in places)
+        if mounts:  # a thread of the kernel has none
+            seen.add(namespace)
+            yield process, mounts
 
 
 def _may_be_below(path: str, place: str) -> bool:
