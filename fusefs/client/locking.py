@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import OrderedDict
 from collections.abc import Callable, Collection
 from typing import Any, Optional
 
@@ -27,6 +28,7 @@ import trio
 
 from fusefs.client.handles import Handle
 from fusefs.client.locktables import LockTables
+from fusefs.client.newest import keep_newest
 from fusefs.client.results import expect
 from fusefs.client.session import Session
 from fusefs.client.writeback import WriteBack
@@ -69,7 +71,7 @@ class Locking:
         self._tables = LockTables()
         self._asked: dict[int, float] = {}  # inode -> when it was last asked whether we are alone with it
         self._written: dict[int, bool] = {}  # inodes that were locked exclusively since then, and may be again
-        self._refused: dict[int, float] = {}  # inode -> when somebody was refused a lock last
+        self._refused: OrderedDict[int, float] = OrderedDict()  # inode -> when somebody was refused a lock last
         self._waiting: dict[int, tuple[int, bool]] = {}  # ticket -> (inode, flock)
         self._writeback = writeback
         self._owners: dict[int, dict[_Key, _Owner]] = {}
@@ -168,7 +170,7 @@ class Locking:
                 granted = await self._submit(handle, op, known, deadline)
                 self._check(handle)  # a repetition is answered also to a session that was fenced since
             if not granted and wait is None:
-                self._refused[handle.ino] = trio.current_time()
+                keep_newest(self._refused, handle.ino, trio.current_time(), ASKED_MAX)
                 raise FsError(Code.LOCKED, "somebody else holds a lock")
             known.holds = True  # or will, until the wait has ended
             if not granted:
@@ -313,9 +315,8 @@ class Locking:
             return
         if now_s < self._asked.get(ino, -LOCK_ALONE_ASK_S) + LOCK_ALONE_ASK_S:
             return
-        for known in (self._asked, self._refused):
-            if len(known) >= ASKED_MAX:
-                known.clear()
+        if len(self._asked) >= ASKED_MAX:
+            self._asked.clear()
         self._asked[ino] = now_s
         try:
             await session.read(api.GetAttr(ino), own=self._written.pop(ino, False))
@@ -332,7 +333,7 @@ class Locking:
         if query.flock and (True, query.owner) in self._owners.get(query.ino, {}):
             return  # a conversion gives up the old lock, also where the new one is refused
         if (await self._session.query(query, api.LockState)).taken:
-            self._refused[query.ino] = trio.current_time()
+            keep_newest(self._refused, query.ino, trio.current_time(), ASKED_MAX)
             raise FsError(Code.LOCKED, "somebody else holds a lock")
 
     def _decide(self, op: api.Lock) -> Optional[bool]:

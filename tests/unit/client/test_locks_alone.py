@@ -38,7 +38,7 @@ from tests.noticing import search
 from tests.seeded import run_seeded
 
 from .test_leases import Truth
-from .world import contents
+from .world import contents, own_directory
 
 FILES = 2
 BYTES = 4
@@ -608,6 +608,27 @@ def test_who_tries_again_and_again_is_refused_without_an_entry_of_the_log() -> N
         assert applied[-1] <= applied[0] + 2  # which others have made
         await first.locking.unlock(one, 1, flock=True, low=0, high=END)
         await flock(second, two)
+
+    scene(play)
+
+
+def test_refusals_that_are_decided_here_are_not_remembered_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Workers on one host try the lock of each job's file."""
+    monkeypatch.setattr("fusefs.client.locking.ASKED_MAX", 8)
+
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        spool = await own_directory(first)
+        for _ in range(50):
+            one, attr = await first.create(spool, b"job", 0o644, os.O_RDWR, 0, 0)
+            two = await first.open(attr.ino, os.O_RDWR)
+            await flock(first, one)
+            with pytest.raises(FsError) as caught:
+                await flock(first, two, 2)
+            assert caught.value.code is Code.LOCKED
+            for handle in (two, one):
+                await first.release(handle)
+            await first.unlink(spool, b"job")
+        assert len(first.locking._refused) <= 8
 
     scene(play)
 
