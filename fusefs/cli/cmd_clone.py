@@ -40,9 +40,19 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     config = load_cluster(path)
     keys = client_keys(config, path, key)
     begun = time.monotonic()
-    with Progress(f"cloning {source}") as progress:
-        done = trio.run(_clone, config, keys, source_ino, parent_ino, os.fsencode(name), progress)
     output = output_of(context)
+    made: list[Cloned] = []
+    try:
+        with Progress(f"cloning {source}") as progress:
+            done = trio.run(_clone, config, keys, source_ino, parent_ino, os.fsencode(name), progress, made)
+        made.clear()
+    except FsError as error:
+        if error.code is Code.EXISTS and not made:
+            raise Failure(f"{target} exists") from None
+        raise
+    finally:
+        if made:
+            output.warning(f"{target} is not complete: remove it before you clone again")
     output.document({
         "source": source, "target": target, "files": done.files, "directories": done.directories, "bytes": done.bytes,
         "seconds": round(time.monotonic() - begun, 3),
@@ -118,14 +128,17 @@ def _user() -> User | None:
 
 
 async def _clone(
-    config: ClusterConfig, keys: CurveKeys | None, source: int, parent: int, name: bytes, progress: Progress
+    config: ClusterConfig, keys: CurveKeys | None, source: int, parent: int, name: bytes, progress: Progress,
+    made: list[Cloned],
 ) -> Cloned:
+    """``made`` is empty for as long as the target is not known to be there."""
     cluster = Cluster(
         cluster_id=config.cluster_id_bytes,
         members={member.id: Peer(member.address, member.public_key.encode()) for member in config.members},
     )
 
     def told(cloned: Cloned) -> None:
+        made[:] = [cloned]
         progress.update(f"cloned {count(cloned.files, 'file')}, {format_size(cloned.bytes)}")
 
     options = ClientOptions(leases=False)

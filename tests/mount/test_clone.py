@@ -6,6 +6,7 @@ import json
 import mmap
 import os
 import subprocess
+import sys
 import sysconfig
 from pathlib import Path
 
@@ -68,3 +69,15 @@ def test_what_cannot_be_cloned(volume: Cluster, work: Path, tmp_path: Path) -> N
     (work / "out").unlink()
     refused(2, work / "f")
     assert sorted(os.listdir(work)) == ["d", "f"] and not os.listdir(work / "d")
+
+
+def test_a_clone_that_is_overtaken_or_interrupted_says_so(volume: Cluster, work: Path) -> None:
+    def clone(hook: str, target: str) -> str:
+        imports = "import signal\nfrom fusefs.cli import main, cmd_clone\nfrom fusefs.client.cloning import Cloner"
+        command = [sys.executable, "-c", f"{imports}\n{hook}\nmain.main()", "clone", work / "d", work / target]
+        return subprocess.run(command, capture_output=True, text=True, timeout=120).stderr
+
+    (work / "d").mkdir()
+    (work / "taken").mkdir()
+    assert "taken exists" in clone("cmd_clone._check = lambda *_: None", "taken")
+    assert "half is not complete" in clone("Cloner._tree = lambda *_: signal.default_int_handler(2, None)", "half")
