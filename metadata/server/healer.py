@@ -63,6 +63,7 @@ class Healer:
         self._reports = 0
         self._damaged: dict[int, tuple[list[GroupDigest], list[bytes]]] = {}  # by server: of groups; blocks
         self._tasks = Tasks()
+        self._operator = trio.Lock()  # what one command has proposed is applied before the next is checked
         self.healing = Healing(0, 0.0, noout_s=noout_s)
         self.losses = Losses(group, machine, fleet, call, now_s)
 
@@ -216,23 +217,33 @@ class Healer:
 
     async def _change_server(self, call: Call, request: ChangeServer) -> None:
         try:
-            if request.action == "introduce":
-                call.reply(await self._introduce(request))
-                return
-            if request.action == "lost":
-                self._check_silent(self.healing.named(request.name, self.volume))
-            change = self.healing.asked_for(request.action, request.name, self.volume, self._fleet())
-            if change is not None:
-                await self._change(change)
-            record = self.healing.named(request.name, self.volume)
-            if request.action in ("remove", "lost") and any(
-                known.name == request.name for known in self._machine.introduced
-            ):
-                taken_back = IntroduceServer(request.name, record.address)
-                await self._group.propose(CommandKind.INTRODUCE_SERVER, taken_back)
-            call.reply(record)
+            async with self._operator:
+                introducing = request.action == "introduce"
+                call.reply(await (self._introduce(request) if introducing else self._carry_out(request)))
         except FsError as error:
             call.fail(error)
+
+    async def _carry_out(self, request: ChangeServer) -> ServerRecord:
+        name, ending = request.name, request.action in ("remove", "lost")
+        awaited = self._awaited(name)
+        if ending and awaited:
+            record = ServerRecord(0, b"", name, awaited, "", "", 1.0, 0, "out")
+        else:
+            if request.action == "lost":
+                self._check_silent(self.healing.named(name, self.volume))
+            change = self.healing.asked_for(request.action, name, self.volume, self._fleet())
+            if change is not None:
+                await self._change(change)
+            record = self.healing.named(name, self.volume)
+        if ending and any(known.name == name for known in self._machine.introduced):
+            await self._group.propose(CommandKind.INTRODUCE_SERVER, IntroduceServer(name, record.address))
+        return record
+
+    def _awaited(self, name: str) -> str:
+        """The address of one that was introduced and has never come, else empty."""
+        if any(known.name == name for known in self._machine.servers()):
+            return ""
+        return next((known.address for known in self._machine.introduced if known.name == name), "")
 
     def _check_silent(self, record: ServerRecord) -> None:
         """A new leader has heard nobody yet."""
@@ -268,6 +279,9 @@ class Healer:
         for known in self._machine.servers():
             if known.name == request.name and known.address != request.address and self._fleet().alive(known.server):
                 raise FsError(Code.EXISTS, f"there is a chunk server {known.name} already, at {known.address}")
+        keys = {known.name: known.public_key for known in self._machine.introduced}
+        if (awaited := self._awaited(request.name)) and keys[request.name] != request.public_key:
+            raise FsError(Code.EXISTS, f"{request.name} was added with another key, at {awaited}: remove it first")
         told = IntroduceServer(request.name, request.address, request.public_key)
         await self._group.propose(CommandKind.INTRODUCE_SERVER, told)
         log.info("chunk server introduced", name=request.name, address=request.address)

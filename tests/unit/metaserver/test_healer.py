@@ -96,3 +96,22 @@ async def test_what_an_operator_has_asked_for_is_not_taken_back(action: str, wan
         committed.set()
     record = world.machine.servers()[0]
     assert (record.state, record.note) == wanted
+
+
+async def test_of_two_drains_at_once_that_leave_too_few_one_is_refused() -> None:
+    world, committed, refused = test_healing.World(3, 2), trio.Event(), list[FsError]()
+
+    async def propose(kind: Any, body: Any) -> None:
+        await committed.wait()
+        world.apply(kind, body)
+
+    group: Any = SimpleNamespace(leads=True, term=1, propose=propose)
+    call: Any = SimpleNamespace(reply=lambda record: None, fail=refused.append)
+    healer = Healer(group, world.machine, lambda: world.fleet, call, now_s=lambda: world.now_s, noout_s=600)
+    async with trio.open_nursery() as nursery:
+        for name in ("s1", "s2"):
+            nursery.start_soon(healer._change_server, call, ChangeServer("drain", name))
+        await trio.testing.wait_all_tasks_blocked()
+        committed.set()
+    assert [error.code for error in refused] == [Code.NO_SPACE]
+    assert [record.state for record in world.machine.servers()].count("draining") == 1

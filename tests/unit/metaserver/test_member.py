@@ -320,6 +320,18 @@ async def test_a_server_that_moves_keeps_its_key(tmp_path: Path, autojump_clock:
             assert (record.address, record.public_key) == (heartbeat.status.address, "k" * 40)
 
 
+async def test_one_that_never_came_keeps_its_name_until_it_is_removed(tmp_path: Path) -> None:
+    async with world(tmp_path) as made:
+        await made.ask(beat(1))
+        await made.ask(api.ChangeServer("introduce", "storage-2", "ipc://s2", "k" * 40))
+        with pytest.raises(FsError, match="another key"):
+            await made.ask(api.ChangeServer("introduce", "storage-2", "ipc://elsewhere", "o" * 40))
+        await made.ask(api.ChangeServer("remove", "storage-2"))
+        await made.ask(api.ChangeServer("introduce", "storage-3", "ipc://s2", "o" * 40))
+        machine = made[1].node is not None and made[1].node.machine
+        assert machine and [known.name for known in machine.introduced] == ["storage-3"]
+
+
 async def test_chunk_servers_register_and_get_groups(tmp_path: Path) -> None:
     async with world(tmp_path, servers=2, replicas=2) as made:
         first = await made.ask(beat(1))
