@@ -12,15 +12,15 @@ import msgspec
 import trio
 
 from fusefs.cli.create import PEER_SUFFIX, peer_of
-from fusefs.cli.layout import MEMBER_PREFIX, Layout, config_path_of, layout_of
+from fusefs.cli.layout import MEMBER_PREFIX, Layout, layout_of
 from fusefs.cli.leading import ask_leader
-from fusefs.cli.options import client_keys, key_option, output_of, with_json
+from fusefs.cli.options import client_keys, key_option, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.query import Answers, ask_all
-from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, stop
+from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, open_cluster, stop
 from fusefs.cli.rows import member_rows
 from metadata.api import ChangeMembers
-from node.host.cluster import ClusterConfig, Member, load_cluster
+from node.host.cluster import ClusterConfig, Member
 from node.host.editing import add_process, remove_process
 from node.host.exitcodes import Exit, UsageError
 from node.host.keys import create_keys, key_path, load_keys
@@ -54,7 +54,7 @@ def add(
     context: click.Context, cluster: str, name: str, key: Path | None, address: str | None, peer_address: str | None
 ) -> None:
     """Add member NAME, as a learner: it gets the state and follows, and has no vote before it is promoted."""
-    path, config, output = _open(context, cluster)
+    path, config, output = open_cluster(context, cluster, alone=True)
     layout = layout_of(path.parent)
     wanted = _place(layout, config, name, address, peer_address)
     request = ChangeMembers("add", name, *_absolute(layout, wanted), wanted.public_key)
@@ -73,7 +73,7 @@ def add(
 @about_member
 def promote(context: click.Context, cluster: str, name: str, key: Path | None) -> None:
     """Make learner NAME a voter, once it has caught up."""
-    path, config, output = _open(context, cluster)
+    path, config, output = open_cluster(context, cluster)
     number = _ask(config, path, key, ChangeMembers("promote", name))
     output.line(f"{name} is a voter")
     output.document({"name": name, "id": number, "role": "voter"})
@@ -83,13 +83,14 @@ def promote(context: click.Context, cluster: str, name: str, key: Path | None) -
 @about_member
 def remove(context: click.Context, cluster: str, name: str, key: Path | None) -> None:
     """Remove member NAME, dead or alive; where it runs on this host it is stopped. Its number is never used again."""
-    path, config, output = _open(context, cluster)
+    path, config, output = open_cluster(context, cluster, alone=True)
     layout = layout_of(path.parent)
     known = any(entry.name == name for entry in config.members)
     try:
         _ask(config, path, key, ChangeMembers("remove", name))
     except FsError as error:
-        if error.code is not Code.NOT_FOUND or not known:
+        left = known or (name.startswith(MEMBER_PREFIX) and name in layout.living())  # by a remove that was cut off
+        if error.code is not Code.NOT_FOUND or not left:
             raise
     if known:
         remove_process(path, config.member(name))
@@ -103,7 +104,7 @@ def remove(context: click.Context, cluster: str, name: str, key: Path | None) ->
 @about_member
 def transfer_leader(context: click.Context, cluster: str, name: str, key: Path | None) -> None:
     """Hand leadership over to voter NAME."""
-    path, config, output = _open(context, cluster)
+    path, config, output = open_cluster(context, cluster)
     number = _ask(config, path, key, ChangeMembers("transfer", name))
     output.line(f"{name} leads")
     output.document({"name": name, "id": number, "role": "leader"})
@@ -118,7 +119,7 @@ def recover(context: click.Context, cluster: str, name: str, key: Path | None, l
     What the others knew and NAME does not is lost, and so is what mounts have not brought yet. Never do this for
     members that are only down, or cut off.
     """
-    path, config, output = _open(context, cluster)
+    path, config, output = open_cluster(context, cluster)
     survivor, keys = config.member(name), client_keys(config, path, key)
     if not lost:
         raise UsageError("this gives all other members up, with what only they know: say --others-are-lost")
@@ -144,7 +145,7 @@ def recover(context: click.Context, cluster: str, name: str, key: Path | None, l
 @click.pass_context
 def list_members(context: click.Context, cluster: str, key: Path | None) -> None:
     """Show each member: its role, what it has and by how much it lags. Exit code 4 where nobody leads."""
-    path, config, output = _open(context, cluster)
+    path, config, output = open_cluster(context, cluster)
     answers = trio.run(ask_all, config, client_keys(config, path, key))
     if answers.refusal is not None:
         raise answers.refusal
@@ -177,11 +178,6 @@ def _print(output: Output, rows: list[dict[str, Any]]) -> None:
 
 
 # --- inside -----------------------------------------------------------------------------------------------------------
-
-
-def _open(context: click.Context, cluster: str) -> tuple[Path, ClusterConfig, Output]:
-    path = config_path_of(cluster)
-    return path, load_cluster(path), output_of(context)
 
 
 def _ask(config: ClusterConfig, path: Path, key: Path | None, request: ChangeMembers) -> int:

@@ -12,16 +12,16 @@ import click
 import msgspec
 import trio
 
-from fusefs.cli.layout import SERVER_PREFIX, Layout, config_path_of, layout_of
+from fusefs.cli.layout import SERVER_PREFIX, Layout, layout_of
 from fusefs.cli.leading import ask_leader
-from fusefs.cli.options import as_size, client_keys, key_option, output_of, with_json
+from fusefs.cli.options import as_size, client_keys, key_option, with_json
 from fusefs.cli.output import Failure, Output, missing_copies
 from fusefs.cli.query import ask_all
-from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, stop
+from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, open_cluster, stop
 from fusefs.cli.rows import too_few_servers
 from fusefs.cli.watching import CALL_TIMEOUT_S, Step, stuck_text, watch
 from metadata.api import ChangeServer, GetHealing, HealingReply, ServerHealing
-from node.host.cluster import ChunkServer, ClusterConfig, load_cluster
+from node.host.cluster import ChunkServer, ClusterConfig
 from node.host.editing import add_process, remove_process
 from node.host.exitcodes import UsageError
 from node.host.keys import create_keys, key_path, load_keys
@@ -65,7 +65,7 @@ def add(
     """
     if weight is not None and not math.isfinite(weight):
         raise UsageError(f"--weight {weight}: must be a finite number")
-    path, config, output = _open(context, cluster)
+    path, config, output = open_cluster(context, cluster, alone=True)
     layout = layout_of(path.parent)
     known = [entry for entry in config.servers if entry.name == name]
     flags = {"capacity_bytes": capacity or None, "host": host, "rack": rack, "weight": weight}
@@ -104,7 +104,7 @@ def drain(context: click.Context, cluster: str, name: str, key: Path | None, no_
     Exit code 3 where groups cannot move, because blocks are unreadable or find no room, or a server is away. All
     else has been copied then: where its disk will never read these again, stop it and remove it with --lost.
     """
-    path, config, output = _open(context, cluster)
+    path, config, output = open_cluster(context, cluster)
 
     given_up = False  # for its silence, which ends a drain
 
@@ -134,7 +134,7 @@ def drain(context: click.Context, cluster: str, name: str, key: Path | None, no_
 @about_server
 def remove(context: click.Context, cluster: str, name: str, key: Path | None, lost: bool) -> None:
     """Remove chunk server NAME, drained or lost, from the configuration; where it runs on this host it is stopped."""
-    path, config, output = _open(context, cluster)
+    path, config, output = open_cluster(context, cluster, alone=True)
     layout = layout_of(path.parent)
     configured = any(entry.name == name for entry in config.servers)
     if lost and name in layout.living():
@@ -163,7 +163,7 @@ def remove(context: click.Context, cluster: str, name: str, key: Path | None, lo
 @click.pass_context
 def list_servers(context: click.Context, cluster: str, key: Path | None) -> None:
     """Show each chunk server: its state, its groups beside those that it should have, what it stores."""
-    path, config, output = _open(context, cluster)
+    path, config, output = open_cluster(context, cluster)
     reply: HealingReply = _ask(config, path, key, GetHealing())
     rows = [_document(found) for found in reply.servers]
     output.document({
@@ -204,11 +204,6 @@ def _print(output: Output, reply: HealingReply, rows: list[dict[str, Any]]) -> N
 
 
 # --- inside -----------------------------------------------------------------------------------------------------------
-
-
-def _open(context: click.Context, cluster: str) -> tuple[Path, ClusterConfig, Output]:
-    path = config_path_of(cluster)
-    return path, load_cluster(path), output_of(context)
 
 
 def _ask(config: ClusterConfig, path: Path, key: Path | None, request: msgspec.Struct) -> Any:

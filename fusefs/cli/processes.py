@@ -15,7 +15,7 @@ from pathlib import Path
 
 from fusefs.cli.layout import MEMBER_PREFIX, Layout
 from node.host.libc import pidfd_open, pidfd_send_signal
-from node.host.paths import replace_file
+from node.host.paths import open_plain, replace_file
 
 _TAIL_BYTES = 16_384
 _POLL_S = 0.05
@@ -79,6 +79,22 @@ def start(layout: Layout, name: str, notify_address: str) -> Child:
         process.wait()
         raise
     return Child(name, process, pidfd_open(process.pid), log, log_start)
+
+
+def starting(layout: Layout) -> list[str]:
+    """Return the servers that were started here and do not hold their locks yet, for Python still loads."""
+    found = []
+    for path in layout.run.glob("*.pid"):
+        with contextlib.suppress(OSError, ValueError):
+            if (descriptor := open_plain(path)) is None:
+                continue
+            with open(descriptor, "rb") as file:
+                words = Path(f"/proc/{int(file.read(32))}/cmdline").read_bytes().split(b"\0")
+            config, *rest = words[-4:]
+            ours = rest == [b"--name", os.fsencode(path.stem), b""] and os.path.samefile(config, layout.config_path)
+            if ours and layout.holder(path.stem) is None:
+                found.append(path.stem)
+    return found
 
 
 class Ending:

@@ -4,17 +4,32 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 
-from fusefs.cli.layout import Layout
-from fusefs.cli.output import Failure
+import click
+
+from fusefs.cli.layout import Layout, config_path_of
+from fusefs.cli.options import output_of
+from fusefs.cli.output import Failure, Output
 from fusefs.cli.processes import Ending
-from node.host.cluster import ChunkServer, Member, split_address
+from node.host.cluster import ChunkServer, ClusterConfig, Member, load_cluster, split_address
+from node.host.editing import alone_with
 from node.host.exitcodes import UsageError
 from node.wire.errors import Code, FsError
 from node.wire.limits import STOP_FLUSH_S
 
 NAME_CHARACTERS = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.")
 NAME_LENGTH_MAX = 60
+
+
+def open_cluster(context: click.Context, cluster: str, *, alone: bool = False) -> tuple[Path, ClusterConfig, Output]:
+    """What a command begins with. ``alone``: others that add or remove wait until it ends, so that the file changes in
+    the same order as the cluster."""
+    path = config_path_of(cluster)
+    if alone:
+        load_cluster(path)  # which says best why there is none
+        context.with_resource(alone_with(path))
+    return path, load_cluster(path), output_of(context)
 
 
 def listeners(processes: Iterable[Member | ChunkServer]) -> dict[str, str]:

@@ -23,6 +23,7 @@ from metadata.api import StatusReply
 from node.host.cluster import ClusterConfig, split_address
 from node.host.daemon import stop_signals
 from node.host.exitcodes import Exit
+from node.host.paths import replace_file
 from node.rpc.names import bind_each, look_up
 from node.rpc.security import CurveKeys
 
@@ -197,7 +198,10 @@ class Cluster:
             child.process.send_signal(signal.SIGCONT)  # one that was suspended would never end
         for child in self.children.values():
             child.process.wait()
-            self._layout.pid(child.name).unlink(missing_ok=True)
+            if other := self._layout.holder(child.name):  # another command has started it at the same moment
+                replace_file(self._layout.pid(child.name), f"{other}\n".encode())
+            else:
+                self._layout.pid(child.name).unlink(missing_ok=True)
 
     @property
     def failed(self) -> bool:

@@ -8,7 +8,8 @@ import os
 import re
 import stat
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,21 @@ from node.host.paths import replace_file
 from node.host.tomlwriter import dumps
 
 Entries = list[dict[str, Any]]
+
+_held: ContextVar[Path | None] = ContextVar("held", default=None)
+
+
+@contextlib.contextmanager
+def alone_with(path: Path) -> Iterator[None]:
+    """Wait until nobody else changes this cluster.toml, and have others wait meanwhile. May be nested."""
+    parent = path.resolve().parent
+    with contextlib.ExitStack() as stack:
+        if _held.get() != parent:
+            directory = os.open(parent, os.O_RDONLY | os.O_DIRECTORY)
+            stack.callback(os.close, directory)
+            fcntl.flock(directory, fcntl.LOCK_EX)
+            stack.callback(_held.reset, _held.set(parent))
+        yield
 
 
 def add_process(path: Path, entry: Member | ChunkServer) -> None:
@@ -70,9 +86,7 @@ def _edit(path: Path, kind: str, in_tree: Callable[[Entries], Entries], in_text:
     """One at a time, through a symlink, keeping mode and owner. Where the entries are written in a way that ``in_text``
     does not understand, the file is written anew."""
     path = path.resolve()
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        fcntl.flock(directory, fcntl.LOCK_EX)
+    with alone_with(path):
         text, status = path.read_text(encoding="utf-8").removesuffix("\n") + "\n", path.stat()
         tree = {kind: [], **tomllib.loads(text)}
         wanted = tree | {kind: in_tree(tree[kind])}
@@ -84,5 +98,3 @@ def _edit(path: Path, kind: str, in_tree: Callable[[Entries], Entries], in_text:
             if {kind: [], **tomllib.loads(edited)} == wanted:
                 written = edited
         replace_file(path, written.encode(), stat.S_IMODE(status.st_mode), owner=(status.st_uid, status.st_gid))
-    finally:
-        os.close(directory)

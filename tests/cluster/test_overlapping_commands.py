@@ -1,0 +1,57 @@
+"""Commands that add, remove, start and stop overtake each other, or are killed."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+from node.host.cluster import load_cluster
+from tests.harness import Cluster, wait_for
+
+SOON_S = 30
+
+
+def hooked(hook: str, *words: str | Path) -> subprocess.Popen[bytes]:
+    """A command with something put in its way."""
+    imports = "import os, sys\nfrom fusefs.cli import main, cmd_down, cmd_member, cmd_server, starting"
+    program = f"{imports}\n{hook}\nsys.exit(main.main())"
+    return subprocess.Popen([sys.executable, "-c", program, *words], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+
+def test_down_stops_what_has_only_just_been_started(cluster: Cluster) -> None:
+    cluster.up("--no-start")
+    hook = "starting.Cluster._until_ready = lambda *_: os._exit(main.main(['down', sys.argv[2]]))"
+    with hooked(hook, "up", cluster.directory, "--detach") as command:
+        assert command.wait(SOON_S) == 0
+    assert not cluster.pids()
+
+
+def test_a_server_that_is_added_while_it_is_removed_is_in_the_file_if_it_serves(cluster: Cluster) -> None:
+    cluster.up("--servers", "2")
+    assert cluster.command("server", "drain", cluster.config, "storage-2").returncode == 0
+    hook = "edit = cmd_server.remove_process\ncmd_server.remove_process = lambda *a: (input('?'), edit(*a))"
+    with hooked(hook, "server", "remove", cluster.config, "storage-2") as removing:
+        assert removing.stdout and removing.stdout.read(1) == b"?"
+        with hooked("", "server", "add", cluster.config, "storage-2") as adding:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                adding.wait(3)
+            removing.communicate(b"\n", SOON_S)
+            assert adding.wait(SOON_S) == removing.returncode == 0
+    rows = json.loads(cluster.command("server", "list", cluster.config, "--json").stdout)["servers"]
+    serving = {row["name"] for row in rows if row["state"] != "out"}
+    assert serving == {entry.name for entry in load_cluster(cluster.config).servers}
+
+
+def test_a_member_remove_that_was_killed_is_finished_by_the_next(cluster: Cluster) -> None:
+    cluster.up()
+    assert cluster.command("member", "add", cluster.config, "metadata-2").returncode == 0
+    cluster.start("metadata-2")
+    with hooked("cmd_member.stop = lambda *_: os._exit(9)", "member", "remove", cluster.config, "metadata-2") as killed:
+        assert killed.wait(SOON_S) == 9
+    assert cluster.command("member", "remove", cluster.config, "metadata-2").returncode == 0
+    wait_for(lambda: "metadata-2" not in cluster.server_pids(), SOON_S, "its end")
+    assert cluster.command("member", "remove", cluster.config, "storage-1").returncode == 6
+    assert "storage-1" in cluster.server_pids()
