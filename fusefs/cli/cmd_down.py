@@ -13,6 +13,7 @@ from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Ending, starting
 from fusefs.cli.unmounting import Busy, LocalMount, MountedElsewhere, detach, mounts_here, synced, unmount, users
 from fusefs.mount import table
+from fusefs.mount.state import take_failures
 from node.host.cluster import load_cluster
 from node.host.exitcodes import ConfigError, Exit
 from node.wire.errors import FsError
@@ -55,6 +56,8 @@ def bring_down(layout: Layout, output: Output) -> dict[str, list[str]]:
             needed = needed or mount.traced
     if needed:
         raise Failure("; ".join([*failures, "the servers are left running for what is still mounted"]))
+    for label, failure in take_failures(layout.run):
+        output.warning(f"{label} had ended before, and not everything was flushed: {failure}")
     stopped = _stop_servers(layout, failures)
     if failures:
         raise Failure("; ".join(failures))

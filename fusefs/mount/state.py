@@ -219,3 +219,11 @@ def states_of(cluster_path: Path) -> Iterator[tuple[MountState, MountInfo]]:
             moved = directory.parent == cluster_path.parent and not os.path.exists(os.path.dirname(info.cluster))
             if moved or os.path.realpath(info.cluster) == real:
                 yield state, info
+
+
+def take_failures(directory: Path) -> Iterator[tuple[str, str]]:
+    """Yield label and last word of the mounts that have failed while nobody waited for them, once."""
+    for path in sorted(directory.glob("mount-*.failed")):
+        state = MountState(directory, path.stem)
+        if state.holder() is None and (failure := state.take_failure()):
+            yield state.label, failure

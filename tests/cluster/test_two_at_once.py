@@ -109,7 +109,7 @@ def test_mapped_pages_that_an_abort_takes_are_told_of(cluster: Cluster, mount: P
     with mapped(mount / "file"):
         table.abort(entry.device)  # as umount -f does, also where it says that the mount is busy
         wait_for(lambda: state.holder() is None, SOON_S, "the end")
-    assert "mapped pages" in (state.take_failure() or "")
+    assert "mapped pages" in cluster.command("down", cluster.directory).stderr
 
 
 def test_what_is_mounted_over_it_meanwhile_stays(cluster: Cluster, mount: Path) -> None:
