@@ -1,8 +1,8 @@
 """Start our programs without loading Python and its libraries for each, which takes longer than most of them run.
 
 A process that has loaded a program forks one for each start. That runs ``main`` as the executable does, with the
-caller's environment, directory and command line, and ends as it would. The servers and mounts that such a ``fusefs``
-command starts are forked too, unless the test has changed how Python begins.
+caller's environment, directory, network and command line, and ends as it would. The servers and mounts that such a
+``fusefs`` command starts are forked too, unless the test has changed how Python begins.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ REQUEST_BYTES_MAX = 1 << 17
 FDS_MAX = 8
 LINE_BYTES_MAX = 8192  # of a command line: it is written over that of the process that forks
 ARGUMENTS_BEGIN, ARGUMENTS_END = 45, 46  # of ``stat_fields``
+CLONE_NEWNET = 0x4000_0000
 
 COMMANDS = "fusefs.cli"
 # Members that are forked from one process would hash strings alike, and could not notice that their states depend on it
@@ -40,18 +41,20 @@ _ENVIRONMENT = dict(os.environ)  # before any test has changed it
 _Popen = subprocess.Popen
 _lock = threading.Lock()
 _lines: dict[int, socket.socket] = {}  # to the process that forks commands, by the pid of who has started it
+_net = ""  # the network namespace that this process has joined
 
 
 class Process:
     """As much of a ``subprocess.Popen`` as is used. It has no input, and gets ``fds`` under the numbers that are their
-    keys. Its pid is its own until it was waited for, as that of a child."""
+    keys. Its pid is its own until it was waited for, as that of a child. ``net``: the path of its network namespace,
+    where that is not the caller's."""
 
     def __init__(
         self, line: socket.socket, command: Sequence[str], fds: Mapping[int, int], env: Mapping[str, str], cwd: str,
-        *, new_session: bool = False,
+        *, new_session: bool = False, net: str = "",
     ) -> None:
         blocked = list(signal.pthread_sigmask(signal.SIG_BLOCK, ()))
-        request = json.dumps([command, list(fds), dict(env), cwd, new_session, blocked]).encode()
+        request = json.dumps([command, list(fds), dict(env), cwd, new_session, blocked, net or _net]).encode()
         assert len(request) <= REQUEST_BYTES_MAX
         self.returncode: int | None = None
         self._fate, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -82,7 +85,7 @@ class Process:
         self.send_signal(signal.SIGKILL)
 
 
-def run(command: list[str], timeout_s: float) -> subprocess.CompletedProcess[str]:
+def run(command: list[str], timeout_s: float, net: str = "") -> subprocess.CompletedProcess[str]:
     """As ``subprocess.run`` without input and with its output captured: returns when the command has ended and nobody
     holds its output any more; after ``timeout_s`` kills it and raises TimeoutExpired."""
     pipes = {number: os.pipe() for number in (1, 2)}
@@ -90,7 +93,8 @@ def run(command: list[str], timeout_s: float) -> subprocess.CompletedProcess[str
     stdout, stderr = said.values()
     try:
         try:
-            process = Process(_commands(), command, {n: ends[1] for n, ends in pipes.items()}, os.environ, os.getcwd())
+            fds = {number: writing for number, (_, writing) in pipes.items()}
+            process = Process(_commands(), command, fds, os.environ, os.getcwd(), net=net)
         finally:
             for _, writing in pipes.values():
                 os.close(writing)
@@ -179,10 +183,12 @@ def _next_start() -> list[str]:
             _tell_end(pid, fate)
         finally:
             os._exit(0)
-    command, numbers, env, cwd, new_session, blocked = json.loads(request)
+    command, numbers, env, cwd, new_session, blocked, net = json.loads(request)
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
     if new_session:
         os.setsid()
+    if net:
+        _join(net)
     _be_named(command)
     os.write(fate, b"%d" % os.getpid())
     os.close(fate)
@@ -202,6 +208,15 @@ def _tell_end(pid: int, fate: int) -> None:
         os.read(fate, 1)
     finally:
         os.waitpid(pid, 0)
+
+
+def _join(net: str) -> None:
+    """Be in this network namespace, and have what is forked for us be there."""
+    global _net
+    with open(net, "rb") as file:
+        if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), CLONE_NEWNET):
+            raise OSError(ctypes.get_errno(), "setns", net)
+    _net = net
 
 
 def _be_named(command: Sequence[str]) -> None:

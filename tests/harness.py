@@ -89,10 +89,13 @@ def run(
     *command: str | Path, check: bool = True, timeout_s: float = 120, **kwargs: Any
 ) -> subprocess.CompletedProcess[str]:
     """Run a command, its output captured; a failure shows what it printed. In a short run of the tests a plain
-    ``fusefs`` command is forked from one that is loaded already."""
+    ``fusefs`` command is forked from one that is loaded already, also behind ``nsenter --net=PATH``."""
     words = [str(word) for word in command]
-    if words[0] == FUSEFS and not kwargs and not LONG and "PYTEST_CURRENT_TEST" in os.environ:
-        done = forked.run(words, timeout_s)
+    entered = words[0] == "nsenter" and words[1].startswith("--net=")
+    net, inner = (words[1].removeprefix("--net="), words[2:]) if entered else ("", words)
+    plain = inner[0] == FUSEFS and kwargs in ({}, {"env": None})
+    if plain and not LONG and "PYTEST_CURRENT_TEST" in os.environ:
+        done = forked.run(inner, timeout_s, net)
     else:
         kwargs.setdefault("stdin", subprocess.DEVNULL)
         done = subprocess.run(words, capture_output=True, text=True, errors="replace", timeout=timeout_s, **kwargs)
