@@ -1,8 +1,8 @@
 """Start our programs without loading Python and its libraries for each, which takes longer than most of them run.
 
 A process that has loaded a program forks one for each start. That runs ``main`` as the executable does, with the
-caller's environment, directory, network and command line, and ends as it would. The servers and mounts that such a
-``fusefs`` command starts are forked too, unless the test has changed how Python begins.
+caller's environment, directory, network and command line, and ends as it would, but for freeing its modules. The
+servers and mounts that such a ``fusefs`` command starts are forked too, unless the test has changed how Python begins.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import sys
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from node.host.identity import stat_fields
@@ -237,13 +238,26 @@ def _renumber(fds: Mapping[int, int]) -> None:
         os.close(fd)
 
 
+def _end(returned: list[int]) -> None:
+    """End a command that has returned, after its threads and all else that runs at the exit, without taking the modules
+    apart: that copies each page that they are on, and is half of what most commands cost."""
+    if returned:
+        with suppress(OSError, ValueError):  # Python tries again, and says what is wrong
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(returned[0])
+
+
 def _serve(package: str) -> None:
     if package == COMMANDS:
+        returned: list[int] = []
+        atexit.register(_end, returned)  # first, so that it runs last
         for module in load(f"{COMMANDS}.main").COMMANDS.values():
             load(f"{COMMANDS}.{module}")
         _fork_daemons()
         sys.argv = _next_start()
-        sys.exit(load(f"{COMMANDS}.entry").main())
+        returned.append(load(f"{COMMANDS}.entry").main())
+        sys.exit(returned[0])
     load(f"{package}.main")
     sys.argv = _next_start()[3:]
     runpy.run_module(package, run_name="__main__")
