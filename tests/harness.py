@@ -21,8 +21,6 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from node.host.identity import STATE, THREADS, stat_fields
 from node.host.ports import free_ports
 from tests import forked
@@ -62,6 +60,8 @@ def without(*capabilities: str) -> list[str]:
 
 def need_fuse() -> None:
     """Skip without root or /dev/fuse; under CI=true fail instead."""
+    import pytest  # fault programs use this module too, and would spend most of their start on it
+
     missing = [what for what, ok in (("root", os.geteuid() == 0), ("/dev/fuse", os.path.exists("/dev/fuse"))) if not ok]
     if missing and CI:
         pytest.fail(f"this test needs {' and '.join(missing)}")
