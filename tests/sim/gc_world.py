@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
@@ -35,6 +36,7 @@ from tests.unit.storage.faultdisk import FaultDisk
 from tests.unit.storage.stores import open_store
 
 SEGMENT_BYTES = 60_000
+BEHIND_MAX = 60  # entries that a deposed leader has missed
 
 
 class RealStore(Store):
@@ -179,6 +181,7 @@ class GcWorld(World):
         self.collector = Collector(self.leading, self.machine, self.fleet, self.call_server, interval_s=1)
         self.mover = Mover(self.leading, self.machine, self.fleet, self.call_server)
         self.late: deque[tuple[int, storage.Delete]] = deque()  # deletes that will arrive once more
+        self._past = MemoryEngine()  # the oldest state that a deposed leader may see
 
     def apply(self, kind: CommandKind, body: msgspec.Struct) -> Any:
         self.now_ns += 1000
@@ -223,10 +226,18 @@ class GcWorld(World):
 
     def deposed(self, behind: int) -> Collector:
         """A collector that sees the state as it was ``behind`` entries ago."""
-        machine = Machine(MemoryEngine())
-        for index, data in enumerate(self.log[: len(self.log) - behind], 1):
-            machine.apply(index, 1, data)
+        assert behind <= BEHIND_MAX
+        self._replayed(self._past, BEHIND_MAX)
+        self._past.commit()
+        machine = self._replayed(deepcopy(self._past), behind)
         return Collector(Deposed(self), machine, self.fleet, self.call_server, interval_s=1)
+
+    def _replayed(self, engine: MemoryEngine, behind: int) -> Machine:
+        """Apply what an engine lacks of the log, but for the last entries."""
+        machine = Machine(engine)
+        for data in self.log[machine.applied : max(len(self.log) - behind, 0)]:
+            machine.apply(machine.applied + 1, 1, data)
+        return machine
 
     async def collect(self, rounds: int = 1) -> Round:
         """Take rounds, and let the servers clean up."""

@@ -24,7 +24,7 @@ from storage.store import EPOCH_MAX
 from tests.harness import LONG, seed
 from tests.noticing import search
 from tests.seeded import run_seeded
-from tests.sim.gc_world import GcWorld, RealStore
+from tests.sim.gc_world import BEHIND_MAX, GcWorld, RealStore
 
 SCHEDULES = 400 if LONG else 2
 MINUTES = 4  # simulated, each of dozens of epochs
@@ -154,7 +154,7 @@ class Schedule:
         """Somebody who still believes to lead goes by an older state."""
         while not self.ended:
             await trio.sleep(self.random.uniform(3, 15))
-            stale = self.world.deposed(self.random.randrange(0, min(60, len(self.world.log))))
+            stale = self.world.deposed(self.random.randrange(0, min(BEHIND_MAX, len(self.world.log))))
             for _ in range(3):
                 try:
                     await stale._delete()

@@ -31,6 +31,7 @@ from tests.harness import LONG, seed
 from tests.noticing import search
 from tests.seeded import run_seeded
 from tests.sim.chunk_server import FULL, Chunk, Line
+from tests.sim.gc_world import BEHIND_MAX
 from tests.sim.healing_world import LATE_S, NOOUT_S, SILENT_S, HealingWorld
 from tests.sim.test_gc_sim import EXPECTED, Lost, Schedule, any_epoch
 from tests.unit.client.world import GROUPS
@@ -130,7 +131,7 @@ class Hours(Schedule):
     async def _deposed(self) -> None:
         while True:
             await trio.sleep(self.random.uniform(30, 300))
-            stale = self.world.deposed(self.random.randrange(0, min(60, len(self.world.log))))
+            stale = self.world.deposed(self.random.randrange(0, min(BEHIND_MAX, len(self.world.log))))
             for _ in range(3):
                 try:
                     await stale._delete()
