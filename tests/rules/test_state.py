@@ -19,7 +19,7 @@ from storage.recover import transition
 from storage.records import Kind, Record
 from tests.noticing import search
 from tests.rules import violated
-from tests.sim.test_gc_sim import simulate, weakened
+from tests.sim.test_gc_sim import BRIEF, simulate, weakened
 from tests.unit.state.support import ROOT, World, block, extent
 from tests.unit.storage.faultdisk import FaultDisk
 from tests.unit.storage.stores import commit, delete, open_store, plain, store_all, touch
@@ -129,10 +129,10 @@ def test_rule_16_a_commit_of_before_a_change_of_its_group_is_refused(monkeypatch
 @pytest.mark.timeout(600)
 def test_rule_17_a_block_that_nobody_will_ever_reference_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Writers die between put and commit: in the end nothing is stored that nothing references."""
-    for number in range(2):
-        simulate(number)
-    with weakened("no sweep", monkeypatch):
-        search(simulate, 30)
+    with monkeypatch.context() as patch, weakened("no sweep", patch):
+        number, error = search(lambda number: simulate(number, BRIEF), 30)
+    assert "keeps" in str(error)
+    simulate(number, BRIEF)
 
 
 def test_rule_20_a_reference_is_copied_only_where_it_lives(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -28,6 +28,7 @@ from tests.sim.gc_world import BEHIND_MAX, GcWorld, RealStore
 
 SCHEDULES = 400 if LONG else 2
 MINUTES = 4  # simulated, each of dozens of epochs
+BRIEF = MINUTES if LONG else 1  # where an ingredient is taken out: that shows soon, or in what is left at the end
 RDWR = 2
 POOL = [random.Random(number).randbytes(size) for number in range(12) for size in (700, 9_000)]
 EXPECTED = frozenset(
@@ -42,8 +43,9 @@ class Lost(AssertionError):
 class Schedule:
     """One simulated life of a cluster."""
 
-    def __init__(self, number: int, log_data: bool) -> None:
+    def __init__(self, number: int, log_data: bool, minutes: int) -> None:
         self.random = random.Random(number)
+        self.minutes = minutes
         self.world = GcWorld(random=self.random, log_data=log_data)
         self.ended = False
         self.commits = 0
@@ -63,7 +65,7 @@ class Schedule:
             nursery.start_soon(self._repeat_deletes)
             nursery.start_soon(self._deposed)
             nursery.start_soon(self._power)
-            await trio.sleep(60 * MINUTES)
+            await trio.sleep(60 * self.minutes)
             self.ended = True
         await self._settle()
 
@@ -215,9 +217,9 @@ class Schedule:
         await volume.release(handle)
 
 
-def simulate(number: int, *, log_data: bool | None = None) -> None:
+def simulate(number: int, minutes: int = MINUTES, *, log_data: bool | None = None) -> None:
     """Run one schedule. In every second one commits may bring data along."""
-    run_seeded(number, Schedule(number, number % 2 == 1 if log_data is None else log_data).run)
+    run_seeded(number, Schedule(number, number % 2 == 1 if log_data is None else log_data, minutes).run)
 
 
 @pytest.mark.timeout(7200)
@@ -270,7 +272,12 @@ async def _nothing_put(self: Any, record: Any, request: Any, frames: Any) -> lis
 
 @pytest.mark.timeout(600)
 # That stale commits have to be refused is shown by test_gc_rule: random schedules meet the need for it too seldom.
-@pytest.mark.parametrize("what", ["no distance", "unconditional", "no sweep", "forgets early", "moves nothing"])
+# The sweep is taken out by rule 17.
+@pytest.mark.parametrize("what", ["no distance", "unconditional", "forgets early", "moves nothing"])
 def test_each_ingredient_is_needed(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def play(number: int) -> None:
+        simulate(number, BRIEF, log_data=True if what == "moves nothing" else None)
+
     with weakened(what, monkeypatch):
-        search(lambda number: simulate(number, log_data=True if what == "moves nothing" else None), 30)
+        _, error = search(play, 30 * MINUTES // BRIEF)
+    assert "too quiet" not in str(error)
