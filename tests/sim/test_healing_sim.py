@@ -327,11 +327,12 @@ def _no_drops(healing: Any, plan: Any, args: Any) -> None:
 @pytest.mark.timeout(1800)
 # What else healing is made of stands in for one another here, and is shown to be needed by test_repair_rule: random
 # schedules meet the need for it too seldom.
+# One schedule in ten or so misses the touches, another one after each change: a short run leaves them to rule 15.
 @pytest.mark.parametrize(
     "what",
     [
-        "unconditional", "nobody reads", "touches not in segments",
-        *(["nothing is dropped", "differences are not looked for"] if LONG else []),
+        "unconditional", "nobody reads",
+        *(["touches not in segments", "nothing is dropped", "differences are not looked for"] if LONG else []),
     ],
 )  # fmt: skip
 def test_each_ingredient_is_needed(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
