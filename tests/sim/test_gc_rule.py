@@ -23,7 +23,7 @@ FEW = Scope(sessions=2 if LONG else 1)  # one that writes, removes and writes ag
         (Scope(), False),
         (Scope(lost_disks=1, epochs=3), LONG),
         (Scope(crashes=2, epochs=3), True),
-        (MEMBERSHIP, True),
+        (MEMBERSHIP, LONG),
         (LOG_DATA, LONG),
         (LOG_DATA_MEMBERSHIP, False),
     ],
