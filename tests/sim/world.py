@@ -108,7 +108,7 @@ class World:
     def happens(self, *what: object) -> None:
         """Count an event."""
         self.report.events += 1
-        self.fingerprint = zlib.crc32(repr((round(self.now, 6), what)).encode(), self.fingerprint)
+        self.fingerprint = zlib.crc32(msgspec.msgpack.encode((self.now, what)), self.fingerprint)
 
     def local(self, member: Member) -> float:
         offset, rate = self.clocks[member.id]
