@@ -61,6 +61,7 @@ def agree(one: bytes, other: bytes | bytearray) -> int:
 def kept(seed_: int, steps: int, top: Path) -> int:
     """After how many steps the directory was what is found now; AssertionError: it never was."""
     work, found = Work(seed_), found_in(top)
+    sizes = {path: (top / path).stat().st_size for path, what in found.items() if isinstance(what, bytes)}
     state: State = {}
     step = Step("")
     best: tuple[int, int, set[str]] = len(found) + 1, 0, set()
@@ -71,17 +72,17 @@ def kept(seed_: int, steps: int, top: Path) -> int:
         best = min(best, (len(wrong), done, wrong))
         step = work.next()
         model = work.model
-        changed = [model.opened.get(step.handle), model.names.get(step.path), model.names.get(step.other)]
+        changed = {model.opened.get(step.handle), model.names.get(step.path), model.names.get(step.other)}
         for path in state.keys() - model.names.keys():
             del state[path]
         for path, what in model.names.items():
             if isinstance(what, File):
-                if path not in state or any(what is one for one in changed):
-                    state[path] = digest(what.data)
+                if path not in state or what in changed:  # one of another size differs without a digest
+                    state[path] = digest(what.data) if len(what.data) == sizes.get(path) else b""
             else:
                 state[path] = what
-    sizes = {path: (top / path).stat().st_size if path in found else None for path in sorted(best[2])[:5]}
-    raise AssertionError(f"SEED={seed_}: after no step it was so; nearest: {best[1]} of {steps}, but for {sizes}")
+    differing = {path: sizes.get(path) for path in sorted(best[2])[:5]}
+    raise AssertionError(f"SEED={seed_}: after no step it was so; nearest: {best[1]} of {steps}, but for {differing}")
 
 
 @pytest.mark.parametrize(
