@@ -15,6 +15,7 @@ from node.wire.limits import PIECE_BYTES
 from storage.catalog import MemoryCatalog, State
 from storage.records import RECORD_HEADER_BYTES, SEGMENT_COPY_BYTES, SEGMENT_HEADER_BYTES
 from storage.segments import segment_name
+from tests.harness import LONG
 from tests.unit.storage.faultdisk import FaultDisk, FaultFile, PowerLoss
 from tests.unit.storage.stores import (
     CLUSTER, commit, delete, open_store, outcome, plain, put, read, store_all, touch
@@ -433,7 +434,7 @@ def test_bit_flips_anywhere_never_give_wrong_bytes() -> None:
     places = {name: store.locate(name) for name in names}
     store.close()
     clean = disk.contents(segment_name(1))
-    for bit in range(0, 8 * len(clean), 3):
+    for bit in range(0, 8 * len(clean), 3 if LONG else 7):  # each byte is hit
         disk.flip(segment_name(1), bit)
         for kept in (catalog, MemoryCatalog()):
             again = open_store(disk, kept)
