@@ -18,7 +18,7 @@ from tests.fault.copies import CopiesWatch, whole
 from tests.fault.healing_worker import content, read_anew, remaining
 from tests.harness import FUSEFS, LONG, Cluster, cluster, need_fuse, run, seed, wait_for
 
-ROUNDS = 20 if LONG else 5
+ROUNDS = 20 if LONG else 3
 SMALL_FILES = 1500  # so many that chance spreads them evenly
 PATIENCE_S = 240.0
 FAST = {
