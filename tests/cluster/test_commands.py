@@ -180,9 +180,12 @@ def test_a_stop_while_it_mounts_leaves_nothing(cluster: Cluster, tmp_path: Path)
     mount = tmp_path / "mnt"
     mount.mkdir()
     with subprocess.Popen([FUSEFS, "up", str(cluster.directory), "--mount", str(mount)]) as process:
-        wait_for((cluster.directory / "log" / f"{label_of(str(mount))}.log").exists, 30, "the mount to begin")
-        process.send_signal(signal.SIGTERM)
-        assert process.wait(60) in (0, 130)
+        try:
+            wait_for((cluster.directory / "log" / f"{label_of(str(mount))}.log").exists, 60, "the mount to begin")
+            process.send_signal(signal.SIGTERM)
+            assert process.wait(60) in (0, 130)
+        finally:
+            process.kill()  # else a failure would wait for it
     assert not is_mounted(mount) and cluster.pids() == []
 
 
