@@ -49,7 +49,7 @@ from fusefs.mount.pruning import Pruner
 from fusefs.mount.replacing import mount_at
 from fusefs.mount.requests import KernelRequests
 from fusefs.mount.statahead import Lister, Statahead
-from fusefs.mount.state import MountState, claim
+from fusefs.mount.state import MountState, Receipt, claim
 from fusefs.mount.wakeup import Wakeup
 from node.host.clock import boottime_s
 from node.host.cluster import ClusterConfig
@@ -111,17 +111,18 @@ def client_options(config: ClusterConfig, options: MountOptions) -> ClientOption
 async def serve(life: Lifecycle, plan: Plan, announcer: Announcer) -> None:
     """Mount and serve until told to stop or unmounted. Tells ``announcer`` once, whatever happens."""
     state = await _claim(plan, life)
+    receipt = state.own_receipt()
     try:
         table.check_mount_point(plan.mount)
         with trio.CancelScope() as starting:
-            await _serve_volume(life, plan, announcer, starting, state)
+            await _serve_volume(life, plan, announcer, starting, state, receipt)
     except BaseException as error:
         if life.served:  # nobody waits for a word at the pipe any more, but whoever unmounts will look for one
             state.leave_failure(_last_word(error))
         raise
     finally:
         if not life.served:  # there was nothing to flush
-            state.sign()
+            receipt.sign()
         state.clear()
     if starting.cancelled_caught:
         raise FsError(Code.INTERRUPTED, _STOPPED_EARLY)
@@ -153,7 +154,7 @@ async def _claim(plan: Plan, life: Lifecycle) -> MountState:
 
 
 async def _serve_volume(
-    life: Lifecycle, plan: Plan, announcer: Announcer, starting: trio.CancelScope, state: MountState
+    life: Lifecycle, plan: Plan, announcer: Announcer, starting: trio.CancelScope, state: MountState, receipt: Receipt
 ) -> None:
     def serving() -> None:
         watch.cancel()
@@ -184,9 +185,9 @@ async def _serve_volume(
     elif uncertain := volume.losses.uncertain():
         log.warning("the session is closed, but something was lost before", mount=plan.mount, reason=uncertain)
         state.leave_warning(uncertain)
-        state.sign()
+        receipt.sign()
     else:
-        state.sign()
+        receipt.sign()
         log.info("everything is durable, the session is closed", mount=plan.mount)
 
 

@@ -90,6 +90,11 @@ class Receipt:
     def signed(self) -> bool:
         return os.pread(self._descriptor, 1, 0) == _SIGNED
 
+    def sign(self) -> None:
+        """Everything is durable. Silence does not say so: a process that is killed is silent too."""
+        with contextlib.suppress(OSError):
+            os.pwrite(self._descriptor, _SIGNED, 0)
+
 
 @dataclass(frozen=True, slots=True)
 class MountState:
@@ -138,10 +143,9 @@ class MountState:
                 return Receipt(descriptor)
         return None
 
-    def sign(self) -> None:
-        """Everything is durable. Silence does not say so: a process that is killed is silent too."""
-        with contextlib.suppress(OSError), self.receipt_path.open("r+b") as file:
-            file.write(_SIGNED)
+    def own_receipt(self) -> Receipt:
+        """For who has just claimed the place, to sign at its end: the directory may have another name by then."""
+        return Receipt(os.open(self.receipt_path, os.O_RDWR | os.O_NOFOLLOW))
 
     def holder(self) -> int | None:
         """Return the pid of the living mount process (0: alive, pid unknown), None when there is none."""

@@ -122,3 +122,13 @@ def test_what_is_mounted_over_it_meanwhile_stays(cluster: Cluster, mount: Path) 
     finally:
         if not found.on_top:
             table.unmount(str(mount))
+
+
+def test_down_believes_a_mount_whose_cluster_directory_was_renamed(cluster: Cluster, mount: Path) -> None:
+    assert cluster.command("sync", mount).returncode == 0
+    moved = cluster.directory.rename(cluster.directory.with_name("moved"))
+    try:
+        down = cluster.command("down", moved)
+    finally:
+        moved.rename(cluster.directory)
+    assert down.returncode == 0, down.stderr
