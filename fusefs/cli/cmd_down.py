@@ -10,7 +10,7 @@ import click
 from fusefs.cli.layout import Layout, can_do_without, check_entry, layout_of, names_of
 from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress
-from fusefs.cli.processes import Ending, starting
+from fusefs.cli.processes import Ending, started
 from fusefs.cli.unmounting import Busy, LocalMount, MountedElsewhere, detach, mounts_here, synced, unmount, users
 from fusefs.mount import table
 from fusefs.mount.state import take_failures
@@ -20,7 +20,6 @@ from node.wire.errors import FsError
 from node.wire.limits import STOP_FLUSH_S
 
 WAIT_S = STOP_FLUSH_S + 15.0  # a server gives up by itself before
-_POLL_S = 0.05
 
 
 @click.command(short_help="Unmount and stop a cluster on this host.")
@@ -111,11 +110,10 @@ def _end_living(mount: LocalMount, output: Output) -> None:
 
 def _stop_servers(layout: Layout, failures: list[str]) -> list[str]:
     """Ask all servers to stop, wait for each, remove their pid files; return their names."""
-    deadline = time.monotonic() + WAIT_S
-    while (late := starting(layout)) and time.monotonic() < deadline:
-        time.sleep(_POLL_S)
-    failures += [f"{name} is still starting after {WAIT_S:g}s; see {layout.log(name)}" for name in late]
-    servers = _servers(layout)
+    names = [path.stem for path in layout.run.glob("*.pid")]
+    unlocked = [name for name in names if layout.holder(name) is None and started(layout, name)]
+    servers = {name: Ending(functools.partial(started, layout, name)) for name in unlocked}
+    servers |= {name: Ending(functools.partial(layout.holder, name)) for name in layout.living() if name not in servers}
     for server in servers.values():
         server.terminate()
     deadline = time.monotonic() + WAIT_S
@@ -125,8 +123,8 @@ def _stop_servers(layout: Layout, failures: list[str]) -> list[str]:
             if not server.wait(max(0.0, deadline - time.monotonic())):
                 where = layout.log(name)
                 failures.append(f"{name} (process {server.pid}) has not stopped within {WAIT_S:g}s; see {where}")
-    still = layout.living()
+    still = {*layout.living(), *(name for name in unlocked if started(layout, name))}
     for path in layout.run.glob("*.pid"):
-        if path.stem not in (*still, *late) and not path.stem.startswith("mount-"):
+        if path.stem not in still and not path.stem.startswith("mount-"):
             path.unlink(missing_ok=True)
     return [name for name in servers if name not in still]

@@ -81,20 +81,17 @@ def start(layout: Layout, name: str, notify_address: str) -> Child:
     return Child(name, process, pidfd_open(process.pid), log, log_start)
 
 
-def starting(layout: Layout) -> list[str]:
-    """Return the servers that were started here and do not hold their locks yet, for Python still loads."""
-    found = []
-    for path in layout.run.glob("*.pid"):
-        with contextlib.suppress(OSError, ValueError):
-            if (descriptor := open_plain(path)) is None:
-                continue
+def started(layout: Layout, name: str) -> int | None:
+    """Return the pid of the server that was started here under this name, if it lives. It may hold no lock: Python
+    still loads, or the file has gone with its directory."""
+    with contextlib.suppress(OSError, ValueError):
+        if (descriptor := open_plain(layout.pid(name))) is not None:
             with open(descriptor, "rb") as file:
-                words = Path(f"/proc/{int(file.read(32))}/cmdline").read_bytes().split(b"\0")
-            config, *rest = words[-4:]
-            ours = rest == [b"--name", os.fsencode(path.stem), b""] and os.path.samefile(config, layout.config_path)
-            if ours and layout.holder(path.stem) is None:
-                found.append(path.stem)
-    return found
+                pid = int(file.read(32))
+            config, *rest = Path(f"/proc/{pid}/cmdline").read_bytes().rstrip(b"\0").split(b"\0")[-3:]
+            if rest == [b"--name", os.fsencode(name)] and os.path.samefile(config, layout.config_path):
+                return pid
+    return None
 
 
 class Ending:

@@ -55,3 +55,12 @@ def test_a_member_remove_that_was_killed_is_finished_by_the_next(cluster: Cluste
     wait_for(lambda: "metadata-2" not in cluster.server_pids(), SOON_S, "its end")
     assert cluster.command("member", "remove", cluster.config, "storage-1").returncode == 6
     assert "storage-1" in cluster.server_pids()
+
+
+def test_down_stops_a_server_whose_lock_has_gone(cluster: Cluster) -> None:
+    """As with its directory. It will never hold that lock again."""
+    cluster.up()
+    (cluster.directory / "metadata-1" / "lock").unlink()
+    with hooked("cmd_down.WAIT_S = 10", "down", cluster.directory) as command:
+        assert command.wait(SOON_S) == 0
+    assert not cluster.pids()
