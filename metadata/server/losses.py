@@ -24,7 +24,7 @@ from metadata.server.collector import CallServer, Group
 from metadata.server.fleet import Fleet
 from metadata.state.machine import Machine
 from node.host.logging import get_logger
-from node.wire.errors import FsError
+from node.wire.errors import Code, FsError
 from node.wire.limits import HEAL_CALL_S, LOSS_PAGE_BLOCKS, LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX, LOSS_TRIES
 from storage.api import LIVE, QUARANTINED, FindBlocks, FindBlocksReply, Touch
 
@@ -132,8 +132,9 @@ class Losses:
                 states = await self._states(record, [block for block, row in rows.items() if record.server not in row])
                 deleted.append((record, [block for block, state in states.items() if state == QUARANTINED]))
         groups = machine.groups
-        settled = [block for block in rows if groups[group_of(block, len(groups))].changed <= pg_epoch]
-        lost = set(filter(machine.references, settled)).difference(machine.logged_among(settled))
+        lost = set(filter(machine.references, rows)).difference(machine.logged_among(list(rows)))
+        if any(groups[group_of(block, len(groups))].changed > pg_epoch for block in lost):
+            raise FsError(Code.RETRY, "rows have changed meanwhile")
         for record, theirs in deleted:
             if wanted := tuple([block for block in theirs if block in lost]):
                 log.warning("files need blocks that are in quarantine", server=record.server, blocks=len(wanted))

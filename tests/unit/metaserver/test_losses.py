@@ -30,7 +30,7 @@ class World:
     """State, fleet and group in one: a single row of two servers, which have everything."""
 
     term = pg_epoch = gc_epoch = 1
-    table = ((1, 2),)
+    table: tuple[tuple[int, ...], ...] = ((1, 2),)
 
     def __init__(self) -> None:
         self.groups = [Group((1, 2), 1)]
@@ -138,13 +138,30 @@ async def test_what_changes_while_servers_are_asked_is_not_lost() -> None:
     changes: list[Callable[[World], object]] = [
         lambda world: world.counts.update({BLOCKS[0]: 0}),
         lambda world: world.logged.add(BLOCKS[0]),
-        lambda world: world.groups.__setitem__(0, Group((1, 2, 3), 2)),
     ]
     for change in changes:
         world = World()
         world.lose(BLOCKS[0])
         world.meanwhile = lambda: change(world)  # noqa: B023  called within this turn of the loop
         assert await world.count() == 0
+
+
+@pytest.mark.parametrize("brought", [False, True])
+async def test_a_page_is_taken_again_where_its_row_has_changed_meanwhile(brought: bool) -> None:
+    """Neither is it lost, for a newcomer may have it; nor is it found, after which the search would rest."""
+    world = World()
+    world.lose(BLOCKS[0])
+    assert await world.count() == 1
+
+    def join() -> None:
+        world.meanwhile, world.stores[3] = lambda: None, {BLOCKS[0]: LIVE} if brought else {}
+        world.groups, world.table, world.pg_epoch = [Group((1, 2, 3), 2)], ((1, 2, 3),), 2
+
+    world.meanwhile = join
+    with pytest.raises(FsError):
+        await world.losses.turn()
+    assert world.losses.count == 1
+    assert await world.count() == (0 if brought else 1)
 
 
 async def test_only_what_is_needed_and_nowhere_else_comes_out_of_quarantine() -> None:
