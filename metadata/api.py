@@ -420,6 +420,7 @@ class StatusReply(msgspec.Struct, frozen=True, array_like=True):
     replicas: int = 0
     under_replicated_blocks: int = 0
     roster: tuple[MemberAddress, ...] = ()  # all members, as far as the answering one knows
+    uncompared: tuple[int, ...] = ()  # chunk servers that have come, and may lack more than is counted
 
 
 class ChangeMembers(msgspec.Struct, frozen=True, array_like=True):

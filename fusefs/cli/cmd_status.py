@@ -12,15 +12,18 @@ from fusefs.cli.layout import config_path_of
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Output, count, missing_copies
 from fusefs.cli.query import Answers, ask_all
-from fusefs.cli.rows import DOWN, member_rows, troubles
+from fusefs.cli.rows import DOWN, member_rows, troubles, uncompared
 from metadata.api import ServerRecord, StatusReply
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.exitcodes import Exit
 from node.host.units import format_size
+from node.rpc.security import CurveKeys
 from node.wire.errors import FsError
 from storage.api import ServerStatus
 
 HEALTH_EXIT = {"healthy": Exit.OK, "degraded": Exit.FINDINGS, "down": Exit.UNREACHABLE}
+COMPARED_S = 5.0  # so long it waits for the leader to look at a chunk server that has just come
+AGAIN_S = 0.2
 
 
 @click.command(short_help="Show how a cluster is, and who is part of it.")
@@ -35,7 +38,7 @@ def status(context: click.Context, cluster: str, key: Path | None) -> None:
     """
     path = config_path_of(cluster)
     config = load_cluster(path)
-    answers = trio.run(ask_all, config, client_keys(config, path, key))
+    answers = trio.run(_ask, config, client_keys(config, path, key))
     if answers.refusal is not None:
         raise answers.refusal
     report = report_of(config, answers)
@@ -46,6 +49,15 @@ def status(context: click.Context, cluster: str, key: Path | None) -> None:
         for trouble in troubles(answers):
             output.line(trouble)
     context.exit(HEALTH_EXIT[report["health"]])
+
+
+async def _ask(config: ClusterConfig, keys: CurveKeys | None) -> Answers:
+    until_s = trio.current_time() + COMPARED_S
+    while True:
+        answers = await ask_all(config, keys)
+        if not uncompared(answers) or trio.current_time() >= until_s:
+            return answers
+        await trio.sleep(AGAIN_S)
 
 
 def report_of(config: ClusterConfig, answers: Answers) -> dict[str, Any]:
@@ -92,7 +104,7 @@ def _server(
         used, blocks, capacity_bytes = answer.used_bytes, answer.blocks, answer.capacity_bytes
         # It runs. Whether it serves is the leader's decision; without a leader its own word must do.
         state = "joining" if leader else answer.state
-        if record is not None and (alive or record.state in ("suspect", "out")):
+        if record is not None and ((alive and answer.server) or record.state in ("suspect", "out")):
             state = record.state
         if answer.state != "serving" and state == "serving":
             state = answer.state

@@ -11,6 +11,7 @@ from metadata.placement import write_quorum
 from node.host.cluster import ClusterConfig
 
 DOWN = "down"
+BEHIND_ENTRIES = 1000  # more than are ever just on their way
 
 
 def member_rows(config: ClusterConfig, answers: Answers) -> list[dict[str, Any]]:
@@ -44,8 +45,26 @@ def troubles(answers: Answers) -> list[str]:
             found.append(f"the disk of {name} is full")
         elif isinstance(reply, StatusReply) and reply.status.role == "candidate" and answers.leader is not None:
             found.append(f"{name} does not hear the leader")
+    found += _behind(answers)
     found += [f"the host name {name} is not known here" for name in sorted(answers.unknown)]
-    return found + too_few_servers(answers)
+    return found + too_few_servers(answers) + uncompared(answers)
+
+
+def _behind(answers: Answers) -> list[str]:
+    """Without one more member nothing would be committed until these have caught up."""
+    leader = answers.leader
+    if leader is None:
+        return []
+    others = [one for one in leader.members if isinstance(answers.members.get(one.name), StatusReply)]
+    return [f"{one.name} is catching up with the leader" for one in others
+            if one.role == "follower" and leader.status.commit - one.commit > BEHIND_ENTRIES]
+
+
+def uncompared(answers: Answers) -> list[str]:
+    """A line for each chunk server of which the leader does not know yet what it has missed."""
+    leader = answers.leader
+    names = [record.name for record in leader.servers if record.server in leader.uncompared] if leader else []
+    return [f"what {name} holds has not been compared with the others yet" for name in names]
 
 
 def too_few_servers(answers: Answers) -> list[str]:

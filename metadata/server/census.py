@@ -3,12 +3,13 @@
 Members of a row that were asked while a put was under way differ for a moment. So a difference only counts when two
 rounds of questions in a row got the very same answers from everybody; then it is one that nobody is about to mend.
 A group that is written to all the time never gives the same answers twice. Of such a one the least difference in
-CENSUS_BUSY_ROUNDS counts: what is under way comes and goes, what is missing stays.
+CENSUS_BUSY_ROUNDS counts: what is under way comes and goes, what is missing stays. A difference that counts does so
+until it is over, also while it is mended. And it counts at once where a member has just come, and may have missed puts.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from metadata.rows import View, live_copies
@@ -26,7 +27,7 @@ class _Difference:
     answers: tuple[tuple[int, Contents], ...]  # of the last round
     least: int  # copies that were missing, in these rounds:
     rounds: int = 1
-    busy: int = 0  # what the last CENSUS_BUSY_ROUNDS came to
+    busy: int = 0  # how many of them count: what the last CENSUS_BUSY_ROUNDS came to, or what has counted before
 
 
 class Census:
@@ -101,8 +102,9 @@ class Census:
         held = self._held.get(server, {}).get(group)
         return (held.blocks, held.digest, held.touches) if held is not None else (0, b"", 0)
 
-    def compare(self, groups: Sequence[Group], view: View) -> None:
-        """After a round of questions: find the groups whose members differ as they did in the round before."""
+    def compare(self, groups: Sequence[Group], view: View, come: Collection[int] = ()) -> None:
+        """After a round of questions: find the groups whose members differ as they did in the round before.
+        ``come``: servers that are compared for the first time since they have come."""
         self.differing = set()
         seen: dict[int, _Difference] = {}
         for number, group in enumerate(groups):
@@ -111,11 +113,10 @@ class Census:
             if len({contents for _, contents in answers}) > 1:
                 now = seen[number] = _Difference(answers, self._gaps(number, group, view))
                 before = self._seen.get(number)
-                if before is None:
-                    continue
-                if before.answers == answers:
+                if any(server in come for server in members) or (before is not None and before.answers == answers):
+                    now.busy = now.least
                     self.differing.add(number)
-                else:
+                elif before is not None:
                     self._go_on(now, before)
                     if now.busy:
                         self.differing.add(number)
@@ -127,7 +128,8 @@ class Census:
         if before.rounds == CENSUS_BUSY_ROUNDS:
             now.busy = before.least
         else:
-            now.busy, now.rounds, now.least = before.busy, before.rounds + 1, min(now.least, before.least)
+            now.busy = min(now.least, before.busy)
+            now.rounds, now.least = before.rounds + 1, min(now.least, before.least)
 
     def size(self, number: int, group: Group) -> int:
         """How many blocks a group has: what the fullest of its complete members had. 1 where nobody was ever asked."""

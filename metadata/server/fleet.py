@@ -32,6 +32,7 @@ class Beat:
     heard_s: float
     alive: bool = True
     file_bytes: int = 0  # of the volume, when it was heard
+    came_s: float = 0.0  # since when this process has been heard without a break
 
 
 class Fleet:
@@ -49,11 +50,16 @@ class Fleet:
         self._since_s = now_s
         self._ideal: tuple[object, Table] = None, ()  # what it was planned for, and the table
 
-    def heard(self, server: int, status: ServerStatus, now_s: float, file_bytes: int = 0) -> bool:
-        """Note a heartbeat; return whether the server was silent or unknown before."""
+    def heard(self, server: int, status: ServerStatus, now_s: float, file_bytes: int = 0, first: bool = False) -> bool:
+        """Note a heartbeat, maybe the ``first`` of a process; return whether the server was silent or unknown."""
         known = self.beats.get(server)
-        self.beats[server] = Beat(status, now_s, file_bytes=file_bytes)
+        came_s = now_s if first or known is None or not known.alive else known.came_s
+        self.beats[server] = Beat(status, now_s, file_bytes=file_bytes, came_s=came_s)
         return known is None or not known.alive
+
+    def arrivals(self) -> set[tuple[int, float]]:
+        """Who is alive, and since when."""
+        return {(server, beat.came_s) for server, beat in self.beats.items() if beat.alive}
 
     def forget(self, server: int) -> None:
         """What was heard of a server counts no more."""

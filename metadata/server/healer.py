@@ -58,6 +58,8 @@ class Healer:
         self._ask_s = ask_s
         self._term = -1
         self._asked_s = 0.0
+        self._asked: set[tuple[int, float]] = set()  # the arrivals when the last round began
+        self._compared: set[tuple[int, float]] = set()  # those of them that have answered in some round
         self._key: object = None  # what the last decision was made of
         self._rounds = 0
         self._reports = 0
@@ -81,7 +83,7 @@ class Healer:
         """Ask, decide, and have it done. Raises FsError where this member leads no more."""
         if self._term != self._group.term:
             self._begin()
-        if self._now_s() - self._asked_s >= self._ask_s:
+        if self._now_s() - self._asked_s >= self._ask_s or self._fleet().arrivals() - self._asked:
             await self._ask()
         await self._states()
         await self._rows()
@@ -90,6 +92,7 @@ class Healer:
         self._term = self._group.term
         self.healing = Healing(self._term, self._now_s(), noout_s=self._noout_s, ask_s=self._ask_s)
         self._asked_s = self._now_s() - self._ask_s
+        self._asked, self._compared = set(), set()
         self._key = None
 
     @property
@@ -106,6 +109,7 @@ class Healer:
         self._asked_s = self._now_s()
         if not count:
             return
+        self._asked = fleet.arrivals()
         async with trio.open_nursery() as nursery:
             for record in self._machine.servers():
                 if fleet.alive(record.server):
@@ -114,7 +118,10 @@ class Healer:
                     self.healing.census.outdated(record.server)
         self._rounds += 1
         volume = self.volume
-        self.healing.compare(volume, self.healing.view(volume, self._fleet(), self._now_s()), self._now_s())
+        come = {one for one in self._asked - self._compared if self.healing.census.current(one[0])}
+        self._compared = self._compared & self._asked | come
+        view = self.healing.view(volume, self._fleet(), self._now_s())
+        self.healing.compare(volume, view, self._now_s(), {server for server, _ in come})
 
     async def _ask_one(self, record: ServerRecord, count: int) -> None:
         digests: list[GroupDigest] = []
@@ -304,6 +311,12 @@ class Healer:
         volume = self.volume
         view = self.healing.view(volume, self._fleet(), self._now_s())
         return self._with_losses(self.healing.under_replicated(volume, view))
+
+    def uncompared(self) -> tuple[int, ...]:
+        """The living servers of which that tells nothing yet: they have come, or this leader has."""
+        compared = self._compared if self._term == self._group.term else set()
+        waiting = self._fleet().arrivals() - compared if self._machine.groups else set()
+        return tuple(sorted([server for server, _ in waiting]))
 
     def _with_losses(self, missing: int) -> int:
         return missing + self.losses.count * self._machine.replicas

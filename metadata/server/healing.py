@@ -220,9 +220,9 @@ class Healing:
 
     # --- orders ----------------------------------------------------------------------------------------------
 
-    def compare(self, volume: Volume, view: View, now_s: float) -> None:
+    def compare(self, volume: Volume, view: View, now_s: float, come: Collection[int] = ()) -> None:
         """A round of questions is over: have members that differ read from each other."""
-        self.census.compare(volume.groups, view)
+        self.census.compare(volume.groups, view, come)
         for number in self.census.differing:
             since_s = self._reconcile.get(number)
             if since_s is None or now_s - since_s > self._again_s:

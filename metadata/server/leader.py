@@ -326,7 +326,8 @@ class Leader:
             self._propose(key, CommandKind.SET_SERVER_STATE, change)
 
     def _note(self, call: Call, server: int, request: Heartbeat) -> None:
-        if self.fleet.heard(server, request.status, self._node.running_s, self._machine.file_bytes):
+        first = not request.lists
+        if self.fleet.heard(server, request.status, self._node.running_s, self._machine.file_bytes, first):
             log.info("chunk server is alive", server=server, address=request.status.address)
             self._retire_namesakes(server, request.status.address)
         if request.bad_blocks:

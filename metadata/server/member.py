@@ -400,6 +400,7 @@ class MetadataMember:
         )
         leader.reported, leader.orders_for = healer.reported, healer.orders_for
         self.reporter.under_replicated = healer.under_replicated
+        self.reporter.uncompared = healer.uncompared
         return healer
 
     def _encode(self, kind: CommandKind, body: msgspec.Struct) -> bytes:

@@ -45,6 +45,7 @@ class Reporter:
         self._own = own
         self._all = members
         self.under_replicated: Callable[[], int] = lambda: 0
+        self.uncompared: Callable[[], tuple[int, ...]] = tuple
 
     def report(self, *, brief: bool = False) -> api.StatusReply:
         """A member's status; sessions, servers and volume only from a settled leader."""
@@ -62,6 +63,7 @@ class Reporter:
             machine.replicas,
             self.under_replicated(),
             self.roster(),
+            self.uncompared(),
         )
 
     def roster(self) -> tuple[api.MemberAddress, ...]:

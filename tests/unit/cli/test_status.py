@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 import trio
+from msgspec.structs import replace
 
 from fusefs.cli.cmd_status import report_of
 from fusefs.cli.output import Output
@@ -214,3 +215,21 @@ async def test_a_slow_name_server_is_waited_for_and_an_unknown_name_is_told(monk
     monkeypatch.setattr("node.rpc.names.look_up", look_up)
     config: Any = SimpleNamespace(members=[SimpleNamespace(name="metadata-1", address="tcp://alpha:7")], servers=[])
     assert troubles(await ask_all(config, None, 0.01)) == ["the host name alpha is not known here"]
+
+
+@pytest.mark.parametrize(("changes", "health"), [
+    ({"uncompared": (2,)}, "degraded"),
+    ({"members": (member(2, "follower").status,)}, "healthy"),
+    ({"members": (member(2, "follower").status,), "status": replace(member(1, "leader").status, commit=5000)},
+     "degraded"),
+])
+def test_who_has_not_caught_up_is_not_counted_on(changes: dict[str, Any], health: str) -> None:
+    answers = healthy()
+    answers.members["metadata-1"] = replace(answers.leader, **changes)  # type: ignore[type-var,assignment]
+    assert report_of(CONFIG, answers)["health"] == health
+
+
+def test_a_server_that_was_started_again_is_not_the_one_that_the_leader_has_heard() -> None:
+    answers = healthy()
+    answers.servers["storage-2"] = ServerStatus(0, b"", "", 11, 1000, 4)
+    assert report_of(CONFIG, answers)["health"] == "degraded"

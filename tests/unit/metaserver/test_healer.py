@@ -115,3 +115,48 @@ async def test_of_two_drains_at_once_that_leave_too_few_one_is_refused() -> None
         committed.set()
     assert [error.code for error in refused] == [Code.NO_SPACE]
     assert [record.state for record in world.machine.servers()].count("draining") == 1
+
+
+@pytest.mark.parametrize("busy", [False, True])
+@pytest.mark.parametrize("how", ["silent", "restarted", "elected"])
+async def test_nothing_seems_whole_until_a_server_has_what_it_has_missed(how: str, busy: bool) -> None:
+    world = test_healing.World(3, 3)
+
+    async def propose(kind: Any, body: Any) -> None:
+        world.apply(kind, body)
+
+    async def call(record: Any, request: Any, data: Any = (), *, timeout_s: float) -> Any:
+        held = world.servers[record.server].blocks
+        numbers = range(request.groups)
+        return GroupDigestsReply(tuple([world.digest(n, [b for b in held if b[0] == n]) for n in numbers]))
+
+    def put(*servers: int) -> None:
+        for number in range(len(world.machine.groups)):
+            block = number, world.random.getrandbits(60)
+            for server in servers:
+                world.servers[server].blocks.add(block)
+
+    group: Any = SimpleNamespace(leads=True, term=1, propose=propose)
+    healer = Healer(group, world.machine, lambda: world.fleet, call, now_s=lambda: world.now_s, noout_s=600)
+    await healer.turn()
+    assert not healer.uncompared() and not healer.under_replicated()
+    put(1, 2)
+    missed = world.servers[1].blocks.copy()
+    world.now_s += 0.5
+    if how == "elected":
+        group.term += 1
+        world.elect()
+    else:
+        world.fleet.beats[3].alive = how != "silent"
+        world.fleet.heard(3, world.fleet.beats[3].status, world.now_s, first=how == "restarted")
+    for _ in range(60):
+        assert healer.uncompared() or healer.under_replicated()
+        await healer.turn()
+        assert not healer.uncompared()
+        world.now_s += 0.5
+        world.beat()
+        put(*((1, 2, 3) if busy else ()))
+    world.servers[3].blocks |= missed
+    world.now_s += 2
+    await healer.turn()
+    assert not healer.under_replicated()
