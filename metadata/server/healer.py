@@ -313,10 +313,10 @@ class Healer:
         return self._with_losses(self.healing.under_replicated(volume, view))
 
     def uncompared(self) -> tuple[int, ...]:
-        """The living servers of which that tells nothing yet: they have come, or this leader has."""
+        """The living members of rows of which that tells nothing yet: they have come, or this leader has."""
         compared = self._compared if self._term == self._group.term else set()
-        waiting = self._fleet().arrivals() - compared if self._machine.groups else set()
-        return tuple(sorted([server for server, _ in waiting]))
+        waiting, groups = self._fleet().arrivals() - compared, self._machine.groups
+        return tuple(sorted([server for server, _ in waiting if any(server in group.servers for group in groups)]))
 
     def _with_losses(self, missing: int) -> int:
         return missing + self.losses.count * self._machine.replicas

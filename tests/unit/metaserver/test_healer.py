@@ -160,3 +160,16 @@ async def test_nothing_seems_whole_until_a_server_has_what_it_has_missed(how: st
     world.now_s += 2
     await healer.turn()
     assert not healer.under_replicated()
+
+
+async def test_a_server_that_is_in_no_row_has_missed_nothing() -> None:
+    """As one that was drained, still sends heartbeats, and cannot be called."""
+    world = test_healing.World(3, 3)
+
+    async def call(record: Any, request: Any, data: Any = (), *, timeout_s: float) -> Any:
+        raise FsError(Code.UNREACHABLE, "nobody answers")
+
+    world.fleet.heard(4, world.fleet.beats[3].status, world.now_s)
+    group: Any = SimpleNamespace(leads=True, term=1)
+    healer = Healer(group, world.machine, lambda: world.fleet, call, now_s=lambda: world.now_s, noout_s=600)
+    assert healer.uncompared() == (1, 2, 3)
