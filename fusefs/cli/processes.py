@@ -110,6 +110,11 @@ class Ending:
                 self._pidfd = pidfd_open(self.pid)
                 pidfd_send_signal(self._pidfd, signal.SIGCONT)
 
+    @property
+    def over(self) -> bool:
+        """Whether it is known to have ended: the lock is free, or another's."""
+        return bool(self.pid) and self._holder() not in (self.pid, 0)
+
     def terminate(self) -> None:
         """Ask it to stop; one that has gone already is as good."""
         if self._pidfd is not None:

@@ -129,11 +129,15 @@ def unmount(mount: LocalMount, *, insist: bool = False) -> None:
             raise Busy(busy) from None
         if mount.on_top:  # else somebody has been faster
             raise
-    if several and mount.places:  # they may have gone with this one, by propagation
+    places = mount.places  # others may have gone with this one, by propagation
+    keeper = "" if places else _keeper(mount)
+    if process.over:  # what is seen may be the next mount, with the same number
+        _wait_flushed(mount, process)
+    elif places and several:
         utab.forget(mount.path)
-    elif not several and (places := mount.places):
+    elif places:
         raise Failure(f"{mount.path} was moved or covered meanwhile: it is still mounted on {places[0]}")
-    elif keeper := _keeper(mount):
+    elif keeper:
         raise MountedElsewhere(f"{mount.path} is unmounted here, but {keeper} has it still, in a container or another "
                                "mount namespace: it is served, and flushed, until that ends")
     else:

@@ -93,6 +93,21 @@ def test_umount_does_not_wait_for_the_next_mount(cluster: Cluster, mount: Path) 
     assert not alive(process) and state_of(cluster, mount).info() is not None
 
 
+def test_the_next_mount_is_not_taken_for_it(cluster: Cluster, mount: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Linux may give it the same number."""
+
+    def overtaken(path: str) -> None:
+        monkeypatch.undo()
+        table.unmount(path)
+        cluster.mount(mount)
+        monkeypatch.setattr(table, "places_of", lambda device, source: [path])
+
+    (found,) = mounts_here(cluster.config)
+    monkeypatch.setattr(table, "unmount", overtaken)
+    unmount(found)
+    assert (mount / "file").read_text() == "old"
+
+
 def test_down_keeps_the_servers_for_a_busy_mount_that_another_detaches(cluster: Cluster, mount: Path) -> None:
     process = state_of(cluster, mount).holder()
     with mapped(mount / "file"):
