@@ -200,7 +200,9 @@ class Hours(Schedule):
                 group = world.machine.groups[group_of(block, GROUPS)]
                 if copies > 1 and block not in world.rotted and not world.lost(group.servers) and rng.random() < 0.2:
                     holders = [world.chunk(server) for server in group.servers if world.chunk(server).has(block)]
-                    whole = copies == len(group.servers) and not group.changing
+                    # A copy that has missed the last touch is none of the quorum: a late delete may still take it
+                    touches = {entry.epoch for store in holders if (entry := store.catalog.get(block))}
+                    whole = copies == len(group.servers) and not group.changing and len(touches) == 1
                     for store in rng.sample(holders, rng.randrange(1, copies) if whole else 1):
                         self._note("copies rotted")
                         store.rot(block, rng)
