@@ -112,8 +112,7 @@ def _stop_servers(layout: Layout, failures: list[str]) -> list[str]:
     """Ask all servers to stop, wait for each, remove their pid files; return their names."""
     names = [path.stem for path in layout.run.glob("*.pid")]
     unlocked = [name for name in names if layout.holder(name) is None and started(layout, name)]
-    servers = {name: Ending(functools.partial(started, layout, name)) for name in unlocked}
-    servers |= {name: Ending(functools.partial(layout.holder, name)) for name in layout.living() if name not in servers}
+    servers = _servers(layout) | {name: Ending(functools.partial(started, layout, name)) for name in unlocked}
     for server in servers.values():
         server.terminate()
     deadline = time.monotonic() + WAIT_S
