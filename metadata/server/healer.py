@@ -23,6 +23,7 @@ from metadata.server.healing import Healing, Volume
 from metadata.server.losses import Losses
 from metadata.state.command import CommandKind, IntroduceServer, SetServerState, SetTable
 from metadata.state.machine import Machine
+from metadata.state.records import Introduced
 from node.host.logging import get_logger
 from node.host.tasks import Tasks
 from node.rpc.server import Call
@@ -232,9 +233,8 @@ class Healer:
 
     async def _carry_out(self, request: ChangeServer) -> ServerRecord:
         name, ending = request.name, request.action in ("remove", "lost")
-        awaited = self._awaited(name)
-        if ending and awaited:
-            record = ServerRecord(0, b"", name, awaited, "", "", 1.0, 0, "out")
+        if ending and (awaited := self._awaited(name)):
+            record = ServerRecord(0, b"", name, awaited.address, "", "", 1.0, 0, "out")
         else:
             if request.action == "lost":
                 self._check_silent(self.healing.named(name, self.volume))
@@ -246,11 +246,11 @@ class Healer:
             await self._group.propose(CommandKind.INTRODUCE_SERVER, IntroduceServer(name, record.address))
         return record
 
-    def _awaited(self, name: str) -> str:
-        """The address of one that was introduced and has never come, else empty."""
+    def _awaited(self, name: str) -> Introduced | None:
+        """The chunk server of this name, if it was introduced and has never come."""
         if any(known.name == name for known in self._machine.servers()):
-            return ""
-        return next((known.address for known in self._machine.introduced if known.name == name), "")
+            return None
+        return next((known for known in self._machine.introduced if known.name == name), None)
 
     def _check_silent(self, record: ServerRecord) -> None:
         """A new leader has heard nobody yet."""
@@ -286,9 +286,10 @@ class Healer:
         for known in self._machine.servers():
             if known.name == request.name and known.address != request.address and self._fleet().alive(known.server):
                 raise FsError(Code.EXISTS, f"there is a chunk server {known.name} already, at {known.address}")
-        keys = {known.name: known.public_key for known in self._machine.introduced}
-        if (awaited := self._awaited(request.name)) and keys[request.name] != request.public_key:
-            raise FsError(Code.EXISTS, f"{request.name} was added with another key, at {awaited}: remove it first")
+        if (awaited := self._awaited(request.name)) and awaited.public_key != request.public_key:
+            raise FsError(
+                Code.EXISTS, f"{awaited.name} was added with another key, at {awaited.address}: remove it first"
+            )
         told = IntroduceServer(request.name, request.address, request.public_key)
         await self._group.propose(CommandKind.INTRODUCE_SERVER, told)
         log.info("chunk server introduced", name=request.name, address=request.address)
