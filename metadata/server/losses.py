@@ -10,6 +10,9 @@ outside the row are asked for it too; the row reads from them then, as from any 
 
 A member of a row that lives and does not answer holds up no other row. What only it may have is in doubt: that is not
 counted, but all else is done as for what is lost, so that no former member drops it unread.
+
+A pass over a large volume takes hours, so the count goes into the log. It stands, for the next leader too, until a pass
+that has had all its answers finds fewer.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from metadata.api import ServerRecord
 from metadata.placement import group_of
 from metadata.server.collector import CallServer, Group
 from metadata.server.fleet import Fleet
+from metadata.state.command import CommandKind, CountLosses
 from metadata.state.machine import Machine
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
@@ -48,18 +52,23 @@ class Losses:
         self._rests_until_s = 0.0
         self._before: Counter[int] = Counter()  # what the last whole pass has found, by group; 0: only doubts
         self._away_before: set[int] = set()  # who was silent during that pass
+        self._sure_before = False  # whether that pass has had all its answers
         self._begin_pass()
 
     def _begin_pass(self) -> None:
         self._found: Counter[int] = Counter()  # as ``_before``, so far
         self._away: set[int] = set()
+        self._sure = True
         self._failures: Counter[int] = Counter()  # by server, since it has last answered
         self._after, self._pages = b"", 0
 
     @property
     def count(self) -> int:
-        """How many blocks are known to be lost. Those of a row of which somebody is away are not: it may have them."""
-        return (self._before | self._found).total() if self._term == self._group.term else 0
+        """How many blocks were last known to be lost. None is added that a server which is away may have."""
+        if self._term != self._group.term:
+            return self._machine.lost_blocks
+        found = (self._before | self._found).total()
+        return found if self._sure_before else max(found, self._machine.lost_blocks)
 
     @property
     def groups(self) -> Collection[int]:
@@ -74,8 +83,11 @@ class Losses:
     async def turn(self) -> None:
         """Look at the next page, unless it is time to rest. Raises FsError where that page is to be taken again."""
         if self._term != self._group.term:
-            self._term, self._servers, self._before = self._group.term, None, Counter()
+            self._term, self._servers, self._before, self._sure_before = self._group.term, None, Counter(), False
             self._begin_pass()
+        if self.count != self._machine.lost_blocks:
+            with suppress(FsError):  # a log without room stops no search
+                await self._group.propose(CommandKind.COUNT_LOSSES, CountLosses(self.count))
         fleet, now_s, records = self._fleet(), self._now_s(), self._machine.servers()
         self._away.update([one.server for one in records if fleet.silent(one.server, now_s)])
         if not self._pages:
@@ -89,6 +101,7 @@ class Losses:
         lost = await self._lost_among([block for block, references in page if references])
         for block, certainly in lost.items():
             self._found[group_of(block, len(self._machine.table))] += certainly
+            self._sure &= certainly
         self._pages += 1
         if len(page) == LOSS_PAGE_BLOCKS:
             self._after = page[-1][0]
@@ -100,7 +113,7 @@ class Losses:
             log.error("files need blocks that no server has; `fusefs fsck` names them", blocks=self._found.total())
         if not self._found:
             self._rests_until_s = self._now_s() + min(self._pages * LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX)
-        self._before, self._away_before = self._found, self._away
+        self._before, self._away_before, self._sure_before = self._found, self._away, self._sure
         self._begin_pass()
 
     async def _lost_among(self, blocks: Sequence[bytes]) -> dict[bytes, bool]:
@@ -117,8 +130,10 @@ class Losses:
         deleted: list[tuple[ServerRecord, list[bytes]]] = []
         mute: set[int] = set()
         for record in sorted(records, key=lambda one: self._failures[one.server] >= LOSS_TRIES):
+            theirs = [block for block, row in rows.items() if record.server in row]
+            self._sure &= not theirs or self._fleet().alive(record.server)
             try:
-                states = await self._states(record, [block for block, row in rows.items() if record.server in row])
+                states = await self._states(record, theirs)
             except FsError:
                 self._failures[record.server] += 1
                 if self._failures[record.server] < LOSS_TRIES:

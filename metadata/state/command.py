@@ -53,6 +53,7 @@ class CommandKind(enum.IntEnum):
     MOVE_OUT = 15
     REFOUND = 16
     BEGIN = 17
+    COUNT_LOSSES = 18
 
 
 class Format(msgspec.Struct, frozen=True, array_like=True):
@@ -78,6 +79,13 @@ class Begin(msgspec.Struct, frozen=True, array_like=True):
     the same terms and indexes (``server.lineage``). Reply: Nothing."""
 
     mark: int
+
+
+class CountLosses(msgspec.Struct, frozen=True, array_like=True):
+    """So many blocks that files need are on no chunk server, as the next leader is to know (``server.losses``).
+    Reply: Nothing."""
+
+    blocks: int
 
 
 class ExpireSession(msgspec.Struct, frozen=True, array_like=True):
@@ -263,6 +271,7 @@ BODIES: dict[int, tuple[int, type[msgspec.Struct]]] = {
     CommandKind.MOVE_OUT: (SHARD, MoveOut),
     CommandKind.REFOUND: (ROOT, Refound),
     CommandKind.BEGIN: (ROOT, Begin),
+    CommandKind.COUNT_LOSSES: (ROOT, CountLosses),
 }
 """Whose command a kind is, and its body."""
 
@@ -327,6 +336,7 @@ __all__ = [
     "BlocksReply",
     "Command",
     "CommandKind",
+    "CountLosses",
     "EpochReply",
     "ExpireSession",
     "FenceReply",

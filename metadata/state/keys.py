@@ -35,6 +35,7 @@ The root's rows::
     Mf                    foundings          founded_ns of Format and of each Refound (8 bytes each); missing: one of 0
     Mh                    beginnings         index and mark (8 bytes each) of the last BEGINNINGS_MAX of Begin
     Mk                    introductions      records.Introduced, a tuple of them; missing until there was one
+    Mx                    lost blocks        how many, by the last CountLosses (8 bytes); missing: none
 
 The machine's rows::
 
@@ -84,6 +85,7 @@ ROOT_KEY = b"Mr"
 FOUNDED_KEY = b"Mf"
 BEGUN_KEY = b"Mh"
 INTRODUCED_KEY = b"Mk"
+LOST_KEY = b"Mx"
 SHARD_KEY = b"Mv"
 LOGGED_KEY = b"Mb"
 

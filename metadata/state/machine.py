@@ -244,6 +244,11 @@ class Machine:
         return self._root.introduced
 
     @property
+    def lost_blocks(self) -> int:
+        """What a leader has last found missing on all chunk servers."""
+        return self._root.lost_blocks
+
+    @property
     def strategy(self) -> str:
         """How placement tables are planned; empty: the usual way."""
         return self._root.record.strategy

@@ -19,6 +19,7 @@ from metadata.placement import STRATEGIES
 from metadata.state import keys
 from metadata.state.command import (
     AdvanceEpoch,
+    CountLosses,
     EpochReply,
     ExpireSession,
     FenceReply,
@@ -26,6 +27,7 @@ from metadata.state.command import (
     Format,
     FormatReply,
     IntroduceServer,
+    Nothing,
     Refound,
     RegisterServer,
     SetServerState,
@@ -73,6 +75,7 @@ class Root:
         self.servers: dict[int, Server] = {}
         self.groups: list[Group] = []
         self.introduced: tuple[Introduced, ...] = ()  # replaced, never changed, when one comes or goes
+        self.lost_blocks = 0
         self._table: tuple[tuple[int, ...], ...] | None = None
         self.reload()
         self.handlers: dict[type[msgspec.Struct], Callable[[Any, Turn], msgspec.Struct]] = {
@@ -86,6 +89,7 @@ class Root:
             SetTable: self.set_table,
             Refound: self.refound,
             AdvanceEpoch: self.advance_epoch,
+            CountLosses: self.count_losses,
         }
 
     def reload(self) -> None:
@@ -102,6 +106,7 @@ class Root:
         self._table = None
         value = self._tables.get(keys.INTRODUCED_KEY)
         self.introduced = () if value is None else decode_introduced(value)
+        (self.lost_blocks,) = keys.NUMBER.unpack(self._tables.get(keys.LOST_KEY) or bytes(8))
 
     @property
     def table(self) -> tuple[tuple[int, ...], ...]:
@@ -243,6 +248,13 @@ class Root:
     def _put_server(self, server: Server) -> None:
         self.servers[server.server] = server
         self._tables.put(keys.server(server.server), encode(server))
+
+    def count_losses(self, body: CountLosses, turn: Turn) -> Nothing:
+        if not 0 <= body.blocks <= keys.NUMBER_END:
+            raise FsError(Code.INVALID, f"{body.blocks} lost blocks")
+        self.lost_blocks = body.blocks
+        self._tables.put(keys.LOST_KEY, keys.NUMBER.pack(body.blocks))
+        return Nothing()
 
     # --- placement and epochs ---------------------------------------------------------------------------------
 

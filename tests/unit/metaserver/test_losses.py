@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from metadata.server.losses import Losses
+from metadata.state.command import CommandKind, CountLosses
 from metadata.state.records import Group
 from node.wire.errors import Code, FsError
 from node.wire.limits import LOSS_PAGE_BLOCKS, LOSS_REST_PER_PAGE_S, LOSS_TRIES
@@ -30,6 +31,8 @@ class World:
     """State, fleet and group in one: a single row of two servers, which have everything."""
 
     term = pg_epoch = gc_epoch = 1
+    lost_blocks = 0
+    full = False  # the log
     table: tuple[tuple[int, ...], ...] = ((1, 2),)
 
     def __init__(self) -> None:
@@ -60,6 +63,11 @@ class World:
 
     def logged_among(self, blocks: Iterable[bytes]) -> tuple[bytes, ...]:
         return tuple(self.logged.intersection(blocks))
+
+    async def propose(self, kind: CommandKind, body: CountLosses) -> None:
+        if self.full:
+            raise FsError(Code.NO_SPACE, "the log's disk is full")
+        self.lost_blocks = body.blocks
 
     async def call(self, record: Any, request: Any, *, timeout_s: float) -> Any:
         store = self.stores[record.server]
@@ -124,6 +132,39 @@ async def test_a_server_counts_as_away_until_all_was_searched_after_its_return(
         assert world.losses.away == {2} or world.losses.groups == {0}
         await world.losses.turn()
     assert not world.losses.away
+
+
+@pytest.mark.parametrize("hindrance", ["none", "away", "failing"])
+async def test_a_loss_stands_for_the_next_leader_until_he_has_asked_everybody_for_everything(hindrance: str) -> None:
+    world = World()
+    world.lose(BLOCKS[-2], BLOCKS[-1])
+    await world.search()
+    world.term += 1
+    assert world.losses.count == 2
+    store = world.stores[1]
+    if hindrance != "none":
+        world.away, world.stores[1] = ({1}, store) if hindrance == "away" else (set(), Failing())
+        await world.search()
+        assert world.losses.count == world.lost_blocks == 2
+        world.away, world.stores[1] = set(), store
+    for left, block in ((1, BLOCKS[-1]), (0, BLOCKS[-2])):
+        world.counts[block] = 0
+        await world.search()
+        await world.search()
+        assert world.losses.count == world.lost_blocks == left
+        world.term += 1
+        await world.losses.turn()
+        assert world.losses.count == left
+
+
+async def test_a_full_log_stops_no_search_and_has_the_count_later() -> None:
+    world = World()
+    world.lose(BLOCKS[0], BLOCKS[-1])
+    world.full = True
+    assert await world.count() == 2
+    world.full = False
+    await world.losses.turn()
+    assert world.lost_blocks == 2
 
 
 async def test_a_rest_ends() -> None:

@@ -15,6 +15,7 @@ from metadata.state.command import (
     AdvanceEpoch,
     Begin,
     CommandKind,
+    CountLosses,
     Format,
     IntroduceServer,
     Nothing,
@@ -203,6 +204,14 @@ def test_introduced_servers_are_known_by_their_keys(world: World) -> None:
         refused = world.run(CommandKind.INTRODUCE_SERVER, IntroduceServer(name, "a", key))
         assert isinstance(refused, FsError) and refused.code is Code.INVALID
     world.sound()
+
+
+def test_the_count_of_lost_blocks_outlives_the_process(world: World) -> None:
+    assert world.machine.lost_blocks == 0
+    for told, kept in ((3, 3), (-1, 3), (0, 0)):
+        world.run(CommandKind.COUNT_LOSSES, CountLosses(told))
+        assert world.machine.lost_blocks == Machine(world.tables).lost_blocks == kept
+        world.sound()
 
 
 def test_an_entry_is_of_the_history_of_the_last_beginning(monkeypatch: pytest.MonkeyPatch) -> None:
