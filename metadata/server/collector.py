@@ -108,6 +108,8 @@ class Collector:
         self._after: tuple[int, bytes] = (0, b"")  # candidates up to here were sent to whoever could be asked
         self._able: object = None  # under which circumstances they were
         self._again = False  # some are to be tried again in a later epoch
+        self._through = True  # the last round came to the last candidate: only then are the first tried again
+        self._failed: set[int] = set()  # servers that did not delete in this round: not waited for with each page
         self._left_bytes: dict[int, int] = {}  # unconfirmed on each server after the last sweep
         self._next_s = 0.0  # no round of its own accord before then
         self._not_led_s = 0.0  # when this member was last seen not to lead, or began
@@ -244,12 +246,14 @@ class Collector:
     async def _delete(self) -> tuple[int, int]:
         deleted = kept = 0
         able = self._circumstances()
-        if self._again or able != self._able:
+        if (self._again and self._through) or able != self._able:
             self._after, self._again, self._able = (0, b""), False, able
+        self._through, self._failed = False, set()
         for _ in range(GC_PAGES_PER_ROUND_MAX):
             due = self._machine.gc_epoch - DISTANCE
             page = self._machine.candidates(due, self._after, GC_PAGE_BLOCKS) if due > 0 else []
             if not page:
+                self._through = True
                 break
             done, stays = await self._delete_page([block for _, block in page], due)
             deleted, kept = deleted + done, kept + stays
@@ -295,7 +299,7 @@ class Collector:
     async def _delete_on(
         self, record: ServerRecord, blocks: Sequence[bytes], epoch: int, pg_epoch: int, missing: dict[bytes, int]
     ) -> None:
-        if not self._fleet().alive(record.server):
+        if record.server in self._failed or not self._fleet().alive(record.server):
             return  # asked again when it is back
         try:
             at, most, least_s = 0, GC_DELETE_BLOCKS_MIN, GC_CALL_S
@@ -314,6 +318,7 @@ class Collector:
                         missing[block] -= 1
         except FsError as error:
             self._again = True
+            self._failed.add(record.server)
             log.info("a chunk server does not delete", server=record.server, reason=str(error))
 
     # --- advance ---------------------------------------------------------------------------------------------

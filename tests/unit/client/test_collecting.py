@@ -9,7 +9,8 @@ from fusefs.client.volume import Volume
 from metadata import api
 from metadata.server.fleet import Fleet
 from metadata.state.command import CommandKind, SetServerState
-from node.wire.limits import PACK_SPAN_BYTES
+from node.wire.errors import Code, FsError
+from node.wire.limits import GC_CALL_S, PACK_SPAN_BYTES
 from node.wire.types import ROOT_INO
 from storage import api as storage
 from tests.sim.gc_world import GcWorld
@@ -277,6 +278,45 @@ async def test_a_server_that_is_away_keeps_candidates_and_hears_of_them_later() 
         await world.collect(2)
         world.check_nothing_stays()
         assert not world.machine.candidates(1 << 30)
+
+
+@pytest.mark.parametrize("wait_s", [0, GC_CALL_S])
+@pytest.mark.parametrize("servers", [3, 4])
+async def test_a_server_that_lives_and_does_not_delete_holds_up_no_other(
+    servers: int, wait_s: float, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As behind a firewall that lets its heartbeats out. There are more candidates than one round takes."""
+    monkeypatch.setattr("metadata.server.collector.GC_PAGE_BLOCKS", 2)
+    monkeypatch.setattr("metadata.server.collector.GC_PAGES_PER_ROUND_MAX", 3)
+    world = GcWorld(servers=servers)
+    written = [DATA + b"%d" % number for number in range(20)]
+
+    async def fail(request: object) -> None:
+        if isinstance(request, storage.Delete):
+            await trio.sleep(wait_s)
+            raise FsError(Code.TIMEOUT)
+
+    async with world.mount() as volume:
+        for data in written:
+            await write(volume, b"f", data)
+            await volume.unlink(ROOT_INO, b"f")
+    *others, failing = world.reals
+    failing.before.append(fail)
+    for _ in range(10):
+        began_s = trio.current_time()
+        await world.collect()
+        assert trio.current_time() - began_s < 2 * GC_CALL_S, "it is not waited for with each page"
+    assert failing.live() and not any(store.live() for store in others)
+    data = next(data for data in written if storage.name_block(data) in failing.live())
+    block, frame = storage.encode_block(data)
+    member = next(store for store in others if store.ident in world.collector._row(block))
+    member.put(storage.Put((storage.BlockInfo(block, len(data)),), 1), [frame])
+    await world.collect(8)
+    assert not any(store.live() for store in others), "what repair has copied back from it goes again"
+    failing.before.clear()
+    await world.collect(8)
+    world.check_nothing_stays()
+    assert not world.machine.candidates(1 << 30)
 
 
 async def test_a_leader_that_was_deposed_deletes_nothing_that_is_needed() -> None:
