@@ -23,7 +23,7 @@ from fusefs.cli.watching import CALL_TIMEOUT_S, Step, stuck_text, watch
 from metadata.api import ChangeServer, GetHealing, HealingReply, ServerHealing
 from node.host.cluster import ChunkServer, ClusterConfig
 from node.host.editing import add_process, remove_process
-from node.host.exitcodes import UsageError
+from node.host.exitcodes import Exit, UsageError
 from node.host.keys import create_keys, key_path, load_keys
 from node.host.paths import ipc_address
 from node.host.units import format_size
@@ -103,6 +103,7 @@ def drain(context: click.Context, cluster: str, name: str, key: Path | None, no_
 
     Exit code 3 where groups cannot move, because blocks are unreadable or find no room, or a server is away. All
     else has been copied then: where its disk will never read these again, stop it and remove it with --lost.
+    Also where NAME does not answer, so that it was not read, and copies are missing: it may have the only good ones.
     """
     path, config, output = open_cluster(context, cluster)
 
@@ -114,7 +115,7 @@ def drain(context: click.Context, cluster: str, name: str, key: Path | None, no_
         state = found.record.state
         done = no_wait or found.record.note == "drained"
         if not done and state == "serving" and not given_up:
-            raise Failure(f"{name} is not being drained any more: it was added again")
+            raise Failure(f"{name} is not being drained any more: it was added again, or came back empty")
         given_up = state == "out"
         text = f"{found.groups} groups, {format_size(found.stored_bytes)} left"
         forgotten = state == "serving" or (given_up and not found.groups)
@@ -125,6 +126,12 @@ def drain(context: click.Context, cluster: str, name: str, key: Path | None, no_
     record = _row(reply, name).record
     state, command = record.state, shlex.join(["fusefs", "server", "remove", cluster, name])
     empty = record.note == "drained"
+    if empty and not record.alive:  # rows go on without one that is away, and do not read it
+        advice = "keep its disk until `fusefs fsck` is clean"
+        if reply.under_replicated_blocks:
+            doubt = f"{name} does not answer, and may have the only good copies of blocks that are missing"
+            raise Failure(f"{doubt}: start it, and {advice}", Exit.FINDINGS)
+        output.warning(f"{name} does not answer, and may not have been read: {advice}")
     output.line(f"{name} is empty; remove it with: {command}" if empty else f"{name} is being drained")
     output.document({"name": name, "state": state, "groups": _row(reply, name).groups})
 

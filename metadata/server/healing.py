@@ -70,6 +70,8 @@ class Healing:
                 state, note = OUT, "lost"  # only in the backup, maybe: so it is welcomed whenever it answers
             elif record.note == "lost":
                 self.census.outdated(record.server)
+            elif fleet.silent(record.server, now_s) and _succeeded(record, volume, fleet):
+                state, note = OUT, "lost"
             if (state, note) != (record.state, record.note):
                 found.append(SetServerState(record.server, state, note=note, was=(record.state, record.note)))
         return found
@@ -344,6 +346,8 @@ class Healing:
             again = record.note == "drained" or record.state == DRAINING
             return SetServerState(server, "serving" if fleet.alive(server) else "suspect") if again else None
         if action == "remove":
+            if record.state == DRAINING:
+                raise FsError(Code.BUSY, f"{name} is still being drained: wait for that, or declare it lost")
             if record.note not in ("drained", "lost"):
                 raise FsError(Code.BUSY, f"{name} is {record.state}: drain it first, or declare it lost")
             return None
@@ -361,6 +365,12 @@ def _returned(record: ServerRecord, volume: Volume, fleet: Fleet) -> bool:
         return False
     others = {other.server for other in volume.servers if other.address == record.address} - {record.server}
     return all(fleet.heard_before(other, record.server) for other in others)
+
+
+def _succeeded(record: ServerRecord, volume: Volume, fleet: Fleet) -> bool:
+    """Whether another store answers by this one's name, as on a new host. Commands can mean only one of them."""
+    others = [other.server for other in volume.servers if other.name == record.name and other.server != record.server]
+    return any(map(fleet.alive, others))
 
 
 def _change(volume: Volume, changed: Mapping[int, Group]) -> SetTable:

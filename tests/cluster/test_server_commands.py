@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from node.host.cluster import load_cluster, save_cluster
-from tests.harness import FUSEFS, Cluster, run, wait_for
+from tests.harness import FUSEFS, Cluster, rot, run, wait_for
 
 
 def refused(*arguments: object, code: int) -> str:
@@ -129,3 +129,56 @@ def test_the_only_copies_come_back_with_a_store_that_was_given_up(cluster: Clust
     cluster.audit(60)
     cluster.mount(mount)
     assert all(file.read_bytes() == content for file, content in files.items())
+
+
+QUICK = {"metadata": {"silent": "2s", "compare": "0.5s"}, "storage": {"heartbeat_interval": "0.3s"}}
+
+
+@pytest.mark.root
+def test_one_that_is_away_with_the_only_good_copies_is_not_called_empty(cluster: Cluster, tmp_path: Path) -> None:
+    cluster.flags = ["--servers", "3", "--replicas", "2"]
+    cluster.up("--no-start")
+    cluster.configure(QUICK)
+    cluster.up()
+    mount = cluster.mount(tmp_path / "mount")
+    contents = [os.urandom(100_000) for _ in range(30)]
+    for number, content in enumerate(contents):
+        (mount / str(number)).write_bytes(content)
+    cluster.umount(mount)
+    assert cluster.command("rebalance", cluster.config).returncode == 0
+
+    cluster.kill(cluster.server_pids()["storage-1"])
+    (segment,) = cluster.directory.glob("storage-2/segments/*.seg")
+    for part in filter(segment.read_bytes().__contains__, [content[5000:5032] for content in contents]):
+        rot(segment, part)
+    assert cluster.command("scrub", cluster.config).returncode == 3
+    assert "only good copies" in refused("server", "drain", cluster.config, "storage-1", code=3)
+    cluster.start("storage-1")
+    cluster.audit(60)
+
+
+def test_a_name_means_the_store_that_answers_by_it_at_whatever_address(cluster: Cluster, tmp_path: Path) -> None:
+    cluster.flags = ["--servers", "2"]
+    cluster.up("--no-start")
+    cluster.configure(QUICK)
+    cluster.up()
+    first, store = cluster.config.read_text(), cluster.directory / "storage-2"
+
+    def only_one() -> bool:
+        rows = json.loads(run(FUSEFS, "server", "list", cluster.config, "--json").stdout)["servers"]
+        return [(row["state"], row["alive"]) for row in rows if row["name"] == "storage-2"] == [("serving", True)]
+
+    cluster.kill(cluster.server_pids()["storage-2"])
+    store.rename(tmp_path / "first")
+    cluster.config.write_text(first.replace("storage-2.sock", "elsewhere.sock"))
+    cluster.start("storage-2")
+    wait_for(only_one, 30, "the new one to take the place of the first")
+    run(FUSEFS, "server", "drain", cluster.config, "storage-2")
+
+    cluster.kill(cluster.server_pids()["storage-2"])
+    shutil.rmtree(store)
+    (tmp_path / "first").rename(store)
+    cluster.config.write_text(first)
+    cluster.start("storage-2")
+    wait_for(only_one, 30, "the first to have its place again")
+    assert "drain it first" in refused("server", "remove", cluster.config, "storage-2", code=1)
