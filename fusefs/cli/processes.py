@@ -112,8 +112,13 @@ class Ending:
 
     @property
     def over(self) -> bool:
-        """Whether it is known to have ended: the lock is free, or another's."""
-        return bool(self.pid) and self._holder() not in (self.pid, 0)
+        """Whether a process was found, and has let go of its lock since."""
+        return bool(self.pid) and self._has_let_go()
+
+    def _has_let_go(self) -> bool:
+        """Whether the lock is free, or a successor's. A pid of 0 is unknown, so it tells no two holders apart."""
+        holder = self._holder()
+        return holder is None or (holder != self.pid and 0 not in (holder, self.pid))
 
     def terminate(self) -> None:
         """Ask it to stop; one that has gone already is as good."""
@@ -132,9 +137,7 @@ class Ending:
             self._pidfd = None
             if not ended:
                 return False
-        while (holder := self._holder()) is not None:
-            if holder and self.pid not in (holder, 0):
-                break  # that is its successor
+        while not self._has_let_go():
             if time.monotonic() > deadline:
                 return False
             time.sleep(_POLL_S)
