@@ -12,11 +12,12 @@ import mmap
 import os
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
 
 import trio
 
-from fusefs.mount.mappings import mapped, mapped_by
+from fusefs.mount.mappings import mapped
 from fusefs.mount.names import Busy
 from node.threads import in_thread
 
@@ -196,25 +197,23 @@ class Mappable:
     async def still_mapped(self) -> bool:
         """Whether a program is seen to have pages mapped that it may have changed. To be open is not enough: the
         kernel does not tell of the last closes before an unmount."""
-        openers = [(ino, thread) for ino in self._open for thread in self._readable.get(ino, {}).values()]
-
-        def look() -> bool:
-            seen = {thread: mapped_by(thread, self.device) for thread in {thread for _, thread in openers}}
-            return any(ino in (seen[thread] or ()) for ino, thread in openers)
-
-        with trio.move_on_after(LAST_MAPS_S):
-            return bool(openers) and await in_thread(look, abandon_on_cancel=True)
+        if openers := self._openers(self._open):
+            with trio.move_on_after(LAST_MAPS_S):
+                look = partial(mapped, openers, self.device, if_unseen=False)
+                return bool(await in_thread(look, abandon_on_cancel=True))
         return False
 
     async def mapped(self, inos: Collection[int]) -> list[int]:
         """Those of these open inodes that are mapped, as far as it can be told."""
         if not inos or not self.device:
             return list(inos)
-        openers = {ino: frozenset(self._readable[ino].values()) for ino in inos if ino in self._readable}
         found = list(inos)
         with trio.move_on_after(MAPS_S):  # what a process waits for may hold its list up, and may be us
-            found = await in_thread(mapped, openers, self.device, abandon_on_cancel=True)
+            found = await in_thread(mapped, self._openers(inos), self.device, abandon_on_cancel=True)
         return found
+
+    def _openers(self, inos: Collection[int]) -> dict[int, frozenset[int]]:
+        return {ino: frozenset(self._readable[ino].values()) for ino in inos if ino in self._readable}
 
     def truncating(self, ino: int, really: bool) -> AbstractContextManager[None]:
         """While a request is answered that may truncate a file: the kernel writes no pages of it back."""

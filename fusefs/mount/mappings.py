@@ -29,10 +29,11 @@ def mapped_by(thread: int, device: str) -> frozenset[int] | None:
     return frozenset(found)
 
 
-def mapped(openers: Mapping[int, Collection[int]], device: str) -> list[int]:
-    """Those of some inodes that are mapped by one of the threads that have opened them, as far as that can be told."""
-    seen = {thread: mapped_by(thread, device) for threads in openers.values() for thread in threads}
+def mapped(openers: Mapping[int, Collection[int]], device: str, *, if_unseen: bool = True) -> list[int]:
+    """Those of some inodes that are mapped by one of the threads that have opened them. ``if_unseen``: whether a thread
+    that has gone or cannot be seen counts as mapping what it has opened."""
+    seen = {thread: mapped_by(thread, device) for thread in set().union(*openers.values())}
     return [
         ino for ino, threads in openers.items()
-        if any((inos := seen[thread]) is None or ino in inos for thread in threads)
+        if any(if_unseen if (inos := seen[thread]) is None else ino in inos for thread in threads)
     ]  # fmt: skip

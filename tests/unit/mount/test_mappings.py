@@ -47,6 +47,7 @@ def test_what_a_process_has_mapped(tmp_path: Path) -> None:
     assert mapped_by(dead, where) is None
     assert mapped({one: [me], other: [me], 7: [dead], 8: []}, where) == [one, 7], "who cannot be seen may have it"
     assert mapped({other: [me, dead]}, where) == [other]
+    assert mapped({one: [dead, me], other: [me, dead]}, where, if_unseen=False) == [one]
     mapping.close()
     assert mapped({one: [me]}, where) == []
 
