@@ -15,11 +15,11 @@ from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Failure, Progress, count
 from fusefs.client.cloning import Cloned, User
 from fusefs.client.connect import open_volume
-from fusefs.client.options import ClientOptions, Cluster, Peer
+from fusefs.client.options import ClientOptions
 from fusefs.mount import syncing, table
-from node.host.cluster import ClusterConfig, load_cluster
+from fusefs.mount.plan import cluster_for_client
+from node.host.cluster import load_cluster
 from node.host.units import format_size
-from node.rpc.security import CurveKeys
 from node.wire.errors import Code, FsError
 
 
@@ -41,17 +41,29 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     keys = client_keys(config, path, key)
     begun = time.monotonic()
     output = output_of(context)
-    made: list[Cloned] = []
+    progress = Progress(f"cloning {source}")
+    half_made = False  # the target is known to be there, and is not complete
+
+    def told(cloned: Cloned) -> None:
+        nonlocal half_made
+        half_made = True
+        progress.update(f"cloned {count(cloned.files, 'file')}, {format_size(cloned.bytes)}")
+
+    async def run() -> Cloned:
+        options = ClientOptions(leases=False)
+        async with open_volume(cluster_for_client(config), keys=keys, mount="fusefs clone", options=options) as volume:
+            return await volume.clone(source_ino, parent_ino, os.fsencode(name), told, _user())
+
     try:
-        with Progress(f"cloning {source}") as progress:
-            done = trio.run(_clone, config, keys, source_ino, parent_ino, os.fsencode(name), progress, made)
-        made.clear()
+        with progress:
+            done = trio.run(run)
+        half_made = False
     except FsError as error:
-        if error.code is Code.EXISTS and not made:
+        if error.code is Code.EXISTS and not half_made:
             raise Failure(f"{target} exists") from None
         raise
     finally:
-        if made:
+        if half_made:
             output.warning(f"{target} is not complete: remove it before you clone again")
     output.document({
         "source": source, "target": target, "files": done.files, "directories": done.directories, "bytes": done.bytes,
@@ -125,22 +137,3 @@ def _user() -> User | None:
     """For whom a clone is made, None for root."""
     uid = os.geteuid()
     return User(uid, os.getegid(), frozenset(os.getgroups())) if uid else None
-
-
-async def _clone(
-    config: ClusterConfig, keys: CurveKeys | None, source: int, parent: int, name: bytes, progress: Progress,
-    made: list[Cloned],
-) -> Cloned:
-    """``made`` is empty for as long as the target is not known to be there."""
-    cluster = Cluster(
-        cluster_id=config.cluster_id_bytes,
-        members={member.id: Peer(member.address, member.public_key.encode()) for member in config.members},
-    )
-
-    def told(cloned: Cloned) -> None:
-        made[:] = [cloned]
-        progress.update(f"cloned {count(cloned.files, 'file')}, {format_size(cloned.bytes)}")
-
-    options = ClientOptions(leases=False)
-    async with open_volume(cluster, keys=keys, mount="fusefs clone", options=options) as volume:
-        return await volume.clone(source, parent, name, told, _user())

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from fusefs.client.options import Cluster, Peer
 from fusefs.mount.options import MountOptions
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.keys import CLIENT_NAME, key_path, load_keys
@@ -37,3 +38,12 @@ def make_plan(cluster_path: Path, mount: str, options: MountOptions) -> Plan:
     if config.transport != "ipc":
         keys = load_keys(options.key or key_path(cluster_path, CLIENT_NAME))
     return Plan(cluster_path, mount, options, config, keys)
+
+
+def cluster_for_client(config: ClusterConfig) -> Cluster:
+    """Return what the client library needs to know of a cluster."""
+    return Cluster(
+        cluster_id=config.cluster_id_bytes,
+        members={member.id: Peer(member.address, member.public_key.encode()) for member in config.members},
+        server_keys={server.name: server.public_key.encode() for server in config.servers},
+    )

@@ -22,7 +22,7 @@ import pyfuse3
 import trio
 
 from fusefs.client.connect import open_volume
-from fusefs.client.options import ClientOptions, Cluster, Peer
+from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
 from fusefs.mount import syncing, table, utab
 from fusefs.mount.arrival import Replies
@@ -43,7 +43,7 @@ from fusefs.mount.notify import Notifier, fuse_descriptor
 from fusefs.mount.observe import serve_profile
 from fusefs.mount.operations import Operations
 from fusefs.mount.options import MountOptions, kernel_options
-from fusefs.mount.plan import Plan
+from fusefs.mount.plan import Plan, cluster_for_client
 from fusefs.mount.profile import MountProfile, flat
 from fusefs.mount.pruning import Pruner
 from fusefs.mount.replacing import mount_at
@@ -73,15 +73,6 @@ _STOPPED_EARLY = "told to stop before the mount served"
 WATCH_INSIDE_S = 0.5
 LOOK_INSIDE_S = 10.0
 CLOSE_S = 5.0  # what closing the volume may take after everything was flushed, or after that was given up
-
-
-def cluster_for_client(config: ClusterConfig) -> Cluster:
-    """Return what the client library needs to know of a cluster."""
-    return Cluster(
-        cluster_id=config.cluster_id_bytes,
-        members={member.id: Peer(member.address, member.public_key.encode()) for member in config.members},
-        server_keys={server.name: server.public_key.encode() for server in config.servers},
-    )
 
 
 def client_options(config: ClusterConfig, options: MountOptions) -> ClientOptions:
