@@ -21,7 +21,7 @@ from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address
 from fusefs.cli.rows import member_rows
 from metadata.api import ChangeMembers
 from node.host.cluster import ClusterConfig, Member
-from node.host.editing import add_process, remove_process
+from node.host.editing import add_process, alone_with, remove_process
 from node.host.exitcodes import Exit, UsageError
 from node.host.keys import create_keys, key_path, load_keys
 from node.host.paths import ipc_address
@@ -131,8 +131,9 @@ def recover(context: click.Context, cluster: str, name: str, key: Path | None, l
         _ask(only, path, key, ChangeMembers("recover", name))
         _ask(only, path, key, ChangeMembers("transfer", name))  # answered when it leads
     gone = [entry for entry in config.members if entry != survivor]
-    for entry in gone:
-        remove_process(path, entry)
+    with alone_with(path):
+        for entry in gone:
+            remove_process(path, entry)
     output.line(f"{name} leads, and is the only voter. Never start the others with their data again")
     output.line(f"see whether files have lost data: fusefs fsck {shlex.quote(cluster)}; then add new members")
     output.document({"name": name, "id": survivor.id, "role": "leader", "removed": [entry.name for entry in gone]})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
@@ -26,8 +27,7 @@ def open_cluster(context: click.Context, cluster: str, *, alone: bool = False) -
     """What a command begins with. ``alone``: others that add or remove wait until it ends, so that the file changes in
     the same order as the cluster."""
     path = config_path_of(cluster)
-    if alone:
-        load_cluster(path)  # which says best why there is none
+    if alone and os.path.exists(path):  # else load_cluster says why there is none
         context.with_resource(alone_with(path))
     return path, load_cluster(path), output_of(context)
 

@@ -9,7 +9,6 @@ import re
 import stat
 import tomllib
 from collections.abc import Callable, Iterator
-from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -21,20 +20,17 @@ from node.host.tomlwriter import dumps
 
 Entries = list[dict[str, Any]]
 
-_held: ContextVar[Path | None] = ContextVar("held", default=None)
-
 
 @contextlib.contextmanager
 def alone_with(path: Path) -> Iterator[None]:
-    """Wait until nobody else changes this cluster.toml, and have others wait meanwhile. May be nested."""
-    parent = path.resolve().parent
-    with contextlib.ExitStack() as stack:
-        if _held.get() != parent:
-            directory = os.open(parent, os.O_RDONLY | os.O_DIRECTORY)
-            stack.callback(os.close, directory)
-            fcntl.flock(directory, fcntl.LOCK_EX)
-            stack.callback(_held.reset, _held.set(parent))
+    """Wait until nobody else changes this cluster.toml, and have others wait meanwhile. ``add_process`` and
+    ``remove_process`` are called inside it. Not to be nested."""
+    directory = os.open(path.resolve().parent, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(directory, fcntl.LOCK_EX)
         yield
+    finally:
+        os.close(directory)
 
 
 def add_process(path: Path, entry: Member | ChunkServer) -> None:
@@ -83,18 +79,17 @@ def _tables(text: str, kind: str) -> list[re.Match[str]]:
 
 
 def _edit(path: Path, kind: str, in_tree: Callable[[Entries], Entries], in_text: Callable[[str], str]) -> None:
-    """One at a time, through a symlink, keeping mode and owner. Where the entries are written in a way that ``in_text``
-    does not understand, the file is written anew."""
+    """Change the file, through a symlink, keeping mode and owner. Where the entries are written in a way that
+    ``in_text`` does not understand, it is written anew."""
     path = path.resolve()
-    with alone_with(path):
-        text, status = path.read_text(encoding="utf-8").removesuffix("\n") + "\n", path.stat()
-        tree = {kind: [], **tomllib.loads(text)}
-        wanted = tree | {kind: in_tree(tree[kind])}
-        if wanted == tree:
-            return
-        written = dumps(wanted)
-        with contextlib.suppress(tomllib.TOMLDecodeError):
-            edited = in_text(text)
-            if {kind: [], **tomllib.loads(edited)} == wanted:
-                written = edited
-        replace_file(path, written.encode(), stat.S_IMODE(status.st_mode), owner=(status.st_uid, status.st_gid))
+    text, status = path.read_text(encoding="utf-8").removesuffix("\n") + "\n", path.stat()
+    tree = {kind: [], **tomllib.loads(text)}
+    wanted = tree | {kind: in_tree(tree[kind])}
+    if wanted == tree:
+        return
+    written = dumps(wanted)
+    with contextlib.suppress(tomllib.TOMLDecodeError):
+        edited = in_text(text)
+        if {kind: [], **tomllib.loads(edited)} == wanted:
+            written = edited
+    replace_file(path, written.encode(), stat.S_IMODE(status.st_mode), owner=(status.st_uid, status.st_gid))

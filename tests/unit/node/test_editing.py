@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from node.host.cluster import ChunkServer, Member, load_cluster
-from node.host.editing import add_process, remove_process
+from node.host.editing import add_process, alone_with, remove_process
 
 HEAD = f'# ask Ann\ncluster_id = "{"a" * 32}"\ntransport = "ipc"\n'
 MEMBER = '\n[[members]]\nid = 1\nname = "metadata-1"\naddress = "ipc://m"\npeer_address = "ipc://p"\n'
@@ -80,6 +80,10 @@ def test_link_mode_and_owner_stay(path: Path) -> None:
 
 
 def test_changes_at_the_same_time_all_count(path: Path) -> None:
+    def add(number: int) -> None:
+        with alone_with(path):
+            add_process(path, server(number))
+
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(lambda number: add_process(path, server(number)), range(3, 11)))
+        list(pool.map(add, range(3, 11)))
     assert len(names(path)) == 11
