@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -11,19 +10,18 @@ import click
 import msgspec
 import trio
 
-from fusefs.cli.create import PEER_SUFFIX, peer_of
+from fusefs.cli.create import PEER_SUFFIX, peer_of, public_key_for
 from fusefs.cli.layout import MEMBER_PREFIX, Layout, layout_of
 from fusefs.cli.leading import ask_leader
 from fusefs.cli.options import client_keys, key_option, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.query import Answers, ask_all
-from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, open_cluster, stop
+from fusefs.cli.rewriting import about_process, check_address, check_name, listeners, open_cluster, stop
 from fusefs.cli.rows import member_rows
 from metadata.api import ChangeMembers
 from node.host.cluster import ClusterConfig, Member
 from node.host.editing import add_process, alone_with, remove_process
 from node.host.exitcodes import Exit, UsageError
-from node.host.keys import create_keys, key_path, load_keys
 from node.host.paths import ipc_address
 from node.wire.errors import Code, FsError
 
@@ -40,16 +38,10 @@ def member() -> None:
     """
 
 
-def about_member(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a command CLUSTER, NAME, --key and --json."""
-    argued = click.argument("cluster")(click.argument("name")(command))
-    return key_option(with_json(click.pass_context(argued)))
-
-
 @member.command("add")
 @click.option("--address", metavar="HOST:PORT", help="Where it serves clients (tcp).")
 @click.option("--peer-address", metavar="HOST:PORT", help="Where other members reach it (tcp). Default: port + 1000.")
-@about_member
+@about_process
 def add(
     context: click.Context, cluster: str, name: str, key: Path | None, address: str | None, peer_address: str | None
 ) -> None:
@@ -70,7 +62,7 @@ def add(
 
 
 @member.command("promote")
-@about_member
+@about_process
 def promote(context: click.Context, cluster: str, name: str, key: Path | None) -> None:
     """Make learner NAME a voter, once it has caught up."""
     path, config, output = open_cluster(context, cluster)
@@ -80,7 +72,7 @@ def promote(context: click.Context, cluster: str, name: str, key: Path | None) -
 
 
 @member.command("remove")
-@about_member
+@about_process
 def remove(context: click.Context, cluster: str, name: str, key: Path | None) -> None:
     """Remove member NAME, dead or alive; where it runs on this host it is stopped. Its number is never used again."""
     path, config, output = open_cluster(context, cluster, alone=True)
@@ -101,7 +93,7 @@ def remove(context: click.Context, cluster: str, name: str, key: Path | None) ->
 
 
 @member.command("transfer-leader")
-@about_member
+@about_process
 def transfer_leader(context: click.Context, cluster: str, name: str, key: Path | None) -> None:
     """Hand leadership over to voter NAME."""
     path, config, output = open_cluster(context, cluster)
@@ -112,7 +104,7 @@ def transfer_leader(context: click.Context, cluster: str, name: str, key: Path |
 
 @member.command("recover")
 @click.option("--others-are-lost", "lost", is_flag=True, help="Confirms that their data are gone for good.")
-@about_member
+@about_process
 def recover(context: click.Context, cluster: str, name: str, key: Path | None, lost: bool) -> None:
     """Have member NAME go on alone, where most voters have lost their data and nobody can lead any more.
 
@@ -187,8 +179,7 @@ def _ask(config: ClusterConfig, path: Path, key: Path | None, request: ChangeMem
 
 def _place(layout: Layout, config: ClusterConfig, name: str, address: str | None, peer_address: str | None) -> Member:
     """Where a new member will be; that of an ``add`` that was interrupted, where there is one. ``id`` is not known."""
-    if not name.startswith(MEMBER_PREFIX) or not NAME_CHARACTERS.issuperset(name) or len(name) > NAME_LENGTH_MAX:
-        raise UsageError(f"{name}: the name of a member is {MEMBER_PREFIX} and letters, digits, dots or dashes")
+    check_name(name, MEMBER_PREFIX, "member")
     if config.transport == "ipc":
         if address or peer_address:
             raise UsageError("--address goes with tcp; this cluster's sockets are files")
@@ -202,14 +193,12 @@ def _place(layout: Layout, config: ClusterConfig, name: str, address: str | None
         raise UsageError(f"--peer-address {peer_address}: a member needs another port for its peers than for clients")
     peer_address = peer_address or peer_of(address, taken)
     check_address("--peer-address", peer_address, taken)
-    path = key_path(layout.config_path, name)
-    keys = load_keys(path) if path.exists() else create_keys(path)
     return Member(
         id=1,
         name=name,
         address=f"tcp://{address}",
         peer_address=f"tcp://{peer_address}",
-        public_key=keys.public.decode(),
+        public_key=public_key_for(layout, name),
     )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,19 +11,19 @@ import click
 import msgspec
 import trio
 
+from fusefs.cli.create import public_key_for
 from fusefs.cli.layout import SERVER_PREFIX, Layout, layout_of
 from fusefs.cli.leading import ask_leader
 from fusefs.cli.options import as_size, client_keys, key_option, with_json
 from fusefs.cli.output import Failure, Output, missing_copies
 from fusefs.cli.query import ask_all
-from fusefs.cli.rewriting import NAME_CHARACTERS, NAME_LENGTH_MAX, check_address, listeners, open_cluster, stop
+from fusefs.cli.rewriting import about_process, check_address, check_name, listeners, open_cluster, stop
 from fusefs.cli.rows import too_few_servers
 from fusefs.cli.watching import CALL_TIMEOUT_S, Step, stuck_text, watch
 from metadata.api import ChangeServer, GetHealing, HealingReply, ServerHealing
 from node.host.cluster import ChunkServer, ClusterConfig
 from node.host.editing import add_process, remove_process
 from node.host.exitcodes import Exit, UsageError
-from node.host.keys import create_keys, key_path, load_keys
 from node.host.paths import ipc_address
 from node.host.units import format_size
 from node.wire.errors import Code, FsError
@@ -39,12 +38,6 @@ def server() -> None:
     """
 
 
-def about_server(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a command CLUSTER, NAME, --key and --json."""
-    argued = click.argument("cluster")(click.argument("name")(command))
-    return key_option(with_json(click.pass_context(argued)))
-
-
 @server.command("add")
 @click.option("--address", metavar="HOST:PORT", help="Where it serves (tcp).")
 @click.option("--capacity", callback=as_size, metavar="SIZE", help="What it may store. Default: as the last one.")
@@ -52,7 +45,7 @@ def about_server(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.option("--rack", help="Failure domain: and to different racks.")
 @click.option("--weight", type=click.FloatRange(min=0, min_open=True),
               help="Its share beside others of its size. Default: 1.")
-@about_server
+@about_process
 def add(
     context: click.Context, cluster: str, name: str, key: Path | None, address: str | None, capacity: int | None,
     host: str | None, rack: str | None, weight: float | None,
@@ -67,37 +60,37 @@ def add(
         raise UsageError(f"--weight {weight}: must be a finite number")
     path, config, output = open_cluster(context, cluster, alone=True)
     layout = layout_of(path.parent)
-    known = [entry for entry in config.servers if entry.name == name]
+    known = any(entry.name == name for entry in config.servers)
     flags = {"capacity_bytes": capacity or None, "host": host, "rack": rack, "weight": weight}
     given: dict[str, Any] = {field: value for field, value in flags.items() if value is not None}
     if known:
-        if msgspec.structs.replace(known[0], **given) != known[0] or not known[0].address.endswith(address or ""):
+        entry = config.server(name)
+        if msgspec.structs.replace(entry, **given) != entry or not entry.address.endswith(address or ""):
             raise UsageError(f"{name} is configured otherwise: change that in {path}, and start it again")
-        _again(config, path, key, name)
+        _serve_again(config, path, key, name)
     else:
-        entry = _place(layout, config, name, address)
         given.setdefault("capacity_bytes", config.servers[-1].capacity_bytes if config.servers else 0)
-        known = [msgspec.structs.replace(entry, **given)]
-    introduced = config.transport != "tcp" or _introduce(config, path, key, known[0])
-    if known[0] not in config.servers and introduced and (config.transport == "tcp" or layout.living()):
-        _again(config, path, key, name, new=True)  # it may have been drained and removed, and have its directory still
-    if known[0] not in config.servers:
-        add_process(path, known[0])
+        entry = msgspec.structs.replace(_place(layout, config, name, address), **given)
+    introduced = config.transport != "tcp" or _introduce(config, path, key, entry)
+    if not known:
+        if introduced and (config.transport == "tcp" or layout.living()):
+            _serve_again(config, path, key, name, new=True)  # it may have been removed, and have its directory still
+        add_process(path, entry)
     if not introduced:
         output.line("the metadata service does not answer: what runs does not know the key yet; give the command again")
     running = name in layout.living()
-    size = format_size(known[0].capacity_bytes) if known[0].capacity_bytes else "as much as its disk has"
+    size = format_size(entry.capacity_bytes) if entry.capacity_bytes else "as much as its disk has"
     output.line(f"{name} is {'back' if running else 'configured'}, {size}")
     if not running:
         output.line(layout.start_hint(name, keyed=config.transport == "tcp"))
     output.line(f"then watch its share come: fusefs rebalance {shlex.quote(cluster)}")
-    output.document({"name": name, "address": known[0].address, "capacity_bytes": known[0].capacity_bytes,
+    output.document({"name": name, "address": entry.address, "capacity_bytes": entry.capacity_bytes,
                      "introduced": introduced})
 
 
 @server.command("drain")
 @click.option("--no-wait", is_flag=True, help="Only begin it.")
-@about_server
+@about_process
 def drain(context: click.Context, cluster: str, name: str, key: Path | None, no_wait: bool) -> None:
     """Move everything from chunk server NAME to the others while it serves; no block ever has fewer copies.
 
@@ -123,22 +116,22 @@ def drain(context: click.Context, cluster: str, name: str, key: Path | None, no_
 
     request = ChangeServer("drain", name)
     reply = trio.run(watch, config, client_keys(config, path, key), step, f"draining {name}", request)
-    record = _row(reply, name).record
-    state, command = record.state, shlex.join(["fusefs", "server", "remove", cluster, name])
-    empty = record.note == "drained"
-    if empty and not record.alive:  # rows go on without one that is away, and do not read it
+    last = _row(reply, name)
+    command = shlex.join(["fusefs", "server", "remove", cluster, name])
+    empty = last.record.note == "drained"
+    if empty and not last.record.alive:  # rows go on without one that is away, and do not read it
         advice = "keep its disk until `fusefs fsck` is clean"
         if reply.under_replicated_blocks:
             doubt = f"{name} does not answer, and may have the only good copies of blocks that are missing"
             raise Failure(f"{doubt}: start it, and {advice}", Exit.FINDINGS)
         output.warning(f"{name} does not answer, and may not have been read: {advice}")
     output.line(f"{name} is empty; remove it with: {command}" if empty else f"{name} is being drained")
-    output.document({"name": name, "state": state, "groups": _row(reply, name).groups})
+    output.document({"name": name, "state": last.record.state, "groups": last.groups})
 
 
 @server.command("remove")
 @click.option("--lost", is_flag=True, help="Its disk is gone: give its data up, nobody waits for it any more.")
-@about_server
+@about_process
 def remove(context: click.Context, cluster: str, name: str, key: Path | None, lost: bool) -> None:
     """Remove chunk server NAME, drained or lost, from the configuration; where it runs on this host it is stopped."""
     path, config, output = open_cluster(context, cluster, alone=True)
@@ -217,8 +210,8 @@ def _ask(config: ClusterConfig, path: Path, key: Path | None, request: msgspec.S
     return ask_leader(config, client_keys(config, path, key), request, CALL_TIMEOUT_S)
 
 
-def _again(config: ClusterConfig, path: Path, key: Path | None, name: str, *, new: bool = False) -> None:
-    """Have a drained one take data again. ``new``: to the configuration; then nobody need answer."""
+def _serve_again(config: ClusterConfig, path: Path, key: Path | None, name: str, *, new: bool = False) -> None:
+    """Have a drained chunk server take data again. ``new``: it is not in cluster.toml; then no leader need answer."""
     try:
         _ask(config, path, key, ChangeServer("serve", name))
     except FsError as error:
@@ -246,8 +239,7 @@ def _row(reply: HealingReply, name: str) -> ServerHealing:
 
 def _place(layout: Layout, config: ClusterConfig, name: str, address: str | None) -> ChunkServer:
     """Where a new chunk server will be."""
-    if not name.startswith(SERVER_PREFIX) or not NAME_CHARACTERS.issuperset(name) or len(name) > NAME_LENGTH_MAX:
-        raise UsageError(f"{name}: the name of a chunk server is {SERVER_PREFIX} and letters, digits, dots or dashes")
+    check_name(name, SERVER_PREFIX, "chunk server")
     if config.transport == "ipc":
         if address:
             raise UsageError("--address goes with tcp; this cluster's sockets are files")
@@ -255,6 +247,4 @@ def _place(layout: Layout, config: ClusterConfig, name: str, address: str | None
     if not address:
         raise UsageError("--address HOST:PORT is needed: where the new chunk server will serve")
     check_address("--address", address, listeners(config.members))  # it may take the place of a dead chunk server
-    path = key_path(layout.config_path, name)
-    keys = load_keys(path) if path.exists() else create_keys(path)
-    return ChunkServer(name=name, address=f"tcp://{address}", public_key=keys.public.decode())
+    return ChunkServer(name=name, address=f"tcp://{address}", public_key=public_key_for(layout, name))

@@ -14,7 +14,6 @@ from node.host.lock import LivenessLock
 from node.host.paths import ipc_address, private_directory
 from node.host.ports import free_ports
 from node.host.units import format_size
-from node.rpc.security import CurveKeys
 from node.wire.errors import Code, FsError
 from node.wire.limits import REPLICAS_MAX
 
@@ -68,7 +67,8 @@ def create_cluster(layout: Layout, flags: Flags) -> None:
             return
         _check_vacant(layout)
         private_directory(layout.directory / "keys")
-        public = _public_keys(layout, transport, [*members, *chunk_servers, CLIENT_NAME])
+        keyed = [*members, *chunk_servers, CLIENT_NAME] if transport == "tcp" else []
+        public = {name: public_key_for(layout, name) for name in keyed}
         capacity = flags.capacity_bytes or _free_bytes(layout) * CAPACITY_PERCENT // 100 // servers
         config = ClusterConfig(
             cluster_id=new_cluster_id(),
@@ -109,15 +109,10 @@ def _free_bytes(layout: Layout) -> int:
     return status.f_bavail * status.f_frsize
 
 
-def _public_keys(layout: Layout, transport: str, names: list[str]) -> dict[str, str]:
-    """Make a key for each name; one that an earlier attempt left is taken."""
-    if transport != "tcp":
-        return {}
-    keys: dict[str, CurveKeys] = {}
-    for name in names:
-        path = key_path(layout.config_path, name)
-        keys[name] = load_keys(path) if path.exists() else create_keys(path)
-    return {name: pair.public.decode() for name, pair in keys.items()}
+def public_key_for(layout: Layout, name: str) -> str:
+    """Make the keys of this name, or take those that an earlier attempt has left; return the public one."""
+    path = key_path(layout.config_path, name)
+    return (load_keys(path) if path.exists() else create_keys(path)).public.decode()
 
 
 class _Endpoints:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 import click
 
 from fusefs.cli.layout import Layout, config_path_of
-from fusefs.cli.options import output_of
+from fusefs.cli.options import key_option, output_of, with_json
 from fusefs.cli.output import Failure, Output
 from fusefs.cli.processes import Ending
 from node.host.cluster import ChunkServer, ClusterConfig, Member, load_cluster, split_address
@@ -21,6 +22,12 @@ from node.wire.limits import STOP_FLUSH_S
 
 NAME_CHARACTERS = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.")
 NAME_LENGTH_MAX = 60
+
+
+def about_process(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Give a command CLUSTER, NAME, --key and --json."""
+    argued = click.argument("cluster")(click.argument("name")(command))
+    return key_option(with_json(click.pass_context(argued)))
 
 
 def open_cluster(context: click.Context, cluster: str, *, alone: bool = False) -> tuple[Path, ClusterConfig, Output]:
@@ -39,6 +46,12 @@ def listeners(processes: Iterable[Member | ChunkServer]) -> dict[str, str]:
         for entry in processes
         for address in ((entry.address, entry.peer_address) if isinstance(entry, Member) else (entry.address,))
     }
+
+
+def check_name(name: str, prefix: str, kind: str) -> None:
+    """Raise UsageError unless a process of this kind may have this name."""
+    if not name.startswith(prefix) or not NAME_CHARACTERS.issuperset(name) or len(name) > NAME_LENGTH_MAX:
+        raise UsageError(f"{name}: the name of a {kind} is {prefix} and letters, digits, dots or dashes")
 
 
 def check_address(flag: str, address: str, taken: Mapping[str, str]) -> None:
