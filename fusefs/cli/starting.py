@@ -111,9 +111,7 @@ class Cluster:
 
     async def _until_ready(self, notifications: Notifications, progress: Progress) -> None:
         deadline = time.monotonic() + READY_S
-        async with trio.open_nursery() as nursery:
-            for child in self.children.values():
-                nursery.start_soon(self._until_ended, child)
+        async with self._failing_if_one_ends():
             while waiting := [child for child in self.children.values() if not child.ready]:
                 progress.update("waiting for " + ", ".join(_with_status(child) for child in waiting))
                 if time.monotonic() > max(deadline, *(child.extended_until for child in waiting)):
@@ -122,6 +120,13 @@ class Cluster:
                 with trio.move_on_after(ASK_S):  # who is waited for may be refused meanwhile
                     await notifications.receive(self.children)
                     deadline = time.monotonic() + READY_S
+
+    @contextlib.asynccontextmanager
+    async def _failing_if_one_ends(self) -> AsyncIterator[None]:
+        async with trio.open_nursery() as nursery:
+            for child in self.children.values():
+                nursery.start_soon(self._until_ended, child)
+            yield
             nursery.cancel_scope.cancel()
 
     async def _until_ended(self, child: Child) -> None:
@@ -141,16 +146,13 @@ class Cluster:
         """Return when a leader is elected and, with ``whole``, every configured chunk server is registered."""
         deadline = trio.current_time() + READY_S
         with Progress("waiting for a leader") as progress:
-            async with trio.open_nursery() as nursery:
-                for child in self.children.values():
-                    nursery.start_soon(self._until_ended, child)
+            async with self._failing_if_one_ends():
                 while missing := self._missing(await ask_all(self._config, self._keys, ASK_S), whole):
                     progress.update(f"waiting for {missing}")
                     if trio.current_time() > deadline:
                         why = "; ".join([*self.refused.values(), look_at(self._layout.directory)])
                         raise Failure(f"still waiting for {missing} after {READY_S:g}s; {why}", Exit.UNREACHABLE)
                     await trio.sleep(ASK_EVERY_S)
-                nursery.cancel_scope.cancel()
 
     async def wait_joined(self, name: str) -> None:
         """Return when the leader knows that server ``name`` lives, or when there is no leader yet to know it.
@@ -158,14 +160,11 @@ class Cluster:
         The first of several hosts to start cannot wait for the others: a member that is ready has done its part.
         """
         with trio.move_on_after(JOIN_S):
-            async with trio.open_nursery() as nursery:
-                for child in self.children.values():
-                    nursery.start_soon(self._until_ended, child)
+            async with self._failing_if_one_ends():
                 while True:
                     if self._joined(name, await ask_all(self._config, self._keys, ASK_S)):
                         break
                     await trio.sleep(ASK_EVERY_S)
-                nursery.cancel_scope.cancel()
 
     def _joined(self, name: str, answers: Answers) -> bool:
         if answers.leader is None or all(name != server.name for server in self._config.servers):
