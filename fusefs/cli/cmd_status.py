@@ -161,7 +161,7 @@ def _server_cells(row: dict[str, Any]) -> tuple[object, ...]:
 
 def _print(output: Output, report: dict[str, Any]) -> None:
     members, servers = map(_member_cells, report["members"]), map(_server_cells, report["servers"])
-    output.line(f"{report['health']}")
+    output.line(report["health"])
     output.table(("MEMBER", "ROLE", "TERM", "COMMIT", "APPLIED", "LAG", "ADDRESS"), members)
     output.table(("SERVER", "STATE", "USED", "CAPACITY", "BLOCKS", "ADDRESS"), servers)
     volume = report["volume"]

@@ -13,7 +13,7 @@ import click
 
 from fusefs.cli.options import with_json
 from fusefs.cli.output import Failure, open_standard_streams
-from node.host.exitcodes import Exit, describe, exit_code
+from node.host.exitcodes import Exit, describe, exit_code, first_leaf
 from node.host.loading import load
 from node.host.streams import drop_unwritable
 
@@ -64,21 +64,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return INTERRUPTED
     except BaseExceptionGroup as group:
         if group.split(KeyboardInterrupt)[0] is None:
-            return _fail_with(words, _leaf(group))
+            return _fail_with(words, first_leaf(group))
         return INTERRUPTED
     except BrokenPipeError:  # whoever read us has gone
         return Exit.FAILED
     except Exception as error:
-        return _fail_with(words, _leaf(error))
+        return _fail_with(words, error)
     finally:
         drop_unwritable()
-
-
-def _leaf(error: BaseException) -> BaseException:
-    """Take an error out of the groups that nurseries put it in; of several the first."""
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return error
 
 
 def _fail_with(words: list[str], error: BaseException) -> int:

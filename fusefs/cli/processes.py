@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from fusefs.cli.layout import MEMBER_PREFIX, Layout
@@ -32,7 +32,7 @@ class Child:
     log_start: int
     ready: bool = False
     status: str = ""
-    extended_until: float = field(default=0.0)  # time.monotonic; from EXTEND_TIMEOUT_USEC
+    extended_until: float = 0.0  # time.monotonic; from EXTEND_TIMEOUT_USEC
 
     def last_words(self) -> str:
         """Return the last line that it wrote to its log since it was started, without the drawing of tracebacks."""

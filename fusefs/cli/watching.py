@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -16,7 +15,6 @@ from metadata.api import GetHealing, HealingReply
 from node.host.cluster import ClusterConfig
 from node.host.exitcodes import Exit
 from node.rpc.security import CurveKeys
-from node.wire.errors import Code, FsError
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -45,13 +43,11 @@ def stuck_text(groups: int) -> str:
 
 async def watch(
     config: ClusterConfig, keys: CurveKeys | None, step: Callable[[HealingReply], Step], what: str,
-    first: msgspec.Struct | None = None, timeout_s: float | None = None,
+    first: msgspec.Struct | None = None,
 ) -> HealingReply:
-    """Ask the leader every LOOK_S until ``step`` says that it is done. FsError TIMEOUT after ``timeout_s``;
-    Failure where it stays stuck.
+    """Ask the leader every LOOK_S until ``step`` says that it is done. Failure where it stays stuck.
 
     ``first`` is asked once before; requests that start something must be repeatable."""
-    began_s = time.monotonic()
     most, stuck = 0.0, 0
     with _bar() as bar:
         task = bar.add_task(what, total=None)
@@ -70,8 +66,6 @@ async def watch(
                 stuck = stuck + 1 if now.stuck else 0
                 if stuck >= STUCK_LOOKS:
                     raise Failure(f"{what}: {stuck_text(reply.stuck)}; it goes on when that is over", Exit.FINDINGS)
-                if timeout_s is not None and time.monotonic() - began_s > timeout_s:
-                    raise FsError(Code.TIMEOUT, f"{what}: still {now.text} after {timeout_s:g} s; it goes on")
                 await trio.sleep(LOOK_S)
 
 

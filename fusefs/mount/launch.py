@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from node.host.exitcodes import Exit
@@ -24,7 +24,7 @@ class MountRequest:
 
     cluster_path: Path
     mount: str
-    options: Sequence[str] = field(default=())
+    options: Sequence[str] = ()
 
     def command(self) -> list[str]:
         """The command line of the mount process. It names cluster.toml, by which scripts find the process."""
@@ -39,12 +39,8 @@ class MountFailed(Exception):
     """The mount process ended before it served. ``code`` is its exit code, the text one line for a person."""
 
     def __init__(self, code: int, text: str) -> None:
-        super().__init__(code, text)
+        super().__init__(text)
         self.code = code
-        self.text = text
-
-    def __str__(self) -> str:
-        return self.text
 
 
 def start_background(request: MountRequest) -> subprocess.Popen[bytes]:

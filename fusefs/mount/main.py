@@ -11,6 +11,7 @@ import os
 import socket
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import fusefs.mount.interpose  # noqa: F401  first: before pyfuse3
@@ -37,20 +38,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("-o", dest="options", action="append", default=[])
     parser.add_argument("--ready-fd", type=int)
     given = parser.parse_args(arguments)
-    announcer = Announcer(given.ready_fd)
+    background = given.ready_fd is not None
+    announcer = _Detacher(given.ready_fd) if background else Announcer(None)
     try:
         plan = make_plan(given.cluster, given.mount, parse_options(given.options, sloppy=True))
     except Exception as error:
         line = describe(error)
         if line is None:
             raise
-        if given.ready_fd is None:
+        if not background:
             print(f"{NAME}: {line}", file=sys.stderr)
         announcer.failed(line)
         return exit_code(error)
-    background = given.ready_fd is not None
     if background:
-        plan = plan.with_log(_redirect_output(given.cluster, given.mount))
+        plan = replace(plan, log_path=_redirect_output(given.cluster, given.mount))
     setup_logging(NAME, plan.config.log.level, json=plan.config.log.json)
     if background and not plan.log_path:
         _log_to_syslog()
@@ -59,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     async def run(life: Lifecycle) -> None:
         try:
-            await serve(life, plan, _Detacher(announcer) if background else announcer)
+            await serve(life, plan, announcer)
         except Exception as error:
             announcer.failed(describe(error) or f"unexpected {type(error).__name__}{_see(plan.log_path)}")
             raise
@@ -70,14 +71,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 class _Detacher(Announcer):
     """Leave the session of whoever mounted, then say that we serve: only now, because mount(2) is behind us."""
 
-    def __init__(self, announcer: Announcer) -> None:
-        super().__init__(None)
-        self._announcer = announcer
-
     def serving(self, warning: str = "") -> None:
         os.setsid()
         os.chdir("/")
-        self._announcer.serving(warning)
+        super().serving(warning)
 
 
 def _see(log_path: str) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from fusefs.client.options import Cluster, Peer
@@ -26,9 +26,6 @@ class Plan:
     config: ClusterConfig
     keys: CurveKeys | None
     log_path: str = ""
-
-    def with_log(self, log_path: str) -> Plan:
-        return replace(self, log_path=log_path)
 
 
 def make_plan(cluster_path: Path, mount: str, options: MountOptions) -> Plan:

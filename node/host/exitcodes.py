@@ -48,7 +48,7 @@ _BY_CODE = {
 
 def exit_code(error: BaseException) -> Exit:
     """The exit code for an error. Of a group, the first leaf decides."""
-    error = _leaf(error)
+    error = first_leaf(error)
     if isinstance(error, FsError):
         return _BY_CODE.get(error.code, Exit.FAILED)
     if isinstance(error, UsageError):
@@ -71,7 +71,8 @@ def describe(error: BaseException) -> str | None:
     return None
 
 
-def _leaf(error: BaseException) -> BaseException:
+def first_leaf(error: BaseException) -> BaseException:
+    """Take an error out of the groups that nurseries put it in; of several the first."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
