@@ -9,9 +9,9 @@ from fusefs.cli.query import Answers
 from metadata.api import StatusReply
 from metadata.placement import write_quorum
 from node.host.cluster import ClusterConfig
+from node.wire.limits import FOLLOWER_LAG_MAX
 
 DOWN = "down"
-BEHIND_ENTRIES = 1000  # more than are ever just on their way
 
 
 def member_rows(config: ClusterConfig, answers: Answers) -> list[dict[str, Any]]:
@@ -57,7 +57,7 @@ def _behind(answers: Answers) -> list[str]:
         return []
     others = [one for one in leader.members if isinstance(answers.members.get(one.name), StatusReply)]
     return [f"{one.name} is catching up with the leader" for one in others
-            if one.role == "follower" and leader.status.commit - one.commit > BEHIND_ENTRIES]
+            if one.role == "follower" and leader.status.commit - one.commit > FOLLOWER_LAG_MAX]
 
 
 def uncompared(answers: Answers) -> list[str]:

@@ -289,6 +289,7 @@ TERMS_SKIPPED = 1_000_000
 INODES_SKIPPED = 1_000_000_000
 VOTERS_BEHIND_S = 10.0  # of most of those that a removal or a promotion would leave as voters
 PROMOTE_LAG_MAX = 1000  # entries that a learner may lack and still become a voter
+FOLLOWER_LAG_MAX = 1000  # and that a follower of a healthy cluster may: more than are ever just on their way
 STUCK_LEADER_S = 10.0  # a leader whose entries reach nobody for so long, although the others answer, resigns
 RESIGNED_TICKS = 100  # and does not campaign for so long: its log is the longest
 CUT_LOOK_S = 1.5  # in such a time a voter without a leader seeks votes once at least
