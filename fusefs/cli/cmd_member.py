@@ -178,7 +178,7 @@ def _ask(config: ClusterConfig, path: Path, key: Path | None, request: ChangeMem
 
 
 def _place(layout: Layout, config: ClusterConfig, name: str, address: str | None, peer_address: str | None) -> Member:
-    """Where a new member will be; that of an ``add`` that was interrupted, where there is one. ``id`` is not known."""
+    """Check the flags and return the entry of a new member; with tcp its key is made. Its ``id`` is a placeholder."""
     check_name(name, MEMBER_PREFIX, "member")
     if config.transport == "ipc":
         if address or peer_address:

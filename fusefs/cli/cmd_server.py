@@ -238,7 +238,7 @@ def _row(reply: HealingReply, name: str) -> ServerHealing:
 
 
 def _place(layout: Layout, config: ClusterConfig, name: str, address: str | None) -> ChunkServer:
-    """Where a new chunk server will be."""
+    """Check name and address and return the entry of a new chunk server; with tcp its key is made."""
     check_name(name, SERVER_PREFIX, "chunk server")
     if config.transport == "ipc":
         if address:

@@ -59,7 +59,7 @@ class Layout:
         return shlex.join(["fusefs", "up", str(self.directory), "--only", name, "--detach"])
 
     def start_hint(self, name: str, *, keyed: bool) -> str:
-        """The same for one that is new, and may be for another host."""
+        """The line that tells how to start a new server, maybe on another host. ``keyed``: it needs its key there."""
         needs = f", with this {CONFIG_NAME} and keys/{name}.key" if keyed else ""
         return f"start it, on its host{needs}: {self.start_command(name)}"
 

@@ -92,7 +92,7 @@ def ask_leader(
     config: ClusterConfig, keys: CurveKeys | None, request: msgspec.Struct, timeout_s: float,
     find_s: float = FIND_TIMEOUT_S,
 ) -> Any:
-    """The same for a single request."""
+    """Put a single request to the leader, outside of trio; return the reply's body. Raises as ``asking_leader``."""
 
     async def once() -> Any:
         async with asking_leader(config, keys, find_s) as ask:

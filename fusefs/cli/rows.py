@@ -51,7 +51,7 @@ def troubles(answers: Answers) -> list[str]:
 
 
 def _behind(answers: Answers) -> list[str]:
-    """Without one more member nothing would be committed until these have caught up."""
+    """A line for each follower that lags far: if another member failed, commits would wait until it has caught up."""
     leader = answers.leader
     if leader is None:
         return []

@@ -94,9 +94,10 @@ def end(path: str) -> None:
 
 @contextmanager
 def synced(mount: LocalMount) -> Iterator[None]:
-    """Around the end of a living mount. Mostly its process tells that everything is durable, by how it ends. Not one
-    that serves on at another place, or is not found: it is another user's, or a runtime directory was cleared. Such a
-    one is asked to sync before, while it can be; Failure afterwards where that has not succeeded."""
+    """Wrap the unmounting of a living mount; raise Failure afterwards unless its data are known to be durable.
+
+    Mostly the end of its process tells that. It cannot where the process serves on at another place, or is not found
+    (it is another user's, or a runtime directory was cleared): such a mount is synced first, while it is there."""
     doubt = ""
     if not mount.traced or len(mount.places) > 1:
         try:

@@ -34,7 +34,7 @@ os.write(0, b"1")
 
 
 class Guard:
-    """Of one connection. Made by the main thread."""
+    """The process that guards one connection. To be made in the main thread, whose end it waits for."""
 
     def __init__(self, device: str) -> None:
         self._process: subprocess.Popen[bytes] | None = None

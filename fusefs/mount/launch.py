@@ -15,7 +15,7 @@ from node.host.exitcodes import Exit
 
 SERVING = b"serving\n"
 _FAILED = b"failed "
-UNTIL_IT_CAN_STOP = [signal.SIGINT]  # Ctrl-C reaches the mount process too, and waits there until Python has loaded
+_BLOCKED_AT_START = [signal.SIGINT]  # Ctrl-C reaches the mount process too, and waits there until Python has loaded
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ def start_background(request: MountRequest) -> subprocess.Popen[bytes]:
     group of the helper through.
     """
     read_fd, write_fd = os.pipe()
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, UNTIL_IT_CAN_STOP)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED_AT_START)
     try:
         process = subprocess.Popen(
             [*request.command(), "--ready-fd", str(write_fd)], stdin=subprocess.DEVNULL, pass_fds=[write_fd]
@@ -76,7 +76,7 @@ def replace_process(request: MountRequest) -> None:
     sys.stdout.flush()
     sys.stderr.flush()
     command = request.command()
-    signal.pthread_sigmask(signal.SIG_BLOCK, UNTIL_IT_CAN_STOP)
+    signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED_AT_START)
     os.execv(command[0], command)
 
 

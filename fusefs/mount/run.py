@@ -100,7 +100,7 @@ def client_options(config: ClusterConfig, options: MountOptions) -> ClientOption
 
 
 async def serve(life: Lifecycle, plan: Plan, announcer: Announcer) -> None:
-    """Mount and serve until told to stop or unmounted. Tells ``announcer`` once, whatever happens."""
+    """Mount and serve until told to stop or unmounted. Tells ``announcer`` when it serves; failures are raised."""
     state = await _claim(plan, life)
     receipt = state.own_receipt()
     try:
