@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import time
+from collections.abc import Iterator
 
 import click
 
@@ -44,8 +45,9 @@ def bring_down(layout: Layout, output: Output) -> dict[str, list[str]]:
     mounts = mounts_here(layout.config_path)
     if any(mount.traced for mount in mounts):
         _warn_of_dead_servers(layout, output)
-    needed = False
-    for mount in mounts:
+    needed, ended = False, []
+    for mount in _with_latecomers(layout, mounts):
+        ended.append(mount.path)
         try:
             end_mount(mount, output)
         except Failure as error:
@@ -60,7 +62,14 @@ def bring_down(layout: Layout, output: Output) -> dict[str, list[str]]:
     stopped = _stop_servers(layout, failures)
     if failures:
         raise Failure("; ".join(failures))
-    return {"unmounted": [mount.path for mount in mounts], "stopped": stopped}
+    return {"unmounted": ended, "stopped": stopped}
+
+
+def _with_latecomers(layout: Layout, mounts: list[LocalMount]) -> Iterator[LocalMount]:
+    """These, then those that were made while they ended, which may take minutes."""
+    known = {None, *(mount.pid for mount in mounts)}
+    yield from mounts
+    yield from [mount for mount in mounts_here(layout.config_path) if mount.pid not in known]
 
 
 def _servers(layout: Layout) -> dict[str, Ending]:

@@ -6,7 +6,7 @@ import errno
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from fusefs.cli.mounted import interruptibly
@@ -38,9 +38,14 @@ class LocalMount:
         return Ending(self.state.holder if self.state else lambda: None)
 
     @property
+    def pid(self) -> int | None:
+        """Of the process that is known to serve it (0: not its number)."""
+        return self.state.holder() if self.state else None
+
+    @property
     def traced(self) -> bool:
         """Whether a process is known to serve it."""
-        return self.state is not None and self.state.holder() is not None
+        return self.pid is not None
 
     @property
     def on_top(self) -> bool:
@@ -73,7 +78,7 @@ def mounts_here(cluster_path: Path) -> list[LocalMount]:
 
 
 def _local(mount: table.Mount) -> LocalMount:
-    state = find_state(table.cluster_of(mount.source), mount.path)
+    state = find_state(table.cluster_of(mount.source), mount.path, mount.owner)
     process = state.holder() if state else None
     living = process is not None and not (process and is_ending(process))
     return LocalMount(mount.path, mount.device, mount.source, state, state.receipt() if state and living else None)
@@ -120,6 +125,8 @@ def unmount(mount: LocalMount, *, insist: bool = False) -> None:
     the mount: Busy, nothing changed. MountedElsewhere where a container keeps it. ``insist``: the process is to end
     even where it is still used, through a place that was unmounted lazily."""
     process, several = mount.process(), len(mount.places) > 1
+    if process.pid is None and mount.receipt is None:  # it was moved here: what lies there tells of an earlier one
+        mount = replace(mount, state=None)
     try:
         with Progress(f"unmounting {mount.path}"):
             if mount.on_top:  # still: else another filesystem would go

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 from collections.abc import Callable
@@ -34,7 +35,8 @@ async def serve_profile(path: Path, document: Callable[[], MountProfile]) -> Non
                     else:
                         nursery.start_soon(_answer, trio.SocketStream(connection), document, limit)
         finally:
-            path.unlink(missing_ok=True)
+            with contextlib.suppress(OSError):  # the flush is still to come
+                path.unlink()
 
 
 async def _answer(stream: trio.SocketStream, document: Callable[[], MountProfile], limit: trio.CapacityLimiter) -> None:

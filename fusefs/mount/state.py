@@ -53,9 +53,16 @@ def runtime_directories() -> list[Path]:
     return [*([base / "fusefs"] if base else []), Path(f"/tmp/fusefs-{os.geteuid()}")]
 
 
-def state_directories(cluster_path: Path) -> list[Path]:
-    """Return where mounts of this cluster.toml may have left their state."""
-    return [cluster_path.parent / "run", *filter(is_ours, runtime_directories())]
+def state_directories(cluster_path: Path, owner: int = 0) -> list[Path]:
+    """Return where mounts of this cluster.toml may have left their state. Root looks where ``owner``, who has mounted,
+    mostly has it too: that mount would not let root ask it to sync."""
+    directories = [cluster_path.parent / "run", *filter(is_ours, runtime_directories())]
+    if owner and os.geteuid() == 0:
+        for directory in (Path(f"/run/user/{owner}/fusefs"), Path(f"/tmp/fusefs-{owner}")):
+            with contextlib.suppress(OSError):
+                if directory.lstat().st_uid == owner and not directory.is_symlink():
+                    directories.append(directory)
+    return directories
 
 
 def _read(path: Path) -> bytes | None:
@@ -179,7 +186,8 @@ class MountState:
     def clear(self) -> None:
         """Remove what told about the mount. The lock file stays: removing it would let two processes hold it."""
         for path in (self.pid_path, self.info_path, self.socket_path, self.receipt_path):
-            path.unlink(missing_ok=True)
+            with contextlib.suppress(OSError):  # the directory may not be written any more, which loses nothing
+                path.unlink()
 
 
 def claim(cluster_path: Path, mount: str, log: str) -> tuple[MountState, LivenessLock]:
@@ -201,13 +209,14 @@ def claim(cluster_path: Path, mount: str, log: str) -> tuple[MountState, Livenes
     return state, lock
 
 
-def find_state(cluster_path: Path, mount: str) -> MountState | None:
+def find_state(cluster_path: Path, mount: str, owner: int = 0) -> MountState | None:
     """Return the state that the process of this mount left, living or not; None also where we may not look for it."""
-    for directory in state_directories(cluster_path):
-        state = MountState(directory, label_of(mount))
-        if os.path.exists(state.info_path) or os.path.exists(state.lock_path):
+    states = [MountState(directory, label_of(mount)) for directory in state_directories(cluster_path, owner)]
+    left = [state for state in states if os.path.exists(state.info_path) or os.path.exists(state.lock_path)]
+    for state in left[1:]:  # a lock stays where an earlier mount had it
+        if (info := state.info()) is not None and info.cluster == str(cluster_path) and state.holder() is not None:
             return state
-    return None
+    return left[0] if left else None
 
 
 def states_of(cluster_path: Path) -> Iterator[tuple[MountState, MountInfo]]:

@@ -32,6 +32,7 @@ _SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT = 430, 431, 432  # the same on every ar
 _FSOPEN_CLOEXEC = _FSMOUNT_CLOEXEC = 1
 _FSCONFIG_CMD_CREATE = 6
 _LAYERS = ("lowerdir", "lowerdir+", "datadir+", "upperdir")
+_OWNER = re.compile(r",user_id=(\d+)")
 _OCTAL = re.compile(r"\\([0-7]{3})")
 # What a source may contain unquoted: printable ASCII but the quote itself.
 _PLAIN = "".join(chr(c) for c in range(0x21, 0x7F) if chr(c) != "%")
@@ -48,6 +49,7 @@ class Mount:
     number: str = field(default="", compare=False)  # which the kernel chooses
     below: str = field(default="", compare=False)  # that of the mount that it is mounted on
     layers: tuple[str, ...] = field(default=(), compare=False)  # directories that an overlayfs shows, as it was told
+    owner: int = field(default=0, compare=False)  # the user who has mounted it, where it is of FUSE
 
 
 def source_of(cluster_path: Path) -> str:
@@ -74,7 +76,8 @@ def _parse(text: str) -> Iterator[Mount]:
         if len(fields) >= 5 and len(rest) >= 2:
             path, source = _unescape(fields[4]), _unescape(rest[1])
             layers = tuple(_layers(rest[2])) if rest[0] == "overlay" and len(rest) >= 3 else ()
-            yield Mount(path, fields[2], rest[0], source, number=fields[0], below=fields[1], layers=layers)
+            owner = int(found[1]) if rest[0] == FUSE_TYPE and (found := _OWNER.search(rest[-1])) else 0
+            yield Mount(path, fields[2], rest[0], source, number=fields[0], below=fields[1], layers=layers, owner=owner)
 
 
 def _layers(options: str) -> Iterator[str]:

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from fusefs.mount import table
+from fusefs.mount.state import MountState, label_of
 from tests.harness import FUSEFS, Cluster, alive, contained, need_fuse, profile, run, wait_for, without, write_synced
 
 SOON_S = 40  # who waits in vain gives up after a minute
@@ -174,3 +175,35 @@ def test_a_mount_that_is_told_to_stop_does_not_wait_for_a_container(running: Clu
         os.kill(process, signal.SIGTERM)
         wait_for(lambda: not alive(process), SOON_S, "the mount to end")
     assert (running.mount(mounted) / "new").read_text() == "x\n"
+
+
+def test_down_ends_a_mount_that_is_made_while_it_waits(cluster: Cluster, mount: Path, tmp_path: Path) -> None:
+    cluster.kill(cluster.server_pids()["storage-1"])
+    take_photograph(mount)
+    with subprocess.Popen([FUSEFS, "down", cluster.directory]) as down:
+        wait_for(lambda: table.mounted_at(str(mount)) is None, SOON_S, "the first to be unmounted")
+        cluster.mount(tmp_path / "late")
+        cluster.command("up", cluster.directory, "--only", "storage-1", "--detach")  # may see it stopped again
+        assert down.wait(SOON_S) == 0
+    assert table.mounts_of(cluster.config) == [] and cluster.pids() == []
+
+
+def test_a_mount_that_was_moved_is_not_blamed_for_an_earlier_one(running: Cluster, tmp_path: Path) -> None:
+    need_fuse()
+    running.umount(place := running.mount(tmp_path / "now" / "mnt"))
+    MountState(running.directory / "run", label_of(str(place))).leave_failure("storage-1 did not answer")
+    running.mount(tmp_path / "before" / "mnt")
+    place.rmdir()
+    (tmp_path / "before").rename(place.parent)
+    running.mounts[-1] = place
+    running.umount(place)
+
+
+def test_a_run_directory_that_is_read_only_fails_no_unmount(cluster: Cluster, mount: Path) -> None:
+    directory = cluster.directory / "run"
+    run("mount", "--bind", "-o", "ro", directory, directory)
+    try:
+        only_copy = unmount_beside_a_stopped_server(cluster, mount)
+    finally:
+        table.unmount(str(directory), lazy=True)
+    assert (cluster.mount(mount) / "photograph").read_bytes() == only_copy

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -188,6 +189,25 @@ def test_state_of_others_is_not_looked_at(tmp_path: Path, monkeypatch: pytest.Mo
         assert find_state(tmp_path / "cluster.toml", "/mnt") is None
     finally:
         os.seteuid(user)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_finds_the_state_of_a_users_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Or `down` stops the servers while that flushes. Also where root has mounted on that place before."""
+    user, cluster = 2_000_000 + os.getpid(), tmp_path / "cluster.toml"
+    (mount,) = table.read_table(f"1 2 0:57 / /mnt rw - fuse.fusefs {cluster} rw,user_id={user},group_id=1")
+    directory = Path(f"/tmp/fusefs-{user}")
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr("fusefs.mount.state.runtime_directories", lambda: [directory])
+            state, lock = claim(cluster, "/mnt", "")
+        os.chown(directory, user, user)
+        (tmp_path / "run").mkdir()
+        (tmp_path / "run" / state.lock_path.name).touch()
+        assert find_state(cluster, "/mnt", mount.owner) == state
+        lock.release()
+    finally:
+        shutil.rmtree(directory)
 
 
 def test_the_last_word_of_a_mount_is_told_once(tmp_path: Path) -> None:
