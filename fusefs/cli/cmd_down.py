@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import time
 from collections.abc import Iterator
@@ -134,5 +135,6 @@ def _stop_servers(layout: Layout, failures: list[str]) -> list[str]:
     still = {*layout.living(), *(name for name in unlocked if started(layout, name))}
     for path in layout.run.glob("*.pid"):
         if path.stem not in still and not path.stem.startswith("mount-"):
-            path.unlink(missing_ok=True)
+            with contextlib.suppress(OSError):  # it has stopped all the same
+                path.unlink()
     return [name for name in servers if name not in still]

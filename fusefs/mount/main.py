@@ -24,6 +24,7 @@ from node.host.daemon import Lifecycle, run_daemon
 from node.host.exitcodes import describe, exit_code
 from node.host.logging import setup_logging
 from node.host.memory import keep_freed_buffers
+from node.host.paths import no_symlink
 from node.wire.limits import BUFFER_BYTES_MAX, BUFFERS_KEPT_BYTES
 
 NAME = "fusefs-mount"
@@ -85,7 +86,7 @@ def _redirect_output(cluster_path: Path, mount: str) -> str:
     """Send what this process prints to its log beside cluster.toml; return its path, "" when there is no place."""
     path = cluster_path.parent / "log" / f"{label_of(mount)}.log"
     try:
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        fd = no_symlink(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         log_path = str(path)
     except OSError:
         fd = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)

@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from node.host.lock import LivenessLock, lock_holder
-from node.host.paths import is_ours, login_directory, open_plain, private_directory, replace_file
+from node.host.paths import is_ours, login_directory, no_symlink, open_plain, private_directory, replace_file
 from node.wire.limits import SOCKET_PATH_BYTES_MAX
 
 LABEL_MAX = 150
@@ -72,6 +72,12 @@ def _read(path: Path) -> bytes | None:
             with open(descriptor, "rb") as file:
                 return file.read(FILE_BYTES_MAX)
     return None
+
+
+def _leave(path: Path, text: str) -> None:
+    with contextlib.suppress(OSError), open(path, "w", opener=no_symlink) as file:
+        os.fchmod(file.fileno(), 0o644)  # who unmounts need not be who has mounted
+        file.write(text)
 
 
 def _take(path: Path) -> str | None:
@@ -166,13 +172,11 @@ class MountState:
 
     def leave_failure(self, text: str) -> None:
         """Write down why the process cannot keep its promises to the end. A full disk leaves the file empty."""
-        with contextlib.suppress(OSError):
-            self.failure_path.write_text(text)
+        _leave(self.failure_path, text)
 
     def leave_warning(self, text: str) -> None:
         """The same for what programs have probably been told of."""
-        with contextlib.suppress(OSError):
-            self.warning_path.write_text(text)
+        _leave(self.warning_path, text)
 
     def take_failure(self) -> str | None:
         """Return and remove what ``leave_failure`` wrote; None where it was not called."""
@@ -198,6 +202,9 @@ def claim(cluster_path: Path, mount: str, log: str) -> tuple[MountState, Livenes
     state = MountState(directory, label_of(mount))
     if state.socket_path.parent != directory:
         private_directory(state.socket_path.parent)
+    if (status := directory.stat()).st_uid != os.geteuid():  # the lock stays, and the owner may mount there next
+        with contextlib.suppress(FileExistsError):
+            replace_file(state.lock_path, b"", 0o600, anew=True, owner=(status.st_uid, status.st_gid))
     lock = LivenessLock(state.lock_path, f"mount point {mount}")
     lock.acquire()
     state.failure_path.unlink(missing_ok=True)

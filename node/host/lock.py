@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from types import TracebackType
 
-from node.host.paths import open_plain
+from node.host.paths import no_symlink, open_plain
 from node.wire.errors import Code, FsError
 
 _ATTEMPTS = 10  # somebody may be looking (lock_holder) at the same moment
@@ -30,7 +30,7 @@ class LivenessLock:
     def acquire(self) -> None:
         """Take the lock or raise FsError BUSY naming the holder, after a twentieth of a second at most."""
         assert self._descriptor is None, "held already"
-        descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = no_symlink(self.path, os.O_RDWR | os.O_CREAT)
         if not _try_lock(descriptor):
             holder = _read_pid(descriptor)
             os.close(descriptor)

@@ -45,10 +45,18 @@ def replace_file(
             os.unlink(temporary)
         else:
             os.replace(temporary, path)
-    except BaseException:
+    except BaseException as error:
         os.unlink(temporary)
+        if isinstance(error, OSError) and error.errno and not error.filename:  # to say which disk is full
+            error.filename = str(path)
         raise
     fsync_directory(path.parent)
+
+
+def no_symlink(path: str | Path, flags: int) -> int:
+    """An ``opener`` for a private file in a directory that may be another user's: root is not to write where a link of
+    his leads, nor to wait for a FIFO."""
+    return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
 
 
 def open_plain(path: Path) -> int | None:

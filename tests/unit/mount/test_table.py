@@ -210,6 +210,24 @@ def test_root_finds_the_state_of_a_users_mount(tmp_path: Path, monkeypatch: pyte
         shutil.rmtree(directory)
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_leaves_a_user_his_lock_and_follows_none_of_his_links(tmp_path: Path) -> None:
+    (run := tmp_path / "run").mkdir()
+    os.chown(run, 1234, 1234)
+    (precious := tmp_path / "shadow").write_text("root's")
+    state, lock = claim(tmp_path / "cluster.toml", "/mnt", "")
+    lock.release()
+    assert state.lock_path.stat().st_uid == 1234
+    state.lock_path.unlink()
+    for path in (state.lock_path, state.failure_path, state.warning_path):
+        path.symlink_to(precious)
+    state.leave_failure("lost")
+    state.leave_warning("lost")
+    with pytest.raises(OSError, match="symbolic link"):
+        claim(tmp_path / "cluster.toml", "/mnt", "")
+    assert precious.read_text() == "root's" and precious.stat().st_uid == 0
+
+
 def test_the_last_word_of_a_mount_is_told_once(tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
     state, lock = claim(tmp_path / "cluster.toml", "/mnt/x", "")
