@@ -71,7 +71,6 @@ class StoreOptions:
     commit_entries: int = CATALOG_PENDING_MAX
     compaction_bytes: int = 0  # of the disk, kept free of data beyond the reserve so that segments can be compacted
     quarantine_s: float = QUARANTINE_S  # how long a deleted block can be brought back, when there is room for it
-    deletion: bool = True
 
 
 class BlockStore:
@@ -243,8 +242,6 @@ class BlockStore:
         return (None if durable else Kind.TOUCH), 0
 
     def _decide_delete(self, operation: Operation, entry: Optional[Entry]) -> tuple[Optional[Kind], int]:
-        if not self.options.deletion:
-            return None, Code.NOT_SUPPORTED
         if entry is None or entry.state == State.QUARANTINED:
             return None, Code.MISSING_BLOCK
         if not operation.outright and max(entry.epoch, self._at.epoch_floor) > operation.epoch:

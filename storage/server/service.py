@@ -203,8 +203,6 @@ class Service:
         request: api.Delete = call.request
         _check_touched(request.blocks, request.epoch)
         _check_epoch(request.pg_epoch)
-        if not self._store.options.deletion:
-            raise FsError(Code.NOT_SUPPORTED, "deletion of blocks is switched off")
         self._table.heard(request.pg_epoch)
         known = self._table.table
         if request.pg_epoch > known.epoch:

@@ -359,7 +359,7 @@ def open_store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Open]
     opened: list[BlockStore] = []
     disk: Disk = FaultDisk() if request.param == "memory" else SystemDisk(tmp_path / "segments")
     memory = MemoryCatalog()
-    options = StoreOptions(segment_bytes=1 << 20, reserve_bytes=0, deletion=True)
+    options = StoreOptions(segment_bytes=1 << 20, reserve_bytes=0)
 
     def make() -> BlockStore:
         catalog: Catalog = memory
@@ -437,7 +437,7 @@ def test_a_crash_between_the_steps_of_a_flush(tmp_path: Path, monkeypatch: pytes
 
     def start() -> tuple[BlockStore, LmdbCatalog]:
         catalog = LmdbCatalog(tmp_path / "catalog", map_bytes=1 << 26)
-        options = StoreOptions(reserve_bytes=0, deletion=True)
+        options = StoreOptions(reserve_bytes=0)
         return BlockStore(disk, catalog, CLUSTER, clock=clock(), random=randomness(), options=options), catalog
 
     store, catalog = start()

@@ -31,7 +31,7 @@ def open_store(
 ) -> BlockStore:
     """Open a store; segments of 64 KiB and no reserve unless asked otherwise. Its clock is one that ticks with each
     question, or ``now_s``."""
-    chosen = StoreOptions(**{"segment_bytes": 65_536, "reserve_bytes": 0, "deletion": True, **options})
+    chosen = StoreOptions(**{"segment_bytes": 65_536, "reserve_bytes": 0, **options})
     made = catalog if catalog is not None else MemoryCatalog()
     return BlockStore(disk, made, cluster, clock=now_s or clock(), random=randomness(seed), options=chosen)
 

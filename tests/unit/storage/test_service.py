@@ -242,14 +242,6 @@ async def test_touch() -> None:
         assert server.store.locate(name).epoch == 7
 
 
-async def test_deletion_is_off() -> None:
-    async with chunk_servers(deletion=False) as (server,):
-        await send(server.client, [plain(1)])
-        name = api.name_block(plain(1))
-        assert await refused(server.client, api.Delete((name,), 9)) == Code.NOT_SUPPORTED
-        assert await get(server.client, api.BlockRange(name)) == [plain(1)]
-
-
 async def test_delete() -> None:
     async with chunk_servers() as (server,):
         await send(server.client, [plain(1)], epoch=3)

@@ -96,13 +96,6 @@ def test_what_was_touched_meanwhile_is_neither_forgotten_nor_replaced() -> None:
     assert store.locate(name)[4:] == (2, seen.time_s + 1, State.LIVE)
 
 
-def test_deletion_can_be_off() -> None:
-    store = open_store(FaultDisk(), deletion=False)
-    name, = store_all(store, [plain(1)])
-    assert commit(store, delete(name, 9)) == [Code.NOT_SUPPORTED]
-    assert read(store, name) == plain(1)
-
-
 def test_operations_with_a_code_are_left_alone() -> None:
     store = open_store(FaultDisk())
     bad, good = put(plain(1)), put(plain(2))
