@@ -65,7 +65,7 @@ def encode(plaintext: Buffer) -> tuple[BlockId, bytes]:
     block_id = name(plaintext)
     pieces = -(-length // PIECE_BYTES)
     head = HEADER.pack(MAGIC, VERSION, HASH_BLAKE3, 0, pieces, length, 0)[:-CHECKSUM.size]
-    salt = _salt(block_id, VERSION, HASH_BLAKE3, length)
+    salt = _salt(block_id, length)
     return block_id, (_pack if packing is None else packing.pack)(plaintext, head, salt, PIECE_BYTES)
 
 
@@ -203,7 +203,7 @@ def _small(encoded: Buffer, block_id: bytes, length: int) -> Optional[bytes]:
     if packing is None or not 0 < len(view) - _SMALL_START <= length <= PIECE_BYTES:
         return None
     table, stored = bytes(view[HEADER.size : _SMALL_START]), view[_SMALL_START:]
-    checksum = _checksum(block_id, VERSION, HASH_BLAKE3, length, table)
+    checksum = _checksum(block_id, length, table)
     if view[: HEADER.size] != HEADER.pack(MAGIC, VERSION, HASH_BLAKE3, 0, 1, length, checksum):
         return None
     if ENTRY.unpack(table)[0] != (length if len(stored) == length else len(stored) | LZ4_FLAG):
@@ -244,7 +244,7 @@ class PieceTable:
         if size < start:
             _corrupt(block_id, f"is cut off after {size} bytes")
         table = bytes(memoryview(encoded)[HEADER.size : start])
-        if _checksum(block_id, version, algorithm, length, table) != checksum:
+        if _checksum(block_id, length, table) != checksum:
             _corrupt(block_id, "has a damaged header, or is another block")
         self.block_id = block_id
         self.length: int = length
@@ -274,11 +274,6 @@ class PieceTable:
         if self.length != length:
             _corrupt(self.block_id, f"has {self.length} bytes, expected {length}")
         return self
-
-    @property
-    def size(self) -> int:
-        """The length of the whole encoded form, of the pieces that the header announces."""
-        return self._offsets[-1]
 
     def piece_length(self, index: int) -> int:
         """Return the plaintext length of a piece."""
@@ -400,14 +395,14 @@ def _pack(plaintext: Buffer, head: bytes, salt: bytes, piece_bytes: int) -> byte
     return b"".join((head, checksum, *table, *pieces))
 
 
-def _salt(block_id: bytes, version: int, algorithm: int, length: int) -> bytes:
+def _salt(block_id: bytes, length: int) -> bytes:
     """What the checksum of a header covers beside the table."""
-    return b"".join((block_id, MAGIC, bytes((version, algorithm)), length.to_bytes(4, "little")))
+    return b"".join((block_id, MAGIC, bytes((VERSION, HASH_BLAKE3)), length.to_bytes(4, "little")))
 
 
-def _checksum(block_id: bytes, version: int, algorithm: int, length: int, table: bytes) -> int:
+def _checksum(block_id: bytes, length: int, table: bytes) -> int:
     """The checksum of what must not change: everything but the choice of pieces, which their own checksums guard."""
-    checksum: int = xxh3_64_intdigest(_salt(block_id, version, algorithm, length) + table)
+    checksum: int = xxh3_64_intdigest(_salt(block_id, length) + table)
     return checksum
 
 

@@ -202,7 +202,7 @@ def _search(window: _Window, salt: int, at: int, end: int) -> int:
 class _Window:
     """A stretch of the file in memory, moved forward as the scan goes."""
 
-    def __init__(self, read: Callable[[int, int], bytes], end: int, size_bytes: int = _WINDOW_BYTES) -> None:
+    def __init__(self, read: Callable[[int, int], bytes], end: int, size_bytes: int) -> None:
         self._read = read
         self._limit = end
         self._size_bytes = size_bytes

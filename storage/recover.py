@@ -233,25 +233,23 @@ def _read_segment(
         for bad in doubtful:
             _damaged(number, bad, catalog, at, found)
     elif doubtful:
-        _unfinished(segments, number, doubtful, good_end, found)
+        _unfinished(segments, doubtful, good_end, found)
     if misread:
         _log.error("segment %s: the disk does not read all of it; it stays until it does", segment_name(number))
         at.unread |= {stretch for stretch in found.damaged if stretch[0] == number}
 
 
-def _unfinished(
-    segments: Segments, number: int, doubtful: list[Found | Damage], good_end: int, found: Recovery
-) -> None:
+def _unfinished(segments: Segments, doubtful: list[Found | Damage], good_end: int, found: Recovery) -> None:
     """The last group has bad records: almost always it was being written when the machine stopped. Cut what can be."""
     blocks = [item.record.block.hex() for item in doubtful if isinstance(item, Found)]
     shown = ", ".join(blocks[:_CUT_NAMES_MAX]) or "unknown"
     more = f" and {len(blocks) - _CUT_NAMES_MAX} more" if len(blocks) > _CUT_NAMES_MAX else ""
     what = "segment %s: the last group was not finished: %d records skipped, %d bytes cut at offset %d (blocks %s%s)"
-    cut_bytes = segments.length(number) - good_end
-    _log.warning(what, segment_name(number), len(doubtful), cut_bytes, good_end, shown, more)
+    cut_bytes = segments.length(segments.active) - good_end
+    _log.warning(what, segment_name(segments.active), len(doubtful), cut_bytes, good_end, shown, more)
     found.unfinished += len(doubtful)
     if cut_bytes:
-        segments.cut(number, good_end)
+        segments.cut(good_end)
         found.cut_bytes += cut_bytes
 
 

@@ -192,7 +192,7 @@ class Segments:
         try:
             self._writer.pwrite(buffers, start)
         except OSError as error:
-            self._cut(self._writer, start, error)
+            self._take_back(start, error)
             raise
         with self._counting:
             self._lengths[self.active] = at
@@ -269,14 +269,13 @@ class Segments:
                         self._writer.pwrite([data], at)
             self.sync()
 
-    def cut(self, number: int, length: int) -> None:
-        """Cut a torn tail off, durably."""
-        file = self._writer if number == self.active else self._file(number)
-        file.truncate(length)
-        file.fdatasync()
+    def cut(self, length: int) -> None:
+        """Cut a torn tail off the active segment, durably."""
+        self._writer.truncate(length)
+        self._writer.fdatasync()
         with self._counting:
-            self.used_bytes -= self._lengths[number] - length
-            self._lengths[number] = length
+            self.used_bytes -= self._lengths[self.active] - length
+            self._lengths[self.active] = length
 
     def read(self, number: int, length: int, offset: int) -> bytes:
         """Return bytes of a segment, fewer where it ends. Raises OSError; FileNotFoundError for a removed segment."""
@@ -371,10 +370,11 @@ class Segments:
             self.salts[number] = salt
         self.active, self._writer = number, file
 
-    def _cut(self, file: DiskFile, length: int, cause: OSError) -> None:
+    def _take_back(self, length: int, cause: OSError) -> None:
+        """Cut off what was written of a group that failed."""
         self._asked = self._ahead = 0  # what was set aside goes, too
         try:
-            file.truncate(length)
+            self._writer.truncate(length)
         except OSError as error:
             what = f"segment {segment_name(self.active)}: could not cut a group that failed ({cause}): {error}"
             raise FatalDiskError(what) from error

@@ -69,14 +69,11 @@ class Disk(Protocol):
     def list(self) -> list[str]:
         """Return the names, sorted."""
 
-    def rename(self, source: str, target: str) -> None:
-        """Rename atomically over whatever is there. Durable after fsync_directory."""
-
     def remove(self, name: str) -> None:
         """Remove a file. Durable after fsync_directory."""
 
     def fsync_directory(self) -> None:
-        """Return when creations, renames and removals so far are on the disk."""
+        """Return when creations and removals so far are on the disk."""
 
     def free_bytes(self) -> int:
         """Return how many bytes an unprivileged process may still write."""
@@ -181,9 +178,6 @@ class SystemDisk:
 
     def list(self) -> list[str]:
         return sorted(os.listdir(self._directory))
-
-    def rename(self, source: str, target: str) -> None:
-        os.rename(self._directory / source, self._directory / target)
 
     def remove(self, name: str) -> None:
         os.unlink(self._directory / name)

@@ -35,10 +35,9 @@ class Transport:
     TCP without CURVE is refused unless ``insecure_tcp`` is set, which only tests do.
     """
 
-    def __init__(self, *, insecure_tcp: bool = False, io_threads: int = 1) -> None:
+    def __init__(self, *, insecure_tcp: bool = False) -> None:
         self.closing: set[str] = set()  # addresses of closed servers that libzmq may not have let go of yet
         self._insecure_tcp = insecure_tcp
-        self._io_threads = io_threads
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
         self._zap: Zap | None = None
         self._tasks = trio.open_nursery()
@@ -49,7 +48,7 @@ class Transport:
         # on the user or slice may have no task to spare.
         zmq.Frame(b"now", copy=False)
         self._nursery = nursery = await self._tasks.__aenter__()
-        self._context = zmq.Context(self._io_threads)
+        self._context = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, _SOCKETS_MAX)
         self._zap = Zap(self._context, nursery)
         return self

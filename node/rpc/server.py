@@ -193,10 +193,6 @@ class Server:
         for peer in list(self._peers):
             self.notify(peer, message, catalogue)
 
-    def is_connected(self, peer: bytes) -> bool:
-        """Whether this connection is known; a dead one is noticed when something is sent, or by the sweep."""
-        return peer in self._peers
-
     @property
     def in_flight(self) -> int:
         """Requests not answered yet."""

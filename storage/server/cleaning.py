@@ -8,13 +8,11 @@ from node.threads import in_thread
 from node.wire.limits import COMPACTION_BYTES_PER_S
 from storage.cleaning import Cleaner
 
-_IDLE_S = 1.0
-
 
 class Cleaning:
     """Keeps one store clean. ``idle_s``: how long it rests when nothing is due."""
 
-    def __init__(self, cleaner: Cleaner, *, idle_s: float = _IDLE_S) -> None:
+    def __init__(self, cleaner: Cleaner, *, idle_s: float) -> None:
         self._cleaner = cleaner
         self._idle_s = idle_s
         self._turn = trio.Lock()

@@ -72,7 +72,7 @@ class Healing:
 
     def __init__(
         self, store: BlockStore, committer: Committer, connect: Connect, *, own: Callable[[], int],
-        finished: Callable[[], None], bytes_per_s: float = SYNC_BYTES_PER_S, table: Optional[KnownTable] = None,
+        finished: Callable[[], None], table: Optional[KnownTable] = None,
         in_thread: Callable[..., Awaitable[Any]] = in_thread,
     ) -> None:
         self._store = store
@@ -83,7 +83,7 @@ class Healing:
         self._table = table or KnownTable()
         self._in_thread = in_thread
         self._call_s = SYNC_CALL_S
-        self._pacer = Pacer(bytes_per_s)
+        self._pacer = Pacer(SYNC_BYTES_PER_S)
         self._jobs: dict[Key, Union[_Sync, _Drop]] = {}
         self._queue: dict[Key, None] = {}  # in this order
         self._arrived = trio.Event()

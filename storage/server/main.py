@@ -79,8 +79,6 @@ class Registration:
         self.again: Callable[[], None] = lambda: None  # there is more to hear
         self.guests = Guests(None)
         self.orders: Optional[Orders] = None
-        self.server = 0  # our id, 0 until registered
-        self.gc_epoch = 0
         self.pg_epoch = 0
         self.lists = 0
 
@@ -88,7 +86,7 @@ class Registration:
         """Return the server's own view."""
         store, entry = self._store, self._entry
         return api.ServerStatus(
-            server=self.server, uuid=store.identity, address=entry.address, used_bytes=store.stored_bytes,
+            server=self._table.server, uuid=store.identity, address=entry.address, used_bytes=store.stored_bytes,
             capacity_bytes=store.capacity_bytes, blocks=store.block_count, state="full" if store.full else "serving",
             host=entry.host, rack=entry.rack, corrupt_blocks=store.corrupt_count, name=entry.name, weight=entry.weight,
             quarantined_bytes=store.quarantined_bytes, unconfirmed_bytes=store.unconfirmed_bytes,
@@ -106,7 +104,6 @@ class Registration:
         """Take the answer to a heartbeat."""
         self._store.joined(reply.founded_ns)
         self._store.reported(sent.bad_blocks)
-        self.server, self.gc_epoch = reply.server, reply.gc_epoch
         self._table.server = reply.server
         if self._table.take(reply.table):
             self.again()
@@ -200,7 +197,7 @@ async def _serve_store(place: Place, life: Lifecycle, store: BlockStore, transpo
     )
     registration.again = table.behind = heartbeats.wake
     healing = Healing(
-        store, committer, peers.connection, own=lambda: registration.server, finished=heartbeats.wake, table=table
+        store, committer, peers.connection, own=lambda: table.server, finished=heartbeats.wake, table=table
     )
     scrubbing = Scrubbing(Scrubber(store, clock=time.time), finished=heartbeats.wake)
     registration.orders = Orders(healing, scrubbing)

@@ -482,7 +482,7 @@ async def test_a_server_pushes_to_its_clients(rig: Rig, server: Server, nursery:
         callers.start_soon(lambda: connection.call(Hold(1)))
         await rig.holding(1)
         peer = rig.held[1].peer
-        assert server.is_connected(peer)
+        assert rig.held[1].connected
         assert server.notify(peer, Note(1), CATALOGUE)
         assert server.notify(peer, Note(2), CATALOGUE)
         await arrived.wait()
@@ -525,7 +525,7 @@ async def test_nothing_follows_a_push_that_was_not_sent(
         call = rig.held.pop(1)
         assert server.notify(call.peer, Note(1), CATALOGUE)
         monkeypatch.setattr(server_module, "CREDIT_BYTES", 1)
-        assert not server.notify(call.peer, Note(2), CATALOGUE) and not server.is_connected(call.peer)
+        assert not server.notify(call.peer, Note(2), CATALOGUE) and not call.connected
         call.reply(EchoReply(1))
     assert caught[0].code is Code.UNREACHABLE and got == [Note(1)]
     assert (await connection.call(Echo(7))).body == EchoReply(7)

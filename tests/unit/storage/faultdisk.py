@@ -141,9 +141,6 @@ class FaultDisk:
     def list(self) -> list[str]:
         return sorted(self._names)
 
-    def rename(self, source: str, target: str) -> None:
-        self.step(lambda: self._names.__setitem__(target, self._names.pop(source)))
-
     def remove(self, name: str) -> None:
         self.step(lambda: self._names.__delitem__(name))
 
