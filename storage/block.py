@@ -188,9 +188,7 @@ def verify(encoded: Buffer, block_id: bytes, raw_length: int) -> None:
         raise FsError(Code.PROTOCOL, f"an encoded block of {memoryview(encoded).nbytes} bytes")
     if _small(encoded, block_id, raw_length):
         return
-    table = PieceTable(encoded, block_id)
-    if table.length != raw_length:
-        _corrupt(block_id, f"has {table.length} bytes, announced were {raw_length}")
+    table = PieceTable(encoded, block_id).expected(raw_length)
     if table.first or table.count != table.pieces:
         _corrupt(block_id, "is not whole")
     Pieces(table, 0, table.pieces, memoryview(encoded).cast("B")[table.start :]).plain(0, 0)

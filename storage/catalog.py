@@ -27,11 +27,9 @@ from node.host.lmdbfile import is_cut_off, read_through
 from node.host.seal import seal, unseal
 from node.wire.errors import FatalDiskError
 from node.wire.limits import CATALOG_MAP_BYTES
-from storage.entry import Entry, State, Usage, counts, unpack_entry
+from storage.entry import Entry, Usage, counts, unpack_entry
 from storage.order import BUCKETS, bucket_of, key_of
 from storage.tally import Tally, add_row, delta
-
-__all__ = ["Catalog", "Entry", "LmdbCatalog", "MemoryCatalog", "ScrubState", "State", "Summary", "counts", "discard"]
 
 VERSION = 4
 _WITHOUT_CHECKSUMS = 3
@@ -40,10 +38,6 @@ _STEP_ENTRIES = 2048  # more of them at once leave more pages free in the file
 
 # LMDB's own record of a named database has no checksum: it is not found, or leads to the rows of another one
 _DAMAGE = (*lmdbrows.DAMAGE, lmdb.PanicError, lmdb.NotFoundError, lmdb.BadDbiError, lmdb.BadTxnError, struct.error)
-
-
-def _counts(value: Optional[bytes]) -> bool:
-    return value is not None and value[-1] != State.QUARANTINED
 
 
 class ScrubState(msgspec.Struct, frozen=True, kw_only=True):
@@ -317,9 +311,9 @@ class LmdbCatalog:
                 for key in order[at : at + _STEP_ENTRIES]:
                     value = self._old[key]
                     before = lmdbrows.get(entries, key)
-                    blocks += _counts(value) - _counts(before)
                     old = unpack_entry(before) if before else None
                     new = unpack_entry(value) if value else None
+                    blocks += counts(new) - counts(old)
                     if steps:
                         usage.change(old, new)
                     if (change := delta(key_of(key), old, new)) is not None:

@@ -12,13 +12,12 @@ block counts as touched before the highest epoch of all, for which a TOUCH of th
 
 from __future__ import annotations
 
-import errno
 import logging
 import math
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from node.host.disk import PASSING
+from node.host.disk import FULL, PASSING
 from node.wire.limits import (
     COMPACTION_AGAIN_S, COMPACTION_DEAD, COMPACTION_DEAD_PRESSED, COMPACTION_STEP_BYTES, MIB, STORE_PRESSURE,
 )
@@ -37,7 +36,6 @@ _PURGE_MAX = 256  # with the lock held
 _WALK_RECORDS_MAX = 16_384
 _STEP_RECORDS_MAX = 512
 _STEP_S = 1.0  # for looking at records: writers that find no room wait for a step, and so does a stop
-_LATER = PASSING | {errno.ENOSPC, errno.EDQUOT}
 _log = logging.getLogger(__name__)
 
 
@@ -69,7 +67,7 @@ class Cleaner:
             purged = self._purge()
             return self._compact() or purged or int(self._stuck and not was_stuck)
         except OSError as error:
-            if error.errno not in _LATER:
+            if error.errno not in FULL | PASSING:
                 raise
             return purged
 

@@ -57,13 +57,9 @@ class Journal:
 
     def forget(self, block: bytes, entry: Entry) -> bool:
         """Forget a block if its entry is still this one. The caller holds ``writing``."""
-        with self.index:
-            if self.catalog.get(block) != entry:
-                return False
-            self.at.change(self.catalog, block, entry, None)
-            return True
+        return self.replace(block, entry, None)
 
-    def replace(self, block: bytes, old: Entry, new: Entry) -> bool:
+    def replace(self, block: bytes, old: Entry, new: Entry | None) -> bool:
         """Set a block's entry if it is still ``old``."""
         with self.index:
             if self.catalog.get(block) != old:

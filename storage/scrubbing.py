@@ -16,7 +16,6 @@ again. What is written during a pass belongs to the next one; what compaction mo
 
 from __future__ import annotations
 
-import errno
 import logging
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -25,7 +24,7 @@ from typing import Optional, Union
 
 from msgspec.structs import replace
 
-from node.host.disk import PASSING
+from node.host.disk import FULL, PASSING
 from node.wire.errors import Code, FsError
 from node.wire.limits import MIB, RECHECK_S_MIN, SCRUB_INTERVAL_S, SCRUB_STEP_BYTES
 from node.wire.types import Buffer
@@ -44,7 +43,6 @@ _WINDOW_BYTES = 2 * MIB
 _RECHECKS_MAX = 64  # in one step
 _ALL_BYTES = 1 << 32  # no segment is longer
 _IDLE = (0, 0)
-_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 _log = logging.getLogger(__name__)
 
 Item = tuple[Union[Found, Damage], Buffer]
@@ -90,7 +88,7 @@ class _Rechecks:
             self._store.revive(whole)
         except OSError as error:
             self._all_read = False  # the next round finds them again
-            if error.errno not in _FULL:
+            if error.errno not in FULL:
                 raise
         return bad_bytes + len(whole)
 
@@ -289,7 +287,7 @@ class Scrubber:
             try:
                 self._journal.append([(record, payload)])
             except OSError as error:
-                if error.errno not in _FULL:
+                if error.errno not in FULL:
                     raise
                 return  # the next pass finds it again
         self._totals["rewritten"] += 1

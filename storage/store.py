@@ -6,7 +6,6 @@ All of it is synchronous, for the caller to run where it likes. One thread at a 
 
 from __future__ import annotations
 
-import errno
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -14,7 +13,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Optional
 
-from node.host.disk import PASSING, Disk
+from node.host.disk import FULL, PASSING, Disk
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
     BLOCK_STORED_BYTES_MAX, CATALOG_LAG_BYTES_MAX, CATALOG_PENDING_MAX, QUARANTINE_S,
@@ -35,7 +34,6 @@ from storage.tally import Sum
 from storage.walk import settle, walk
 
 EPOCH_MAX = (1 << 32) - 1
-_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 _BRINGS = frozenset({Kind.DATA, Kind.TOUCH, Kind.MOVE})
 _WALK_RECORDS_MAX = 16_384
 _log = logging.getLogger(__name__)
@@ -184,9 +182,9 @@ class BlockStore:
                     self._short = False
                     return
                 except OSError as error:
-                    if error.errno not in _FULL | PASSING:
+                    if error.errno not in FULL | PASSING:
                         raise
-                    code = Code.NO_SPACE if error.errno in _FULL else Code.OVERLOADED
+                    code = Code.NO_SPACE if error.errno in FULL else Code.OVERLOADED
                     if code == Code.OVERLOADED and not self._short:  # said once, not at every try
                         _log.warning("blocks are refused for the moment: %s", error)
                         self._short = True

@@ -216,9 +216,9 @@ class GroupSync:
     def _merge(self, local: Local) -> None:
         """Take from the pages what all sources that are being listed have shown."""
         listing = {server: source for server, source in self._sources.items() if source.listing and not source.failed}
-        if any(not source.page and source.more for source in listing.values()):
-            return  # its next page may begin anywhere
         while any(source.page for source in listing.values()):
+            if any(not source.page and source.more for source in listing.values()):
+                return  # its next page may begin anywhere
             ends = [key_of(source.page[-1].block) for source in listing.values() if source.more]
             frontier = min(ends, default=b"\xff" * 33)
             seen: dict[bytes, Wanted] = {}
@@ -230,8 +230,6 @@ class GroupSync:
                     each.holders.append(server)
                 source.page = source.page[count:]
             self._compare(seen.values(), local)
-            if any(not source.page and source.more for source in listing.values()):
-                return
 
     def _compare(self, seen: Iterable[Wanted], local: Local) -> None:
         for each in seen:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Optional, Protocol
 
 from node.host.direct import PAGE_BYTES, DirectWriter, split
+from node.host.paths import fsync_directory
 from node.wire.limits import DIRECT_BYTES_MIN
 from node.wire.types import Buffer
 
@@ -23,6 +24,8 @@ _fallocate = getattr(ctypes.CDLL(None), "fallocate", None)
 if _fallocate is not None:
     _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 
+FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
+"""Errors that say that the disk has no room."""
 
 PASSING = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.EINTR})
 """Errors that say nothing about the disk: the process, or the machine, has too little of something at the moment."""
@@ -171,7 +174,7 @@ class SystemDisk:
         self._direct = DirectWriter()
         if not directory.is_dir():
             directory.mkdir(mode=0o700)
-            _fsync_directory(directory.parent)
+            fsync_directory(directory.parent)
 
     def open(self, name: str, *, create: bool = False) -> SystemFile:
         return SystemFile(self._directory / name, create=create, direct=self._direct)
@@ -183,16 +186,8 @@ class SystemDisk:
         os.unlink(self._directory / name)
 
     def fsync_directory(self) -> None:
-        _fsync_directory(self._directory)
+        fsync_directory(self._directory)
 
     def free_bytes(self) -> int:
         stat = os.statvfs(self._directory)
         return stat.f_bavail * stat.f_frsize
-
-
-def _fsync_directory(directory: Path) -> None:
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

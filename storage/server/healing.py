@@ -58,7 +58,7 @@ class _Drop:
     """A DropGroup order and how far it is."""
 
     order: api.DropGroup
-    left: int = -1  # -1: not counted yet
+    left: int = 1  # blocks; not 0 before they are counted, which would say done
     refused: bool = False  # by the store, which may be full
 
 
@@ -159,8 +159,7 @@ class Healing:
     def _report(self, job: Union[_Sync, _Drop]) -> Union[api.GroupReport, api.DropReport]:
         order = job.order
         if isinstance(job, _Drop):
-            left = job.left if job.left >= 0 else 1
-            return api.DropReport(order.order, order.group, order.groups, order.pg_epoch, left)
+            return api.DropReport(order.order, order.group, order.groups, order.pg_epoch, job.left)
         state, digest = job.core.progress, digest_of(self._store, order.group, order.groups)
         return api.GroupReport(
             order.order, order.group, order.groups, order.pg_epoch, self._complete(job), state.missing,

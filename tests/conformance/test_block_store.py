@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from node.host import lmdbrows
 from node.host.disk import Disk, SystemDisk
 from node.wire.errors import Code, FatalDiskError
-from storage.catalog import Catalog, Entry, LmdbCatalog, MemoryCatalog, State, Summary
+from storage.catalog import Catalog, LmdbCatalog, MemoryCatalog, Summary
+from storage.entry import Entry, State
 from storage.order import BUCKETS, bucket_of, buckets_of, group_of, key_of
 from storage.store import BlockStore, StoreOptions
 from storage.tally import Tally

@@ -16,7 +16,8 @@ from msgspec import msgpack
 from xxhash import xxh3_64_intdigest, xxh32_intdigest
 
 from storage import block
-from storage.catalog import LmdbCatalog, MemoryCatalog, State
+from storage.catalog import LmdbCatalog, MemoryCatalog
+from storage.entry import State
 from tests.unit.storage.faultdisk import FaultDisk
 from tests.unit.storage.stores import commit, delete, open_store, read, store_all, touch
 

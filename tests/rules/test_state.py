@@ -13,7 +13,8 @@ from metadata.state.sessions import Sessions
 from metadata.state.turn import Turn
 from node.wire.errors import Code
 from node.wire.types import Buffer
-from storage.catalog import MemoryCatalog, State
+from storage.catalog import MemoryCatalog
+from storage.entry import State
 from storage.journal import Journal
 from storage.recover import transition
 from storage.records import Kind, Record

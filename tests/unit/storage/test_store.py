@@ -12,7 +12,8 @@ import pytest
 
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import PIECE_BYTES
-from storage.catalog import MemoryCatalog, State
+from storage.catalog import MemoryCatalog
+from storage.entry import State
 from storage.records import RECORD_HEADER_BYTES, SEGMENT_COPY_BYTES, SEGMENT_HEADER_BYTES
 from storage.segments import segment_name
 from tests.harness import LONG

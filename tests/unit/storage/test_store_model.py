@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from node.wire.errors import Code
-from storage.catalog import MemoryCatalog, State
+from storage.catalog import MemoryCatalog
+from storage.entry import State
 from storage.order import BUCKETS, group_of
 from storage.records import Kind
 from storage.store import BlockStore, Operation

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from storage.catalog import Entry, State
+from storage.entry import Entry, State
 from storage.records import Kind, Record
 from storage.recover import transition
 
