@@ -113,6 +113,10 @@ class Service:
             await self._idle.wait()
         await self._committer.flush()
 
+    def _begin(self, work: Callable[..., Awaitable[None]], *arguments: Any) -> None:
+        """Go on with a request in a task, which ``finish`` waits for."""
+        self._tasks.start_soon(self._task, work, *arguments)
+
     async def _task(self, work: Callable[..., Awaitable[None]], *arguments: Any) -> None:
         self._unfinished += 1
         try:
@@ -142,9 +146,9 @@ class Service:
             operations = _verified(request, call.data, stale)
             self._committer.submit(operations, partial(self._put_done, call, operations, size_bytes))
         else:
-            self._tasks.start_soon(self._task, self._put_large, call, size_bytes, stale)
+            self._begin(self._put_in_thread, call, size_bytes, stale)
 
-    async def _put_large(self, call: Call, size_bytes: int, stale: Collection[int]) -> None:
+    async def _put_in_thread(self, call: Call, size_bytes: int, stale: Collection[int]) -> None:
         request: api.Put = call.request
         onward = None
         if request.forward and self._forward is not None and not stale:
@@ -159,10 +163,7 @@ class Service:
         stored = trio.Event()
         self._committer.submit(operations, stored.set)
         await stored.wait()
-        copies: tuple[int, ...] = (0,) * len(operations)
-        failed: tuple[int, ...] = request.forward if request.forward and onward is None else ()
-        if onward is not None:
-            copies, failed = await onward.wait()
+        copies, failed = (None, request.forward) if onward is None else await onward.wait()
         self._put_done(call, operations, size_bytes, copies, failed)
 
     def _put_done(
@@ -180,8 +181,8 @@ class Service:
     def touch(self, call: Call) -> None:
         """Raise touch epochs, durably."""
         request: api.Touch = call.request
-        _check_touched(request.blocks, request.touch_epoch)
-        _check_epoch(request.pg_epoch)
+        _check_names(request.blocks, PUT_BLOCKS_MAX)
+        _check_epochs(request.touch_epoch, request.pg_epoch)
         if request.server:  # its sender counts copies
             self._table.check_put(request.server, request.pg_epoch)
         self._counts["touches"] += 1
@@ -201,12 +202,12 @@ class Service:
     def delete(self, call: Call) -> None:
         """Quarantine what was not touched since the epoch, durably."""
         request: api.Delete = call.request
-        _check_touched(request.blocks, request.epoch)
-        _check_epoch(request.pg_epoch)
+        _check_names(request.blocks, PUT_BLOCKS_MAX)
+        _check_epochs(request.epoch, request.pg_epoch)
         self._table.heard(request.pg_epoch)
         known = self._table.table
         if request.pg_epoch > known.epoch:
-            self._tasks.start_soon(self._task, self._delete_later, call)
+            self._begin(self._delete_later, call)
         elif known.epoch and not request.pg_epoch:
             raise FsError(Code.STALE_EPOCH, f"a delete of no placement table, here it is of epoch {known.epoch}")
         else:
@@ -241,7 +242,7 @@ class Service:
             raise FsError(Code.STALE, "this is another store by now")
         if not 0 <= request.limit <= UNCONFIRMED_MAX or not 0 <= request.epoch <= EPOCH_MAX:
             raise ProtocolError(f"a list of {request.limit} blocks touched in epoch {request.epoch}")
-        self._tasks.start_soon(self._task, self._list_unconfirmed, call)
+        self._begin(self._list_unconfirmed, call)
 
     async def _list_unconfirmed(self, call: Call) -> None:
         request: api.ListUnconfirmed = call.request
@@ -269,13 +270,13 @@ class Service:
         request: api.ListBlocks = call.request
         if not 0 < request.limit <= UNCONFIRMED_MAX or len(request.after) > BLOCK_ID_BYTES:
             raise ProtocolError(f"a list of {request.limit} blocks after a name of {len(request.after)} bytes")
-        self._tasks.start_soon(self._task, self._list_blocks, call)
+        self._begin(self._list_blocks, call)
 
     def list_damaged(self, call: Call) -> None:
         """List what is damaged here."""
         if not 0 < call.request.limit <= UNCONFIRMED_MAX:
             raise ProtocolError(f"a list of {call.request.limit} blocks")
-        self._tasks.start_soon(self._task, self._list_blocks, call)
+        self._begin(self._list_blocks, call)
 
     async def _list_blocks(self, call: Call) -> None:
         call.reply(await self._in_thread(list_of, self._store, call.request, limiter=self._fetching))
@@ -284,7 +285,7 @@ class Service:
         """Say which of some blocks are here."""
         request: api.FindBlocks = call.request
         _check_names(request.blocks, UNCONFIRMED_MAX)
-        self._tasks.start_soon(self._task, self._find_blocks, call)
+        self._begin(self._find_blocks, call)
 
     async def _find_blocks(self, call: Call) -> None:
         async with self._finding:
@@ -310,7 +311,7 @@ class Service:
         self._check_meant(request.server)
         if not 0 < request.limit <= UNCONFIRMED_MAX or len(request.after) not in (0, BLOCK_ID_BYTES):
             raise ProtocolError(f"a list of {request.limit} blocks after a name of {len(request.after)} bytes")
-        self._tasks.start_soon(self._task, self._list_group, call)
+        self._begin(self._list_group, call)
 
     async def _list_group(self, call: Call) -> None:
         request: api.ListGroup = call.request
@@ -326,7 +327,7 @@ class Service:
         """Look at copies that a reader found bad."""
         request: api.Suspect = call.request
         _check_names(request.blocks, SUSPECTS_MAX)
-        self._tasks.start_soon(self._task, self._suspect, call)
+        self._begin(self._suspect, call)
 
     async def _suspect(self, call: Call) -> None:
         request: api.Suspect = call.request
@@ -344,11 +345,11 @@ class Service:
         request: api.Get = call.request
         if not 0 < len(request.ranges) <= GET_RANGES_MAX:
             raise ProtocolError(f"{len(request.ranges)} ranges in one get")
-        _check_epoch(request.pg_epoch)
+        _check_epochs(request.pg_epoch)
         self._counts["gets"] += 1
         self._table.heard(request.pg_epoch)
         if len(request.ranges) > _FEW_RANGES:
-            self._tasks.start_soon(self._task, self._get_batch, call)
+            self._begin(self._get_batch, call)
             return
         if self._usual_get_s <= _SEEKING_S:
             begun = time.perf_counter()
@@ -356,9 +357,9 @@ class Service:
             if size_bytes < _THREAD_BYTES or (size_bytes <= _INLINE_GET_BYTES and self._usual_get_s <= _INLINE_S_MAX):
                 self._get_done(call, self._fetch_timed(request.ranges, begun))
                 return
-        self._tasks.start_soon(self._task, self._get_large, call, self._fetching)
+        self._begin(self._get_in_thread, call, self._fetching)
 
-    async def _get_large(self, call: Call, limiter: Optional[trio.CapacityLimiter] = None) -> None:
+    async def _get_in_thread(self, call: Call, limiter: Optional[trio.CapacityLimiter] = None) -> None:
         ranges = call.request.ranges
 
         def work() -> list[tuple[int, bytes]]:
@@ -376,7 +377,7 @@ class Service:
     async def _get_batch(self, call: Call) -> None:
         async with self._batching:
             if not _late(call):
-                await self._get_large(call)
+                await self._get_in_thread(call)
 
     def _size_of(self, ranges: Sequence[api.BlockRange]) -> int:
         """Return at most how many bytes the answer will have. Raises TOO_BIG. Any thread."""
@@ -415,7 +416,7 @@ class Service:
         if not self._directory:
             raise FsError(Code.NOT_SUPPORTED, "this store has no files")
         _check_names(request.blocks, LOCATE_BLOCKS_MAX)
-        self._tasks.start_soon(self._task, self._locate, call)
+        self._begin(self._locate, call)
 
     async def _locate(self, call: Call) -> None:
         request: api.Locate = call.request
@@ -472,11 +473,9 @@ def _check_put(request: api.Put, data: Sequence[memoryview]) -> int:
     size_bytes = sum(map(len, data))
     if size_bytes > PUT_BYTES_MAX:
         raise ProtocolError(f"a put of {size_bytes} bytes")
-    if not 0 <= request.touch_epoch <= EPOCH_MAX:
-        raise ProtocolError(f"touch epoch {request.touch_epoch}")
     if len(request.forward) > ROW_SERVERS_MAX:
         raise ProtocolError(f"a put for {len(request.forward)} more servers")
-    _check_epoch(request.pg_epoch)
+    _check_epochs(request.touch_epoch, request.pg_epoch)
     return size_bytes
 
 
@@ -485,15 +484,10 @@ def _check_names(names: Sequence[bytes], most: int) -> None:
         raise ProtocolError(f"{len(names)} block names, or one of a wrong length")
 
 
-def _check_touched(names: Sequence[bytes], epoch: int) -> None:
-    _check_names(names, PUT_BLOCKS_MAX)
-    if not 0 <= epoch <= EPOCH_MAX:
-        raise ProtocolError(f"epoch {epoch}")
-
-
-def _check_epoch(pg_epoch: int) -> None:
-    if not 0 <= pg_epoch <= EPOCH_MAX:
-        raise ProtocolError(f"placement epoch {pg_epoch}")
+def _check_epochs(*epochs: int) -> None:
+    for epoch in epochs:
+        if not 0 <= epoch <= EPOCH_MAX:
+            raise ProtocolError(f"epoch {epoch}")
 
 
 def _check_groups(groups: int, wanted: Sequence[int]) -> None:
