@@ -275,7 +275,8 @@ def _check(config: ClusterConfig) -> None:
             if not address.startswith(f"{config.transport}://"):
                 raise ConfigError(f"{entry.name}: address {address!r} does not begin with {config.transport}://")
             try:
-                split_address(address.removeprefix("tcp://")) if config.transport == "tcp" else None
+                if config.transport == "tcp":
+                    split_address(address.removeprefix("tcp://"))
             except ValueError as error:
                 raise ConfigError(f"{entry.name}: address {error}") from None
         if config.transport == "tcp" and not entry.public_key:

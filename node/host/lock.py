@@ -35,7 +35,7 @@ class LivenessLock:
             holder = _read_pid(descriptor)
             os.close(descriptor)
             who = f"process {holder}" if holder else "another process"
-            raise FsError(Code.BUSY, f"{self._what} is in use by {who} ({self.path})") from None
+            raise FsError(Code.BUSY, f"{self._what} is in use by {who} ({self.path})")
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, b"%d\n" % os.getpid(), 0)
         self._descriptor = descriptor

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, TextIO, cast
 
 from node.host.loading import without
@@ -50,9 +50,8 @@ def setup_logging(name: str, level: str = "info", *, json: bool = False) -> None
     tail.append(structlog.processors.JSONRenderer(default=str) if json else _render)
     root = logging.getLogger()
     handler = next((one for one in root.handlers if isinstance(one, ImpatientHandler)), None) or ImpatientHandler(2)
-    handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=shared, processors=tail))
-    if journal:
-        handler.setFormatter(_JournalFormatter(handler.formatter))
+    formatter = structlog.stdlib.ProcessorFormatter(foreign_pre_chain=shared, processors=tail)
+    handler.setFormatter(_JournalFormatter(formatter) if journal else formatter)
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
 
@@ -86,18 +85,13 @@ def _value(value: object) -> str:
 class _JournalFormatter(logging.Formatter):
     """Puts the priority before each line, also before those of a traceback."""
 
-    def __init__(self, inner: logging.Formatter | None) -> None:
+    def __init__(self, inner: logging.Formatter) -> None:
         super().__init__()
-        assert inner is not None
         self._inner = inner
 
     def format(self, record: logging.LogRecord) -> str:
         priority = _PRIORITIES.get(record.levelno, 6)
-        return "\n".join(f"<{priority}>{line}" for line in _lines(self._inner.format(record)))
-
-
-def _lines(text: str) -> Iterator[str]:
-    return iter(text.splitlines() or [""])
+        return "\n".join(f"<{priority}>{line}" for line in self._inner.format(record).splitlines() or [""])
 
 
 def _is_journal(stream: TextIO) -> bool:

@@ -379,7 +379,7 @@ class Connection:
                 self._refill()
             return
         self._counts["timeouts"] += 1
-        what = type_name(entry.method)
+        what = entry.method.request.__name__
         self._fail(entry, Code.TIMEOUT, f"{self.address}: no answer to {what} within {entry.timeout_s:g} s")
         if number in self._flying:
             self._abandon(entry)
@@ -442,15 +442,18 @@ class Connection:
         if header.request == 0:
             self._break(f"the peer gave up the connection: {error}")
         elif header.request == self._hello:
-            self.failure = FsError(error.code, f"{self.address}: {error.detail}")
-            self.link_refused(self.failure)
-            self._link.reset(self.failure)
+            self._hello_failed(error)
         else:
             entry = self._land(header.request)
             if entry is not None:
                 self._finish(entry, outcome.Error(error))
             if self._waiting:
                 self._refill()
+
+    def _hello_failed(self, error: FsError) -> None:
+        refused = FsError(error.code, f"{self.address}: {error.detail}")
+        self.link_refused(refused)
+        self._link.reset(refused)
 
     def _on_welcome(self, header: Header, head: bytes) -> None:
         if header.request != self._hello:
@@ -460,9 +463,7 @@ class Connection:
             hello.check_cluster(self._cluster, header.cluster)
             self._version = hello.negotiate(theirs)
         except FsError as error:
-            refused = FsError(error.code, f"{self.address}: {error.detail}")
-            self.link_refused(refused)
-            self._link.reset(refused)
+            self._hello_failed(error)
             return
         self.peer_incarnation = theirs.incarnation
         self.failure = None
@@ -483,8 +484,3 @@ class Connection:
         if self._notify_consumed - self._notify_told >= CREDIT_ACK_BYTES:
             self._notify_told = self._notify_consumed
             self._put(Kind.CREDIT, b"", request=self._notify_consumed)
-
-
-def type_name(method: Method) -> str:
-    """A method's name for a person."""
-    return method.request.__name__

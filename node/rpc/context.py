@@ -14,7 +14,7 @@ import zmq.utils.z85
 from node.rpc.link import ClientEvents
 from node.rpc.names import Name, host_name
 from node.rpc.owner import OwnedSocket, never
-from node.rpc.security import AllowList, Security
+from node.rpc.security import Security
 from node.rpc.zmqlink import ZmqClientLink, ZmqServerLink
 from node.threads import in_thread
 from node.wire.errors import Code, FsError
@@ -112,7 +112,7 @@ class Zap:
     def admit(self, allowed: Collection[bytes]) -> bytes:
         """Register an allow-list; returns its domain."""
         domain = b"server-%d" % len(self._domains)
-        self._domains[domain] = allowed if isinstance(allowed, AllowList) else frozenset(allowed)
+        self._domains[domain] = allowed
         if self._owned is None:
             sock = self._context.socket(zmq.ROUTER)
             sock.set(zmq.LINGER, 0)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
-import math
 import os
 import socket
 import stat
@@ -303,10 +302,9 @@ class ZmqServerLink:
         self._transport = transport
         self._address = address
         self._security = security
-        self._sock: zmq.Socket[bytes] | None = None
         self._owned: OwnedSocket | None = None
         self._receive: ServerReceive | None = None
-        self._turns: Callable[[], float] = lambda: math.inf
+        self._turns: Callable[[], float] = never
 
     async def open(self) -> None:
         """Bind. Where this process has just closed a server, wait for libzmq, which lets go of an address later."""
@@ -343,19 +341,19 @@ class ZmqServerLink:
         except BaseException:
             sock.close(0)
             raise
-        self._sock = sock
         self._owned = OwnedSocket(sock, 2, self._message, self._turn)
 
     async def run(self, receive: ServerReceive, turn: Callable[[], float]) -> None:
-        assert self._sock is not None and self._owned is not None, "open() first"
+        owned = self._owned
+        assert owned is not None, "open() first"
         self._receive = receive
         self._turns = turn
         try:
-            await self._owned.run()
+            await owned.run()
         finally:
             self._owned = None
             self._transport.closing.add(self._address)
-            self._sock.close()
+            owned.sock.close()
 
     def send(self, peer: bytes, head: bytes, data: Sequence[Buffer]) -> bool:
         if self._owned is None:
