@@ -307,7 +307,7 @@ class ServerStatus(msgspec.Struct, frozen=True, array_like=True):
     used_bytes: int  # on disk, for blocks that nobody deleted; the rest of it comes back when it is needed
     capacity_bytes: int
     blocks: int
-    state: str = "serving"  # serving, full, damaged
+    state: str = "serving"  # or "full"
     host: str = ""
     rack: str = ""
     corrupt_blocks: int = 0

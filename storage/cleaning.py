@@ -5,7 +5,7 @@ a store that lacks nothing: a segment is removed only when all that lives in it 
 durably says so.
 
 Compaction copies blocks that live, and unless space is short those in quarantine, with a DELETE behind them: the new
-segment could not be compacted before a sweep has been by. It copies no touches, deletions and purges. What that costs
+segment could not be compacted before a sweep has been by. It copies no touches and no deletions. What that costs
 when the catalog is lost as well: deleted blocks come back, are listed as unconfirmed and so collected again; and no
 block counts as touched before the highest epoch of all, for which a TOUCH of the name of zeros is written, plus one.
 """
@@ -150,7 +150,7 @@ class Cleaner:
                 return 0
             salt = self._segments.salts[number]
             assert salt is not None
-            read = partial(self._segments.read_round, number)
+            read = partial(self._segments.read_around, number)
             records = headers(read, salt, SEGMENT_HEADER_BYTES, self._segments.length(number))
             self._moving = number, records
         try:

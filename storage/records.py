@@ -41,7 +41,7 @@ class Kind(enum.IntEnum):
     DATA = 1  # here are its encoded bytes; it lives with this touch epoch
     TOUCH = 2  # its touch epoch is at least this; it lives again when it was in quarantine
     DELETE = 3  # to quarantine; the epoch is the highest touch epoch that the deletion allowed
-    PURGE = 4  # out of quarantine, its space may be used again
+    PURGE = 4  # out of quarantine, its space may be used again; understood, but never written
     MOVE = 5  # compaction copied its encoded bytes here; the state does not change
 
 

@@ -145,7 +145,7 @@ def recover(segments: Segments, catalog: Catalog, *, commit_entries: int) -> tup
             start = summary.offset if number == summary.segment else SEGMENT_HEADER_BYTES
             take(_read_segment(segments, number, start, catalog, at, found))
     misreads = segments.misreads
-    segments.read_round(segments.active, 1, segments.length(segments.active) - 1)
+    segments.read_around(segments.active, 1, segments.length(segments.active) - 1)
     if segments.misreads > misreads or any(number == segments.active for number, _, _ in at.unread):
         segments.seal()  # to append to a page, the kernel has to read it
     lacking = bool(found.damaged) or (found.rebuilt and not segments.whole)
@@ -216,7 +216,7 @@ def _read_segment(
         return
     doubtful: list[Found | Damage] = []  # bad, and nothing yet proves that they were ever durable
     good_end, misreads = start, segments.misreads
-    for item in scan(partial(segments.read_round, number), salt, start, end):
+    for item in scan(partial(segments.read_around, number), salt, start, end):
         if isinstance(item, Damage) or not item.good:
             doubtful.append(item)
             continue

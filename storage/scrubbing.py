@@ -170,8 +170,8 @@ class Scrubber:
         return self._next(replace(state, damaged=state.damaged + self._one_by_one(number, offset, _ALL_BYTES)))
 
     def _uncache(self, number: int) -> None:
-        """Before a segment, or a host with memory to spare would verify that in each pass, and never its disk. And
-        after it, so as not to push out what others have in memory."""
+        """Drop a segment from the page cache: before it is verified, so that the disk is read and not the memory; and
+        afterwards, so as not to push out what others have there."""
         self._segments.uncache(number, _ALL_BYTES, 0)
 
     def _begin(self, state: ScrubState) -> ScrubState:

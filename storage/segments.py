@@ -72,7 +72,7 @@ class Segments:
         self.used_bytes = 0  # the length of all segments together
         self.salts: dict[int, Optional[int]] = {}  # None: lost with the header, its records cannot be scanned
         self.store = b""
-        self.misreads = 0  # how often ``read_round`` has given zeros for a sector
+        self.misreads = 0  # how often ``read_around`` has given zeros for a sector
         self._sealed = 0  # a segment to which nothing more is appended
         headless = self._load(known, salts)
         if not self.store:
@@ -295,7 +295,7 @@ class Segments:
         good = record is not None and record.block == block and record.checksum == payload_checksum(payload)
         return payload if good else None
 
-    def read_round(self, number: int, length: int, offset: int) -> bytes:
+    def read_around(self, number: int, length: int, offset: int) -> bytes:
         """As ``read``, for whoever looks for records: sectors that the disk cannot read are zeros, which are none.
 
         Raises OSError where they are so many that the disk, not the segment, is damaged."""
@@ -304,7 +304,7 @@ class Segments:
         return b"".join([data for _, data, _ in parts])
 
     def _parts(self, number: int, length: int, offset: int) -> list[tuple[int, bytes, bool]]:
-        """The same in parts, each with its offset and whether it was read: one, or one for each sector."""
+        """Return (offset, bytes, whether they were read): one for all, or after an EIO one for each sector."""
         try:
             return [(offset, self.read(number, length, offset), True)]
         except OSError as error:
@@ -324,8 +324,8 @@ class Segments:
             offset += size
         return parts
 
-    def fetch(self, number: int, length: int, offset: int) -> None:
-        """Bytes of a segment will be read in a moment."""
+    def prefetch(self, number: int, length: int, offset: int) -> None:
+        """Tell the kernel that bytes of a segment will be read in a moment."""
         with contextlib.suppress(OSError):  # no file system for such hints; the segment is missed when it is read
             self._file(number).fetch(offset, length)
 

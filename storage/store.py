@@ -316,14 +316,14 @@ class BlockStore:
             return self._segments.read(entry.segment, count, entry.offset + at)
 
         def hint(count: int, at: int) -> None:
-            self._segments.fetch(entry.segment, count, entry.offset + at)
+            self._segments.prefetch(entry.segment, count, entry.offset + at)
 
         encoded = blocks.read_encoded(read, hint, block, entry.stored, entry.plain, offset, length)
         return _choose(encoded, blocks.PieceTable(encoded, block), offset, length)
 
     def intact(self, block: bytes) -> bool:
         """Read a block whole, down to its hash. Where it is missing or damaged it is one of ``bad_blocks`` from then
-        on, reported to the metadata service."""
+        on, reported to the metadata service. One that this process cannot read at the moment counts as intact."""
         try:
             entry = self.locate(block)
         except FsError:
@@ -355,7 +355,7 @@ class BlockStore:
         _log.error("corrupt block %s in segment %s: %s", block.hex(), where, detail)
 
     def condemn(self, block: bytes, entry: Entry, detail: str) -> None:
-        """The same, but a block in quarantine is forgotten. May wait for a commit."""
+        """As ``damaged``, but a block in quarantine is forgotten. May wait for a commit."""
         if entry.state == State.QUARANTINED:
             with self.journal.writing:
                 self.journal.forget(block, entry)
@@ -457,7 +457,7 @@ class BlockStore:
         return list(islice((item for item in found if item[1].state in states), limit))
 
     def group_listed(self, group: int, groups: int, after: bytes, limit: int) -> list[tuple[bytes, Entry]]:
-        """The same of what others must have to have all of a group: also blocks that are ``doubtful``."""
+        """As ``group_blocks``, for a server that copies the group: with the damaged ones while ``doubtful``."""
         judged_count = self.judged_count  # first: one that is passed as damaged may be found whole before the list ends
         living = self.group_blocks(group, groups, after, limit)
         if not self.doubtful and judged_count == self.judged_count:

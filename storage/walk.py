@@ -18,7 +18,7 @@ def walk(segments: Segments, start: Place, end: Place) -> Iterator[tuple[Record,
         if start[0] <= number <= end[0] and salt is not None:
             first = max(start[1], SEGMENT_HEADER_BYTES) if number == start[0] else SEGMENT_HEADER_BYTES
             last = end[1] if number == end[0] else segments.length(number)
-            for offset, record in headers(partial(segments.read_round, number), salt, first, last):
+            for offset, record in headers(partial(segments.read_around, number), salt, first, last):
                 yield record, (number, offset + RECORD_HEADER_BYTES + record.stored)
 
 

@@ -16,9 +16,7 @@ from node.wire.types import Buffer
 
 # Not the disk's: the kernel does not do it this way, or not now.
 _OTHERWISE = frozenset({errno.EAGAIN, errno.EINTR, errno.ECANCELED, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOMEM})
-
-
-IMPATIENT = 50  # times as long the loop goes on without waiting, where waiting was of no use
+IMPATIENT = 50  # after a wait in vain, the loop waits for no read during so many times DISK_READ_PATIENCE_S
 
 
 class _Waiting:

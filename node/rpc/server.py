@@ -52,7 +52,7 @@ class _Peer:
 class Call:
     """One request. Answer it exactly once, with reply() or fail(), in the handler or at any time after it.
 
-    ``deadline`` is on trio's clock; past it the client has given up and the answer is not sent.
+    ``deadline`` is on trio's clock; past it the client has given up, and TIMEOUT is sent instead of the answer.
     """
 
     __slots__ = (
@@ -147,8 +147,8 @@ class Server:
         """Have ``handler`` called with each request of ``method``.
 
         A sync handler runs on the owner task: it must not block, and may keep the Call to answer it later. An async
-        handler gets a task of its own. An FsError it raises becomes the reply; any other exception is logged
-        and answered with IO.
+        handler gets a task of its own. An FsError it raises becomes the reply, a FatalDiskError ends ``run``; any
+        other exception is logged and answered with IO.
         """
         assert method.number not in self._methods, method
         self._methods[method.number] = (method, StructDecoder(method.request), handler)
