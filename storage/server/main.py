@@ -209,6 +209,11 @@ async def _serve_store(place: Place, life: Lifecycle, store: BlockStore, transpo
     server = Server(transport, entry.address, cluster_id=cluster, security=security)
     for number, handler in service.handlers().items():
         server.register(api.CATALOGUE.by_number[number], handler)
+    counted = {
+        "store": store.statistics, "commit": committer.statistics, "request": service.statistics,
+        "cleaning": cleaning.statistics, "healing": healing.statistics, "scrubbing": scrubbing.statistics,
+        "table": table.statistics,
+    }
     async with trio.open_nursery() as nursery:
         for part in (committer.run, service.run, peers.run, server.run, healing.run, heartbeats.run):
             await nursery.start(part)
@@ -217,18 +222,12 @@ async def _serve_store(place: Place, life: Lifecycle, store: BlockStore, transpo
             from node.host.metrics import Metrics
 
             metrics = Metrics("chunk")
-            metrics.collect_from("store", store.statistics)
-            metrics.collect_from("commit", committer.statistics)
-            metrics.collect_from("request", service.statistics)
-            metrics.collect_from("cleaning", cleaning.statistics)
-            metrics.collect_from("healing", healing.statistics)
-            metrics.collect_from("scrubbing", scrubbing.statistics)
-            metrics.collect_from("table", table.statistics)
+            for prefix, statistics in counted.items():
+                metrics.collect_from(prefix, statistics)
             await nursery.start(serve_http, http, metrics, _fine, _fine)
         await nursery.start(cleaning.run)
         await nursery.start(scrubbing.run)
-        parts = (store, committer, service, cleaning, healing, scrubbing)
-        await nursery.start(describe_when_asked, lambda: {k: v for part in parts for k, v in part.statistics().items()})
+        await nursery.start(describe_when_asked, lambda: _flat(counted))
         nursery.start_soon(_watchdog)
         life.ready(f"serving {entry.address}")
         _log.info("serving %s", entry.address)
@@ -236,6 +235,11 @@ async def _serve_store(place: Place, life: Lifecycle, store: BlockStore, transpo
         server.drain()
         await service.finish()
         nursery.cancel_scope.cancel()
+
+
+def _flat(counted: dict[str, Callable[[], dict[str, int]]]) -> dict[str, int]:
+    """Return the statistics of all parts, named as their metrics are."""
+    return {f"{prefix}_{name}": value for prefix, statistics in counted.items() for name, value in statistics().items()}
 
 
 def _telling(healing: Healing, heartbeats: Heartbeats) -> Callable[[bytes], None]:

@@ -87,7 +87,7 @@ async def test_kill_and_start_again(cluster: Path) -> None:
         said = await trio.to_thread.run_sync(process.stderr.read)
         assert process.wait() == 0, said.decode()
     assert b"30 blocks" in said
-    assert b"statistics: " in said
+    assert b"statistics: " in said and b"store_touched 0" in said and b"healing_touched 0" in said
     assert b"Traceback" not in said
     assert lock_holder(cluster.parent / "storage-1" / "lock") is None
 
