@@ -28,14 +28,6 @@ class Encoded(Struct, gc=False):
     frame: Buffer
 
 
-class Coded(Struct, gc=False):
-    """A whole block that came, not yet looked at."""
-
-    block: bytes
-    length: int  # of the plaintext
-    frame: Buffer
-
-
 def join(parts: Sequence[Buffer]) -> Buffer:
     """One buffer of all parts; the part itself where there is only one."""
     return parts[0] if len(parts) == 1 else b"".join(parts)
@@ -67,7 +59,7 @@ class Codec:
             decode_block, frame, block, offset, length, block_length, limiter=self._threads()
         )
 
-    async def decode_all(self, blocks: Sequence[Coded]) -> Sequence[Buffer | FsError]:
+    async def decode_all(self, blocks: Sequence[Encoded]) -> Sequence[Buffer | FsError]:
         """Decode whole blocks in one go; CORRUPT_BLOCK in the place of each that is not what its name says."""
         if _inline(len(blocks), sum([one.length for one in blocks])):
             return [_decode(one) for one in blocks]
@@ -85,7 +77,7 @@ def _inline(blocks: int, size_bytes: int) -> bool:
     return size_bytes <= THREAD_BYTES_MIN or size_bytes <= min(blocks * BLOCK_COST_BYTES, INLINE_BYTES_MAX)
 
 
-def _decode(one: Coded) -> Buffer | FsError:
+def _decode(one: Encoded) -> Buffer | FsError:
     try:
         return decode_block(one.frame, one.block, 0, one.length, one.length)
     except FsError as error:

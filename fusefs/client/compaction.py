@@ -19,6 +19,7 @@ import trio
 from fusefs.client import chunking
 from fusefs.client.codec import Codec
 from fusefs.client.files import Files
+from fusefs.client.newest import keep_newest
 from fusefs.client.reader import Reader
 from fusefs.client.results import expect
 from fusefs.client.session import Session
@@ -53,12 +54,9 @@ class Compactor:
 
     def fragmented(self, ino: int, chunk: int) -> None:
         """Small extents were committed to this chunk, and it may have many by now."""
-        self._since[ino, chunk] = trio.current_time()
-        self._since.move_to_end((ino, chunk))
+        keep_newest(self._since, (ino, chunk), trio.current_time(), CHUNKS_MAX)
         self._found.pop((ino, chunk), None)
         self._left.pop((ino, chunk), None)
-        if len(self._since) > CHUNKS_MAX:
-            self._since.popitem(last=False)
 
     def found(self, ino: int, chunk: int) -> None:
         """Somebody reads this chunk, which has many extents; perhaps nobody lives who wrote them."""

@@ -18,8 +18,9 @@ from typing import Any, NamedTuple, Optional
 
 import trio
 
-from fusefs.client.codec import Codec, Coded
+from fusefs.client.codec import Codec, Encoded
 from fusefs.client.hedging import SMALL_BYTES, Hedging
+from fusefs.client.newest import keep_newest
 from fusefs.client.pace import Pace
 from fusefs.client.placement import Placement
 from fusefs.client.shortcircuit import ShortCircuit
@@ -210,7 +211,7 @@ class Fetcher:
         wanted = [Wanted(block, 0, length, length) for block, length in blocks]
         frames = await self._frames(server, wanted)
         coded = [
-            Coded(one.block, one.block_length, frame)
+            Encoded(one.block, one.block_length, frame)
             for one, frame in zip(wanted, frames)
             if not isinstance(frame, FsError)
         ]
@@ -281,9 +282,7 @@ class Fetcher:
             return
         self.bad += 1
         if (server, block) not in self._named:
-            self._named[server, block] = None
-            if len(self._named) > NAMED_MAX:
-                self._named.popitem(last=False)
+            keep_newest(self._named, (server, block), None, NAMED_MAX)
             # A server that was away, or lost its disk, lacks blocks by the thousand.
             silent = self._sparing.ask(server) if error.code == Code.MISSING_BLOCK else 0
             if silent is not None:

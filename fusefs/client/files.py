@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from fusefs.client.dirty import Dirty
 from fusefs.client.ledger import Ledger
+from fusefs.client.newest import keep_newest
 from metadata.api import Attr, Op, Result
 from node.wire.errors import FsError
 
@@ -204,14 +205,9 @@ class Files:
         if not file.handles and file.idle_data and self._files.get(file.ino) is file:
             del self._files[file.ino]
             if file.known is not None:
-                self._newest[file.ino] = file.known
-                self._newest.move_to_end(file.ino)
-                if len(self._newest) > NEWEST_MAX:
-                    self._newest.popitem(last=False)
+                keep_newest(self._newest, file.ino, file.known, NEWEST_MAX)
             if 0 < len(file.extents) <= BOUNDS_CHUNKS_MAX and not file.removed:
-                self._bounds[file.ino] = file.extents
-                if len(self._bounds) > BOUNDS_MAX:
-                    self._bounds.popitem(last=False)
+                keep_newest(self._bounds, file.ino, file.extents, BOUNDS_MAX)
 
     def doubt(self, ino: int, end: bool = False) -> None:
         """What was said of an inode last is wrong; with ``end`` also where appended bytes are believed to land."""

@@ -17,6 +17,7 @@ import trio
 
 from fusefs.client import beginnings
 from fusefs.client.blocks import SMALL_BLOCK_BYTES, Blocks
+from fusefs.client.newest import keep_newest
 from fusefs.client.order import Course, Order
 from fusefs.client.session import Session
 from fusefs.client.tasks import dispensable
@@ -60,10 +61,8 @@ class Following:
 
     def reading(self, parent: int, name: bytes, ino: int) -> None:
         """A larger file is read from its beginning."""
-        walk = self._walks.pop(parent, None) or _Walk()
-        self._walks[parent] = walk
-        if len(self._walks) > WALKS_MAX:
-            self._walks.popitem(last=False)
+        walk = self._walks.get(parent) or _Walk()
+        keep_newest(self._walks, parent, walk, WALKS_MAX)
         self._order.step(walk.course, name, ino)
         inos = [attr.ino for attr in walk.next[:AHEAD]]
         walk.follows = ino in inos

@@ -297,11 +297,7 @@ class Leases:
     def _unlock(self, ino: int) -> None:
         self._count += 1
         self._locked.note((ino,), self._count)
-        left = self._locking[ino] - 1
-        if left:
-            self._locking[ino] = left
-        else:
-            del self._locking[ino]
+        _count_down(self._locking, ino)
 
     # --- changes made here --------------------------------------------------------------------------------------
 
@@ -554,17 +550,9 @@ class Leases:
         for ino in change.locks:
             self._unlock(ino)
         for ino in change.inos:
-            left = self._changing[ino] - 1
-            if left:
-                self._changing[ino] = left
-            else:
-                del self._changing[ino]
+            _count_down(self._changing, ino)
         for name in change.names:
-            left = self._changing_names[name] - 1
-            if left:
-                self._changing_names[name] = left
-            else:
-                del self._changing_names[name]
+            _count_down(self._changing_names, name)
 
     def statistics(self) -> dict[str, Any]:
         return {
@@ -578,3 +566,9 @@ class Leases:
             "evicted": self.facts.evicted,
             "doubtful": len(self._doubtful),
         }
+
+
+def _count_down(counts: dict[T, int], key: T) -> None:
+    counts[key] -= 1
+    if not counts[key]:
+        del counts[key]

@@ -18,6 +18,7 @@ import trio
 
 from fusefs.client import beginnings
 from fusefs.client.blocks import ENTRY_COST, Blocks
+from fusefs.client.newest import keep_newest
 from fusefs.client.session import Session
 from fusefs.client.tasks import dispensable
 from metadata.api import Attr
@@ -57,10 +58,8 @@ class Survey:
         """A file is read that was not expected."""
         if not self._unknown(attr):
             return
-        directory = self._directories.pop(parent, None) or _Directory()
-        self._directories[parent] = directory
-        if len(self._directories) > DIRECTORIES_MAX:
-            self._directories.popitem(last=False)
+        directory = self._directories.get(parent) or _Directory()
+        keep_newest(self._directories, parent, directory, DIRECTORIES_MAX)
         directory.misses += 1
         names = self._session.leases.facts.size(parent) or 0
         if directory.asking or directory.misses < max(MISSES_MIN, names // SHARE):

@@ -6,6 +6,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Optional
 
+from fusefs.client.newest import keep_newest
+
 DIRECTORIES_MAX = 16_384
 
 
@@ -27,10 +29,7 @@ class Tour:
             return
         self._after.pop(directory, None)  # what followed it when it was listed before
         if self._last:
-            self._after[self._last] = directory
-            self._after.move_to_end(self._last)
-            if len(self._after) > DIRECTORIES_MAX:
-                self._after.popitem(last=False)
+            keep_newest(self._after, self._last, directory, DIRECTORIES_MAX)
         self._last = directory
 
     def entered(self, directory: int) -> None:
