@@ -10,6 +10,7 @@ import stat
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Optional
 
 import msgspec
@@ -151,8 +152,7 @@ class Cloner:
         results: list[api.Result] = []
         while len(results) < len(queries):
             answer = await self._session.read(*queries[len(results) :][:BATCH_OPS_MAX])
-            whole = [result for result in answer if not _overloaded(result)]
-            results += whole if len(whole) == len(answer) else answer[: _first_overloaded(answer)]
+            results += takewhile(lambda result: not _overloaded(result), answer)  # the rest is asked for again
         return results
 
     async def _make(self, parent: int, entry: _Entry) -> int:
@@ -286,7 +286,3 @@ def _attr_of(result: api.Result) -> Optional[api.Attr]:
 
 def _overloaded(result: api.Result) -> bool:
     return isinstance(result, api.Failed) and result.code == Code.OVERLOADED
-
-
-def _first_overloaded(results: Sequence[api.Result]) -> Optional[int]:
-    return next((at for at, result in enumerate(results) if _overloaded(result)), None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Optional
 
 import trio
 from msgspec import Struct
@@ -43,32 +42,25 @@ class Codec:
     """Encodes and decodes. The number of threads is bounded for all files together."""
 
     def __init__(self) -> None:
-        self._limiter: Optional[trio.CapacityLimiter] = None
+        self._threads = trio.CapacityLimiter(THREADS)
 
     async def encode(self, plain: Sequence[Sequence[Buffer]]) -> list[Encoded]:
         """Encode blocks, each given in parts."""
         if _inline(len(plain), sum([len(part) for parts in plain for part in parts])):
             return [_encode(parts) for parts in plain]
-        return await in_thread(lambda: [_encode(parts) for parts in plain], limiter=self._threads())
+        return await in_thread(lambda: [_encode(parts) for parts in plain], limiter=self._threads)
 
     async def decode(self, frame: Buffer, block: bytes, offset: int, length: int, block_length: int) -> Buffer:
         """Return verified plaintext. CORRUPT_BLOCK when it is not what the name says."""
         if length <= THREAD_BYTES_MIN:
             return decode_block(frame, block, offset, length, block_length)
-        return await in_thread(
-            decode_block, frame, block, offset, length, block_length, limiter=self._threads()
-        )
+        return await in_thread(decode_block, frame, block, offset, length, block_length, limiter=self._threads)
 
     async def decode_all(self, blocks: Sequence[Encoded]) -> Sequence[Buffer | FsError]:
         """Decode whole blocks in one go; CORRUPT_BLOCK in the place of each that is not what its name says."""
         if _inline(len(blocks), sum([one.length for one in blocks])):
             return [_decode(one) for one in blocks]
-        return await in_thread(lambda: [_decode(one) for one in blocks], limiter=self._threads())
-
-    def _threads(self) -> trio.CapacityLimiter:
-        if self._limiter is None:
-            self._limiter = trio.CapacityLimiter(THREADS)
-        return self._limiter
+        return await in_thread(lambda: [_decode(one) for one in blocks], limiter=self._threads)
 
 
 def _inline(blocks: int, size_bytes: int) -> bool:

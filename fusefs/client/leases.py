@@ -137,17 +137,13 @@ class Leases:
     def drop_all(self) -> None:
         """Every lease is gone, or may be."""
         self.on_end(None)
-        self.barrier()
+        self._count += 1
+        self._floor = self._count  # nothing is remembered of answers to what was sent before
         self.facts.clear()
         if self.until_s:
             self.until_s = 0.0
             self.drops += 1
             self.on_drop()
-
-    def barrier(self) -> None:
-        """Remember nothing of answers to what was sent before."""
-        self._count += 1
-        self._floor = self._count
 
     def recall(self, inos: Collection[int], now_s: float) -> None:
         """The service takes leases back."""
@@ -212,7 +208,8 @@ class Leases:
         return (
             record is not None
             and record.exclusive
-            and record.owned_at < ticket.at >= self._floor
+            and record.owned_at < ticket.at
+            and ticket.at >= self._floor
             and ino not in self._changing
             and not self._barred.since(ticket.at, ino)
         )

@@ -218,7 +218,7 @@ class Reader:
         if known is not None:
             return known
         wide = wide and self._session.leases.on
-        if wide and ahead and self._may_widen(ino, AHEAD_EVERY_S):
+        if wide and ahead and _seldom(self._wide, ino, AHEAD_EVERY_S):
             until = end + EXTENTS_AHEAD_CHUNKS * BLOCK_BYTES_MAX
             self._expected.pop(ino, None)
         elif wide and not ahead and (around := self._around(ino, offset)) is not None:
@@ -292,11 +292,7 @@ class Reader:
             if len(known.extents) + chunk_of(offset - known.end) < EXTENTS_KNOWN_MAX:
                 self._beyond += 1
                 return None if self._beyond % PAGE_READS else (known.end, max(attr.size - known.end, 1))
-        return (start, attr.size - start) if self._may_widen(ino, every_s) else None
-
-    def _may_widen(self, ino: int, every_s: float) -> bool:
-        """Whether much may be asked for now; then it counts as asked."""
-        return _seldom(self._wide, ino, every_s)
+        return (start, attr.size - start) if _seldom(self._wide, ino, every_s) else None
 
     async def little(self, file: File, offset: int, length: int, limit: int) -> Optional[Buffer]:
         """Return what is committed of [offset, offset + length), shorter at the end of the file; None where that is

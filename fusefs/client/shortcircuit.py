@@ -46,7 +46,7 @@ class ShortCircuit:
         self._former: list[SegmentReader] = []  # that may have files open still
         self._avoided: dict[int, float] = {}  # server -> when it may be tried again
         self._asked: set[bytes] = set()
-        self._threads: Optional[trio.CapacityLimiter] = None
+        self._threads = trio.CapacityLimiter(SHORT_CIRCUIT_THREADS)
         self._reads = DiskReads(nursery)
         self._untidy = self._tidying = False
         self._reading = 0
@@ -116,7 +116,7 @@ class ShortCircuit:
     async def _readable(self, server: int, store: SegmentReader, place: Located) -> bool:
         with trio.move_on_after(SHORT_CIRCUIT_S):
             try:
-                await in_thread(store.check, place, limiter=self._limiter(), abandon_on_cancel=True)
+                await in_thread(store.check, place, limiter=self._threads, abandon_on_cancel=True)
                 self._keep_tidy()
                 return True
             except (OSError, FsError) as error:
@@ -151,7 +151,7 @@ class ShortCircuit:
             if plain is None:
                 with trio.fail_after(SHORT_CIRCUIT_S):
                     plain = await in_thread(
-                        store.read, place, block, offset, length, limiter=self._limiter(), abandon_on_cancel=True
+                        store.read, place, block, offset, length, limiter=self._threads, abandon_on_cancel=True
                     )
             self.reads += 1
             return plain
@@ -212,11 +212,6 @@ class ShortCircuit:
                     self._untidy = True
         finally:
             self._tidying = False
-
-    def _limiter(self) -> trio.CapacityLimiter:
-        if self._threads is None:
-            self._threads = trio.CapacityLimiter(SHORT_CIRCUIT_THREADS)
-        return self._threads
 
     def statistics(self) -> dict[str, Any]:
         return {
