@@ -61,9 +61,7 @@ class Cloned:
 class Cloner:
     """Makes one clone. ``told`` hears of progress. Runs once. ``user`` None: root."""
 
-    def __init__(
-        self, session: Session, told: Callable[[Cloned], None] = lambda _: None, user: Optional[User] = None
-    ) -> None:
+    def __init__(self, session: Session, told: Callable[[Cloned], None], user: Optional[User]) -> None:
         self._session = session
         self._user = user
         self._told = told

@@ -111,7 +111,7 @@ class Directories:
         coming: Coming,
         trails: Trails,
         getattr: Callable[[int], Awaitable[Attr]],
-        found: Callable[[int, Sequence[tuple[bytes, Attr]]], None] = lambda parent, entries: None,
+        found: Callable[[int, Sequence[tuple[bytes, Attr]]], None],
     ) -> None:
         """``found`` is told the entries of each page."""
         self._found = found

@@ -47,13 +47,9 @@ class Exclusive:
         self._session = session
         self.term = 0
         self.reclaim_after_s = RECLAIM_AFTER_S
-        self.surrender: Callable[[Optional[Collection[int]], float], Awaitable[Sequence[int]]] = self._drain
+        self.surrender: Callable[[Optional[Collection[int]], float], Awaitable[Sequence[int]]]  # set by Closing
         self.give_up: Callable[[], bool] = lambda: True  # all open files; False: one of them has what is not brought
         self.kept: Callable[[], Sequence[int]] = tuple  # gives up all but those, and returns them
-
-    async def _drain(self, inos: Optional[Collection[int]], deadline: float) -> Sequence[int]:
-        await self._session.journal.drain(deadline)
-        return ()
 
     def changed(self) -> None:
         """Something is changed by right of exclusive leases now: sync, before any await."""

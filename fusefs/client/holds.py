@@ -80,7 +80,7 @@ class Holds:
     @contextmanager
     def removing(self, ino: int) -> Iterator[tuple[int, ...]]:
         """While a removal of ``ino`` (0: unknown) is under way; yields what to vouch for with ``not_held``."""
-        vouches = bool(ino) and not self.held(ino) and ino not in self._removing
+        vouches = bool(ino) and not self._files.opened(ino) and ino not in self._removing
         if vouches:
             self._removing[ino] = trio.Event()
         self.on_unlinked(ino, False)
@@ -110,7 +110,7 @@ class Holds:
             file.needless = True
         if not held:
             self._gone(ino, last)
-        elif file is not None and self.held(ino):
+        elif file is not None and file.handles:
             file.removed = True
         else:
             self._release(ino, last)
@@ -125,11 +125,6 @@ class Holds:
         """The service says that this session may still hold these removed inodes."""
         for ino in inos:
             self.removed(ino, 0, True)
-
-    def held(self, ino: int) -> bool:
-        """Whether a handle of this mount keeps the inode."""
-        file = self._files.get(ino)
-        return file is not None and file.handles > 0
 
     # --- opens --------------------------------------------------------------------------------------------------
 

@@ -283,13 +283,13 @@ class Namespace:
     def _lasts(self, ino: int) -> bool:
         """Not so what is removed and not open here: it ends when others let go of it, whatever we have leased."""
         record = self._local.owned(ino)
-        return record is None or record.attr is None or record.attr.nlink > 0 or self._holds.held(ino)
+        return record is None or record.attr is None or record.attr.nlink > 0 or self._files.opened(ino)
 
     def _vouched(self, ino: int) -> Optional[tuple[int, ...]]:
         """What a removal says of an inode; None: another removal of it is under way."""
         if self._holds.is_removing(ino):
             return None
-        return () if self._holds.held(ino) else (ino,)
+        return () if self._files.opened(ino) else (ino,)
 
     def _remove_here(self, op: api.Remove) -> bool:
         parent, name = op.parent, op.name

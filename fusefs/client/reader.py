@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Optional
+from typing import Optional
 
 import trio
 from msgspec.structs import replace
@@ -396,6 +396,3 @@ class Reader:
     def came(self, block: bytes, plain: bytes) -> None:
         """The bytes of a block that is written here; it may be on no chunk server yet."""
         self._blocks.cache.put(block, plain)
-
-    def statistics(self) -> dict[str, Any]:
-        return self._blocks.statistics()

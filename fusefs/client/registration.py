@@ -54,9 +54,9 @@ class Registration(ABC):
         options: ClientOptions,
         random_bytes: Callable[[int], bytes],
         nursery: trio.Nursery,
-        clock_s: Callable[[], float] = trio.current_time,
-        awake_s: Callable[[], float] = trio.current_time,
-        gone: Callable[[str], bool] = lambda process: False,
+        clock_s: Callable[[], float],
+        awake_s: Callable[[], float],
+        gone: Callable[[str], bool],
     ) -> None:
         """``clock_s`` goes on while the machine sleeps, ``awake_s`` does not. ``nursery`` runs what recalls cause.
         ``gone`` knows processes that certainly do not exist any more."""

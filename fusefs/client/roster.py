@@ -27,23 +27,17 @@ class Roster:
     of them is; ``dial`` makes a connection to a new one."""
 
     def __init__(
-        self,
-        members: dict[int, Caller],
-        peers: dict[int, Peer],
-        dial: Callable[[int, Peer], Awaitable[Caller]],
-        *,
-        every_s: float = SESSION_RENEW_S,
+        self, members: dict[int, Caller], peers: dict[int, Peer], dial: Callable[[int, Peer], Awaitable[Caller]]
     ) -> None:
         self._members = members
         self._peers = peers
         self._dial = dial
-        self._every_s = every_s
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Ask until cancelled."""
         task_status.started()
         while True:
-            await trio.sleep(self._every_s)
+            await trio.sleep(SESSION_RENEW_S)
             await self.refresh()
 
     async def refresh(self) -> None:

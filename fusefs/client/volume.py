@@ -444,7 +444,7 @@ class Volume:
         if failed is not None:
             raise failed
 
-    async def fsync(self, handle: Handle, datasync: bool = False) -> None:
+    async def fsync(self, handle: Handle) -> None:
         """All data written here before is durable and visible everywhere, and so are the file's attributes, its names
         and those of the directories above. An error leaves the data dirty, to be tried again by the next fsync or
         close. What the kernel shows from mapped pages is no older than that, also where leases have ended meanwhile."""
@@ -567,10 +567,6 @@ class Volume:
             self._session.elected(member, message.term)
         else:
             self._session.recalls.pushed(member, message)
-
-    def held(self, ino: int) -> bool:
-        """Whether a handle keeps this inode, removed or not."""
-        return self._holds.held(ino)
 
     def forgotten(self, ino: int) -> None:
         """The kernel dropped its last reference to this inode: what is remembered of it may go."""

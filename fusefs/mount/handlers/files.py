@@ -388,7 +388,7 @@ class FileHandlers(Handlers):
         self.askers.serves(thread)
         handle = self.files[fh]
         try:
-            await self.volume.fsync(handle, datasync)
+            await self.volume.fsync(handle)
         except FsError as error:
             self.complaints.gaps.failed(handle.thread, error)
             raise

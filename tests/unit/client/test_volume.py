@@ -512,7 +512,7 @@ async def test_create_without_exclusive_opens_what_is_there() -> None:
         assert (found.ino, found.size) == (attr.ino, 0)
         for handle in (again, cut):
             await volume.release(handle)
-        assert not volume.held(attr.ino)
+        assert not volume._files.opened(attr.ino)
 
 
 async def test_extended_attributes_links_and_symlinks() -> None:

@@ -39,15 +39,16 @@ async def test_pages_are_kept_as_by_the_handler_and_nothing_is_open() -> None:
         assert [operations.may_open(ino, 1) for _ in range(2)] == [False, True]
         operations.kernel.outdate([ino])
         assert operations.may_open(ino, 1) is False
-        assert not operations.volume.held(ino) and not operations.mappable.readable(ino)
+        assert not operations.volume._files.opened(ino) and not operations.mappable.readable(ino)
 
 
 async def test_what_is_handed_over_is_open_until_the_handler_releases_it() -> None:
     async with mounted(World()) as (operations, _, ino):
         operations.take_files([(FH, ino, os.O_RDONLY, 1000, 1, True)], 2)
-        assert operations.volume.held(ino) and operations.mappable.filled([ino]) and operations.files[FH].uid == 1000
+        assert operations.volume._files.opened(ino) and operations.mappable.filled([ino])
+        assert operations.files[FH].uid == 1000
         await operations.release(FH)
-        assert not operations.volume.held(ino) and not operations.mappable.readable(ino)
+        assert not operations.volume._files.opened(ino) and not operations.mappable.readable(ino)
         assert [operations.profile.operations[name].count for name in ("open", "release")] == [3, 3]
 
 

@@ -47,15 +47,15 @@ async def test_who_looks_again_finds_a_file_that_stays(monkeypatch: pytest.Monke
         assert bytes(await operations.read(info.fh, 0, 9)) == b"second"
         assert not operations.reopening
         await operations.release(info.fh)
-        assert not volume.held(found.st_ino)
+        assert not volume._files.opened(found.st_ino)
 
         operations.reopening.stale(CTX.pid)
         found = await operations.lookup(ROOT_INO, b"f", CTX)
-        assert volume.held(found.st_ino)
+        assert volume._files.opened(found.st_ino)
         monkeypatch.setattr(reopening, "KEPT_S", -1.0)
         operations.reopening.stale(CTX.pid + 1)
         await operations.reopening.opened(CTX.pid)
-        assert len(operations.reopening) == 1 and not volume.held(found.st_ino)
+        assert len(operations.reopening) == 1 and not volume._files.opened(found.st_ino)
     world.check()
 
 
