@@ -47,7 +47,7 @@ class Holds:
         self._released: OrderedDict[int, Optional[Attr]] = OrderedDict()  # gone for this mount; how it was, if known
         self._queue: dict[int, None] = {}
         self._sending = False
-        self.on_unlinked: Callable[[int, bool], None] = lambda ino, over: None  # Volume.unlinks
+        self.on_unlinked: Callable[[int, bool], None] = lambda ino, over: None  # Volume.on_unlinked
 
     # --- names --------------------------------------------------------------------------------------------------
 

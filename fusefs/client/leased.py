@@ -20,7 +20,7 @@ class Leased:
 
     def directory(self, ino: int) -> tuple[Optional[Attr], Optional[dict[bytes, int]]]:
         """Attributes of a directory, where a lease says that they are true; and all its names, as they are as long as
-        ``Volume.changes`` and recalls tell nothing. None: that is not known."""
+        ``Volume.on_changed`` and recalls tell nothing. None: that is not known."""
         return self._session.leases.directory(ino, self._session.now_s())
 
     def attr_left_s(self, attr: Attr) -> float:

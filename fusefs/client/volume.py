@@ -546,15 +546,15 @@ class Volume:
         """From now on ``kernel`` caches what ``leased`` allows, and forgets when told."""
         self._session.recalls.kernel = kernel
 
-    def changes(self, tell: Callable[[Sequence[int]], None]) -> None:
+    def on_changed(self, tell: Callable[[Sequence[int]], None]) -> None:
         """From now on ``tell`` is called with inodes whose attributes were just changed by right of a lease."""
         self._session.leases.on_changed = tell
 
-    def unlinks(self, tell: Callable[[int, bool], None]) -> None:
+    def on_unlinked(self, tell: Callable[[int, bool], None]) -> None:
         """From now on ``tell`` is called with each inode that may lose one of its names, and whether that is over."""
         self._holds.on_unlinked = tell
 
-    def gives_up(self, tell: Callable[[int], None]) -> None:
+    def on_data_lost(self, tell: Callable[[int], None]) -> None:
         """From now on ``tell`` is called with each inode whose unwritten bytes were given up, for example because the
         disks are full: whatever shows them must forget them, because nobody else ever saw them."""
         self._tell_loss = tell

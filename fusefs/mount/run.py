@@ -213,8 +213,8 @@ class _Kernel:
         volume.locking.on_lost = self._operations.misled.lost
         gaps = self._operations.complaints.gaps
         volume.losses.on_unheard, gaps.on_told = gaps.lost, volume.losses.told
-        volume.gives_up(self._dropper.drop)
-        volume.unlinks(self._operations.kernel.unlinked)
+        volume.on_data_lost(self._dropper.drop)
+        volume.on_unlinked(self._operations.kernel.unlinked)
         self._notifier: Notifier | None = None
         self._pruner: Pruner | None = None
         self._device = ""
@@ -385,7 +385,7 @@ class _Kernel:
             )
             if self._loop_of_ours is not None:
                 cache.pages.admitting = self._loop_of_ours.admitting
-            self._volume.changes(cache.changed)
+            self._volume.on_changed(cache.changed)
             nursery.start_soon(cache.run)
             nursery.start_soon(self._watch_inside, cache.names)
             self._volume.caches(cache)

@@ -74,7 +74,7 @@ class Machine(ABC):
         )  # fmt: skip
         self.kernel = MappingKernel(wire, self.volume)
         self.volume.caches(self.kernel)
-        self.volume.gives_up(partial(site.lost, self))
+        self.volume.on_data_lost(partial(site.lost, self))
         self.volume._writeback.losses._note = _ignore  # programs know what was lost, and expect no error for that later
         self.session = self.volume._session
         self.session.journal.delay_s = self.rng.choice((0.01, 0.1, 1.0, 5.0))

@@ -575,7 +575,7 @@ async def test_after_the_last_close_on_a_full_disk_the_loss_is_logged(caplog: py
     world = World()
     lost: list[int] = []
     async with world.mount() as volume:
-        volume.gives_up(lost.append)
+        volume.on_data_lost(lost.append)
         handle, attr = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
         world.store.full = True
         await volume.write(handle, 0, b"data")
