@@ -1,8 +1,9 @@
 """The filesystem without FUSE: every operation that a mount offers, as methods of one object.
 
-Names, paths and symlink targets are bytes; times are nanoseconds; sizes and offsets are bytes. Every method that
-waits raises ``FsError`` and nothing else (besides ``trio.Cancelled``, and ``Killed`` of ``askers``), at the latest
-``options.request_timeout_s`` after it was called. Neither loses dirty data: write-back runs in tasks of its own.
+Names, paths and symlink targets are bytes; times are nanoseconds; sizes and offsets are bytes. A word in capitals, such
+as EXISTS, is the ``Code`` of an ``FsError`` that is raised. Methods that wait raise nothing else, besides
+``trio.Cancelled`` and ``askers.Killed``; they give up after ``options.request_timeout_s``, or later while data is still
+moving. No error or cancellation loses dirty data: write-back runs in tasks of its own.
 """
 
 from __future__ import annotations
@@ -64,9 +65,9 @@ log = logging.getLogger(__name__)
 class Volume:
     """One session on one cluster. Made by ``fusefs.client.connect.open_volume``; belongs to one event loop.
 
-    Coherence: what another mount could change is kept only under a lease, which is recalled before the change is
-    shown to anybody. ``flush`` (close) makes data visible to other mounts and durable. Ordering between calls on one
-    name is the caller's (the kernel holds the directory's lock); calls on different inodes may overlap freely.
+    Coherence: what another mount could change is cached only under a lease, which is recalled before the change is
+    shown to anybody. Durability takes a sync; ``flush`` (close) alone does not promise it. Ordering between calls on
+    one name is the caller's (the kernel holds the directory's lock); calls on different inodes may overlap freely.
     """
 
     def __init__(
@@ -88,14 +89,8 @@ class Volume:
         self._options = options
         self._files = Files()
         self._session = Session(
-            members,
-            mount=mount,
-            options=options,
-            random_bytes=random_bytes,
-            nursery=nursery,
-            clock_s=clock_s,
-            awake_s=awake_s,
-            gone=gone,
+            members, mount=mount, options=options, random_bytes=random_bytes, nursery=nursery, clock_s=clock_s,
+            awake_s=awake_s, gone=gone,
         )
         self.leased = Leased(self._session, self._files)
         self._placement = Placement(self._session, dial)
@@ -139,15 +134,8 @@ class Volume:
         parcels = Parcels(committer, nursery, flushing.step)
         self._claims = Claims(self._session, self._neighbours.place)
         self._namespace = Namespace(
-            self._session,
-            self._files,
-            self._writeback,
-            self._holds,
-            self._prefetch,
-            self._local,
-            self._closing,
-            self._claims,
-            coming,
+            self._session, self._files, self._writeback, self._holds, self._prefetch, self._local, self._closing,
+            self._claims, coming,
         )
         self._fileio = FileIO(
             self._session, self._files, self._writeback, self._holds, self._namespace, reader, self._closing
@@ -167,7 +155,7 @@ class Volume:
         unwritten.on_lost = self._given_up
         self.losses = unwritten.losses
         self._tell_loss: Callable[[int], None] = lambda ino: None
-        self.times_lost = 0  # how often something was lost that had returned: with a session, or refused by the service
+        self.times_lost = 0  # sessions that ended, and changes that the service refused after they had returned
         self._session.journal.data = Reserving(
             self._files, committer, parcels, unwritten, flushing, closing, Crowding(committer, nursery, flushing)
         )
@@ -194,8 +182,7 @@ class Volume:
         await self._session.close()
 
     def _failed(self, inos: Collection[int], error: FsError) -> None:
-        """A change that was made here failed at the service. What is known of these inodes is wrong, and whoever has
-        them open is told."""
+        """The service refused a journaled change: drop what is cached of these inodes, and fail their handles once."""
         self.times_lost += 1
         self.losses.of_changes(inos, str(error))
         for ino in inos:
@@ -209,16 +196,18 @@ class Volume:
         self._session.recalls.doubted(inos)
 
     def _given_up(self, ino: int) -> None:
-        """Unwritten bytes of a file are lost, and what was foretold of it counts them."""
+        """Dirty bytes of a file were discarded, but its cached attributes still count them."""
         self._disproved(ino)
         self._tell_loss(ino)
 
     def _disproved(self, ino: int) -> None:
-        """What was foretold of an inode does not happen: the service has to be asked."""
+        """Drop the attributes that were predicted for an inode, so that the service is asked."""
         self._session.leases.facts.drop(ino)
         self._files.doubt(ino)
 
     def _lost(self, relied: bool) -> bool:
+        """The session has ended: its open files fail from now on; those only read survive, unless locks or changes were
+        lost too (``relied``). Return whether a file that was closed already has lost bytes."""
         self.times_lost += 1
         files = self._files.clear(0 if relied else self._session.incarnation + 1)
         closed = any(file.dirty and not file.handles for file in files)
@@ -237,7 +226,7 @@ class Volume:
         return attr
 
     def found(self, parent: int, name: bytes, attr: Optional[Attr]) -> None:
-        """A look-up is answered by ``leased.entry``; it counts for what is fetched ahead as any other does."""
+        """Report a look-up that the caller answered from ``leased.entry``, so that prefetching sees it too."""
         self._namespace.found(parent, name, attr)
         if attr is not None:
             self._seen(parent, name, attr)
@@ -269,8 +258,8 @@ class Volume:
         handle: Optional[Handle] = None,
     ) -> Attr:
         """Change attributes; None leaves one as it is, metadata.api.TIME_NOW means now. ``size`` truncates or extends.
-        ``drop_setid`` takes setuid and setgid away, as new owners do; with ``drop_setgid`` the latter also where the
-        group may not execute. ``handle``: who asks has the file open, and loses it with the session.
+        ``drop_setid`` clears setuid, and setgid if the group may execute or with ``drop_setgid``, as chown(2) does.
+        ``handle``: the descriptor of ftruncate(2) and the like; the call fails if that was lost with its session.
 
         Data written before becomes visible in the same step (an append: just before), so that a time set after a write
         stays set. PERMISSION: ``owner`` is given, and the inode belongs to another user by now.
@@ -278,9 +267,7 @@ class Volume:
         op = SetAttr(ino, mode, uid, gid, size, atime_ns, mtime_ns, ctime_ns, drop_setid, drop_setgid, owner)
         return await self._namespace.setattr(op, None if handle is None else handle.file)
 
-    async def mknod(
-        self, parent: int, name: bytes, mode: int, rdev: int, uid: int, gid: int, umask: int = 0
-    ) -> Attr:
+    async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, uid: int, gid: int, umask: int = 0) -> Attr:
         """Create a regular or special file, by the type in ``mode``; ``umask`` counts as in open(2). EXISTS."""
         return (await self._namespace.make(parent, name, mode, uid, gid, rdev=rdev, umask=umask)).attr
 
@@ -293,7 +280,7 @@ class Volume:
         return await self._namespace.symlink(parent, name, target, uid, gid)
 
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
-        """Give a file another name; its data written here before is committed first (rule 11). EXISTS, STALE."""
+        """Give a file another name, which never reaches the service before the data written here. EXISTS, STALE."""
         return await self._namespace.link(ino, parent, name)
 
     async def readlink(self, ino: int) -> bytes:
@@ -301,21 +288,24 @@ class Volume:
         return await self._namespace.readlink(ino)
 
     async def unlink(self, parent: int, name: bytes, *, owners: tuple[int, ...] = ()) -> None:
-        """Remove a name. An inode that is open on any mount stays readable and writable until the last close."""
+        """Remove a name. An inode that is open on any mount stays readable and writable until the last close.
+        PERMISSION: ``owners`` are given, the parent is sticky, and none of them owns it or the inode."""
         await self._namespace.remove(Remove(parent, name, owners=owners))
 
     async def rmdir(self, parent: int, name: bytes, *, owners: tuple[int, ...] = (), meant: int = 0) -> None:
-        """Remove an empty directory. NOT_EMPTY, NOT_DIRECTORY. ``owners`` and ``meant`` as in metadata.api.Remove."""
+        """Remove an empty directory. NOT_EMPTY, NOT_DIRECTORY. ``owners`` as in ``unlink``. STALE: ``meant``, the inode
+        that the caller expects under the name, has been renamed."""
         await self._namespace.remove(Remove(parent, name, directory=True, owners=owners, meant=meant))
 
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0,
         whiteout: Optional[tuple[int, int]] = None, *, owners: tuple[int, ...] = (), meant: int = 0,
     ) -> None:
-        """rename(2) with metadata.api.RENAME_NOREPLACE or RENAME_EXCHANGE. ``whiteout``: the owner of what the same
-        step leaves under the old name, for overlayfs to hide what is below it.
+        """rename(2) with metadata.api.RENAME_NOREPLACE or RENAME_EXCHANGE. ``whiteout``: uid and gid of an overlayfs
+        whiteout that is created under the old name in the same step.
 
-        Data of the source that was written here is committed first (rule 11). ``owners``, ``meant``: see api.Remove.
+        Data of the source that was written here is committed first (rule 11). ``owners`` as in ``unlink``, for both
+        names; ``meant`` as in ``rmdir``, for the new one.
         """
         await self._namespace.rename(Rename(parent, name, new_parent, new_name, flags, (), owners, meant), whiteout)
 
@@ -323,7 +313,8 @@ class Volume:
         self, source: int, parent: int, name: bytes, told: Callable[[Cloned], None] = lambda _: None,
         user: Optional[User] = None,
     ) -> Cloned:
-        """Another tree with the same data, as far as that was committed, under a new name. EXISTS. See Cloner."""
+        """Copy a file or tree to a new name, sharing its committed blocks. ``told`` is called with the progress;
+        ``user`` None means root. EXISTS. See ``Cloner.clone``."""
         return await Cloner(self._session, told, user).clone(source, parent, name)
 
     # --- files --------------------------------------------------------------------------------------------------
@@ -335,14 +326,14 @@ class Volume:
         """open(2) with O_CREAT: with O_EXCL in ``flags`` EXISTS, otherwise an existing file is opened (O_TRUNC obeyed).
 
         The name is visible everywhere when this returns, and durable after fsync of the file. A directory with a
-        default ACL ignores ``umask``. STALE: there is a file, and ``allows`` says no.
+        default ACL ignores ``umask``. STALE: the file exists, and ``allows`` returns False for its attributes.
         """
         return await self._fileio.create(parent, name, mode, flags, uid, gid, umask, allows)
 
     async def open(self, ino: int, flags: int, uid: int = 0, *, drop_setgid: bool = False) -> Handle:
         """Open a regular file by open(2) flags: access mode, O_TRUNC, O_APPEND. STALE: the inode is gone.
 
-        Where another than root (``uid``) truncates it, setuid and setgid go, as by ``setattr``.
+        O_TRUNC by a ``uid`` other than root clears setuid and setgid, as ``setattr`` does with ``drop_setid``.
         """
         return await self._fileio.open(ino, flags, uid, drop_setgid)
 
@@ -351,59 +342,58 @@ class Volume:
         return self._holds.may_enter(ino)
 
     def opened(self, ino: int, flags: int) -> Handle:
-        """Sync: the same as that ``open``, as long as nothing else has happened here."""
+        """``open`` for reading, without waiting. Only after ``may_open``, and before any other task has run."""
         return Handle(self._holds.entered(ino), flags)
 
     def at_hand(self, ino: int, version: int, size: int) -> Optional[Buffer]:
-        """What a file consists of, where all of it is here and it is of this data version and size."""
+        """The whole content of a file, if it is cached, clean and of this data version and size; else None."""
         return self._fileio.at_hand(ino, version, size)
 
     async def read(self, handle: Handle, offset: int, length: int, *, held: bool = False) -> Buffer:
-        """Read; shorter than asked only at the end of the file. Holes are zeros. IO: a block cannot be had whole.
-        ``held``: the kernel holds a page meanwhile, and a recall may wait for that."""
+        """Read; shorter than asked only at the end of the file. Holes are zeros. IO: no server has a block intact.
+        ``held``: the kernel keeps a page locked until this returns, so it must not wait for a recall of the file."""
         data = await self._fileio.read(handle, offset, length, held=held)
-        if held:  # who has mapped it looks at other pages next
+        if held:  # a program that has mapped the file may touch other pages next
             await self._lapsed()
         return data
 
     async def _lapsed(self) -> None:
-        """Return when no mapped page is shown any more that was covered by leases which have ended."""
+        """Return when the kernel has dropped the mapped pages that it cached under leases which have ended."""
         session = self._session
         await session.recalls.lapsed(session.now_s(), session.deadline())
 
     def privileged(self, handle: Handle, uid: int, before: bool = False) -> bool:
-        """Whether a file may have what ``strip`` takes away, as far as is known here after a change, or ``before``."""
+        """Whether ``strip`` may have anything to do, judging by the cache: after a write, or ``before`` one."""
         return self._fileio.privileged(handle, uid, before)
 
     async def strip(self, handle: Handle, uid: int, is_member: Callable[[int], bool]) -> None:
-        """Take setuid, setgid and capabilities from a file that this user has changed; root leaves the first two, and a
-        member of the file's group setgid where the group may not execute. The kernel may hold a page meanwhile, for
-        which a recall waits."""
+        """Clear setuid, setgid and capabilities of a file that ``uid`` writes to; for root only capabilities. Setgid
+        without group execute stays if ``is_member(gid)``. The kernel may keep a page locked meanwhile."""
         await self._fileio.strip(handle, uid, is_member)
 
     async def write(
         self, handle: Handle, offset: int, data: bytes, *, flags: Optional[int] = None, paged: Optional[bool] = False
     ) -> int:
         """Write and return len(data): from then on every mount sees it. ``data`` is kept, not copied. With O_APPEND
-        ``offset`` is only a hint. It is durable too where others can see the file, else after fsync. ``flags``: of
-        open(2), which this write goes by; None: as the file was opened. ``paged``: it is of pages that programs have
-        mapped, which must not wait for the service: others see it after the next fsync. None: it may be.
+        ``offset`` is only a hint. It is durable too unless the file is leased exclusively; then after fsync. ``flags``:
+        open(2) flags for this write; None: the handle's. ``paged``: the kernel writes back mapped pages, which must not
+        wait for the service; others see them after the next fsync. None: the caller cannot tell.
 
         Waits above the dirty bound. Raises the error of earlier write-back of this file once for each handle.
         """
         return await self._fileio.write(handle, offset, data, flags=flags, paged=paged)
 
     def follows(self, handle: Handle, flags: int) -> bool:
-        """Whether ``take`` may have what is written next with the same flags as by the write that has just returned, as
-        long as nothing else happens here."""
+        """After a ``write``: whether the next ones with these flags would neither wait nor fail, so that they may be
+        acknowledged first and passed to ``take`` afterwards. Holds until another task runs."""
         return self._writeback.follows(handle, flags)
 
     def take(self, handle: Handle, pieces: Sequence[tuple[int, bytes]]) -> None:
-        """Write bytes at their offsets, in order, without waiting: the writer was answered."""
+        """Buffer (offset, bytes) writes that were acknowledged already, in order, without waiting. See ``follows``."""
         self._writeback.take(handle.file, pieces)
 
     def ends(self, handle: Handle, end: int) -> bool:
-        """Whether what was appended last, by a write that has just returned, ends there."""
+        """After a ``write`` with O_APPEND: whether its bytes end at offset ``end``, as the kernel assumes."""
         file = handle.file
         return (file.dirty.end or file.append_base) == end
 
@@ -426,14 +416,14 @@ class Volume:
         return await self._space.copy(source, offset, target, target_offset, length)
 
     def copy_at_once(self, source: Handle, offset: int, target: Handle, target_offset: int, length: int) -> int | None:
-        """The same where it neither waits nor fails: the source is small and in memory, and nobody else sees the
-        target. None: that is not so, and nothing was done."""
+        """``copy`` without waiting, for a small cached source and an exclusively leased target. None: these conditions
+        do not hold, and nothing was done."""
         return self._space.copy_at_once(source, offset, target, target_offset, length)
 
     async def flush(self, handle: Handle, owner: int = 0) -> None:
         """close(2) of a descriptor: all data written here before is visible everywhere from now on. It is durable too,
-        unless the file is leased exclusively: then it will be soon, and nobody else sees the file before.
-        ``owner``: who closes, as the kernel calls it in locks; its fcntl locks of the file end."""
+        unless the file is leased exclusively: then it will be soon, and nobody else sees the file before. ``owner``:
+        the kernel's lock owner of the closing process, whose fcntl locks on the file are released."""
         failed: Optional[Exception] = None
         deadline = self._session.deadline()
         try:
@@ -445,9 +435,9 @@ class Volume:
             raise failed
 
     async def fsync(self, handle: Handle) -> None:
-        """All data written here before is durable and visible everywhere, and so are the file's attributes, its names
-        and those of the directories above. An error leaves the data dirty, to be tried again by the next fsync or
-        close. What the kernel shows from mapped pages is no older than that, also where leases have ended meanwhile."""
+        """Make all data written here before durable and visible everywhere, with the file's attributes, its names and
+        those of the directories above. An error leaves the data dirty, to be tried again by the next fsync or close.
+        Also waits until the kernel has dropped mapped pages whose leases have ended meanwhile."""
         await self._fileio.flush(handle)
         await self._lapsed()
 
@@ -481,8 +471,8 @@ class Volume:
         handle.restart()
 
     async def fsyncdir(self, handle: DirHandle) -> None:
-        """All operations on names in this directory that have returned are durable. IO: something that was
-        changed through this volume since it was opened is lost, or in it before, and nobody has heard of that."""
+        """Make all completed operations on names in this directory durable. IO: any change through this volume was lost
+        since the handle was opened, or an earlier loss in this directory has not been reported yet."""
         await self._session.journal.drain(self._session.deadline(), patient=False, while_moving=True)
         self.losses.tell(handle.ino)
         self._check_lost(handle.times_lost)
@@ -495,15 +485,15 @@ class Volume:
     # --- extended attributes, the volume ------------------------------------------------------------------------
 
     async def getxattr(self, ino: int, name: bytes) -> bytes:
-        """NO_ATTRIBUTE where there is none."""
+        """The value of an extended attribute. NO_ATTRIBUTE where there is none."""
         return await self._namespace.getxattr(ino, name)
 
     async def setxattr(
         self, ino: int, name: bytes, value: bytes, flags: int = 0, *, drop_setgid: bool = False,
         owner: Optional[int] = None,
     ) -> None:
-        """With metadata.api.XATTR_CREATE EXISTS, with XATTR_REPLACE NO_ATTRIBUTE. An access ACL sets the mode's bits,
-        and with ``drop_setgid`` takes setgid. ``owner`` as in ``setattr``."""
+        """Set an extended attribute. EXISTS with metadata.api.XATTR_CREATE, NO_ATTRIBUTE with XATTR_REPLACE. An access
+        ACL sets the mode's bits, and with ``drop_setgid`` clears setgid. ``owner`` as in ``setattr``."""
         await self._namespace.setxattr(ino, name, value, flags, drop_setgid, owner)
 
     async def listxattr(self, ino: int) -> list[bytes]:
@@ -511,56 +501,56 @@ class Volume:
         return await self._namespace.listxattr(ino)
 
     async def removexattr(self, ino: int, name: bytes, *, owner: Optional[int] = None) -> None:
-        """NO_ATTRIBUTE where there is none. ``owner`` as in ``setattr``."""
+        """Remove an extended attribute. NO_ATTRIBUTE where there is none. ``owner`` as in ``setattr``."""
         await self._namespace.removexattr(ino, name, owner)
 
     async def statfs(self) -> VolumeStat:
-        """Capacity and use of the whole volume, with all that was changed here before, unless that is stuck."""
+        """Capacity and use of the whole volume, including earlier changes here unless the journal is stuck."""
         return await volume_stat(self._session)
 
     async def syncfs(self) -> None:
-        """All that was written and changed through this volume before is durable and visible. Raises the first error,
-        tries all. IO: something was lost meanwhile."""
+        """Make all that was written and changed through this volume before durable and visible. Tries every file and
+        raises the first error. IO: something was lost meanwhile."""
         before = self.times_lost
         await self.flush_all(patient=True)
         self._check_lost(before)
 
     async def flush_all(self, *, patient: bool = False) -> None:
-        """The same, but what is lost is left to ``losses`` to tell. NO_SPACE at once where the service has no room,
-        unless ``patient``. When cancelled it all goes on."""
+        """``syncfs``, except that losses are left in ``losses`` instead of raised. NO_SPACE where the service has no
+        room, unless ``patient``: then it waits for room. Write-back goes on if this is cancelled."""
         await self._closing.sync(self._session.deadline(), patient=patient)
         await self._writeback.flush_all()
 
     def has_room(self) -> bool:
-        """Whether more may be written without waiting for what is unwritten; else mapped pages may be refused."""
+        """Whether dirty data is below its bound; above it writes wait, and mapped pages may be refused."""
         return not self._unwritten.full
 
     # --- what the mount asks and tells --------------------------------------------------------------------------
 
     @property
     def leasing(self) -> bool:
-        """Whether anything may ever be cached. Where not, nobody is told of recalls."""
+        """Whether leases are on. Without them nothing may be cached, and there are no recalls."""
         return self._options.leases
 
     def caches(self, kernel: Kernel) -> None:
-        """From now on ``kernel`` caches what ``leased`` allows, and forgets when told."""
+        """Register the kernel's cache: it may keep what ``leased`` allows, and is invalidated on recalls."""
         self._session.recalls.kernel = kernel
 
     def on_changed(self, tell: Callable[[Sequence[int]], None]) -> None:
-        """From now on ``tell`` is called with inodes whose attributes were just changed by right of a lease."""
+        """Have ``tell`` called with the inodes whose attributes were just changed here under an exclusive lease."""
         self._session.leases.on_changed = tell
 
     def on_unlinked(self, tell: Callable[[int, bool], None]) -> None:
-        """From now on ``tell`` is called with each inode that may lose one of its names, and whether that is over."""
+        """Have ``tell(ino, over)`` called when the removal of one of an inode's names begins, and when it is over."""
         self._holds.on_unlinked = tell
 
     def on_data_lost(self, tell: Callable[[int], None]) -> None:
-        """From now on ``tell`` is called with each inode whose unwritten bytes were given up, for example because the
-        disks are full: whatever shows them must forget them, because nobody else ever saw them."""
+        """Have ``tell`` called with each inode whose dirty bytes were discarded, for example because the disks are
+        full. Caches must drop those bytes: no other mount ever saw them."""
         self._tell_loss = tell
 
     def pushed(self, member: int, message: object) -> None:
-        """A metadata member pushed a message."""
+        """Handle a message that a metadata member sent unasked: granted locks, an election or a recall."""
         if isinstance(message, LocksGranted):
             self.locking.pushed(message)
         elif isinstance(message, Elected):
