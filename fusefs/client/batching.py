@@ -94,7 +94,7 @@ class Data(Protocol):
 
 def _prepare(entries: Sequence[Entry], data: Data) -> None:
     """Begin, side by side, what these wait for."""
-    changed: set[int] = set()  # files whose data are, by entries so far
+    changed: set[int] = set()  # files whose data an earlier entry changes
     for entry in entries:
         file, op = entry.file, entry.op
         if file is None:

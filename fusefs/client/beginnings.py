@@ -1,4 +1,4 @@
-"""Files that nobody reads yet: which there are, and what they consist of up to some byte of each."""
+"""For prefetching: which files follow in a directory, and the extents at the beginning of each."""
 
 from __future__ import annotations
 

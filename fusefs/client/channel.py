@@ -1,4 +1,4 @@
-"""What a journal may ask of its session."""
+"""How the journal reaches the service: through the session, retrying while the service is away or full."""
 
 from __future__ import annotations
 

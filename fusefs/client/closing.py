@@ -72,7 +72,7 @@ class Closing:
         return (file.late or not file.exclusive) and self._session.recalls.giving(file.ino)
 
     async def pages_taken(self, file: File) -> None:
-        """Wait until that is over, as its commit would have to. TIMEOUT."""
+        """Wait until ``takes_pages`` is over, as the commit of a write would have to. TIMEOUT."""
         await self._session.recalls.quiet(self._session.deadline(), file.ino)
 
     def size(self, ino: int) -> Optional[int]:
@@ -102,7 +102,7 @@ class Closing:
         return file.journaled > 1 and self._journal.lags
 
     async def keep_pace(self, file: File) -> None:
-        """Wait while it is, a second at most: what a crash loses, and what a recall waits for, must stay little."""
+        """Wait while it is ``ahead``, a second at most: what a crash loses or a recall waits for must stay little."""
         with trio.move_on_after(JOURNAL_STILL_S):
             while self.ahead(file):
                 await self._journal.advanced()
@@ -164,7 +164,7 @@ class Closing:
         return result
 
     def erasing(self, file: File) -> bool:
-        """Whether the journal has still to do such a thing: until then the file's own task commits nothing newer."""
+        """Whether a cut or a hole is still in the journal: until then the file's own task commits nothing newer."""
         return self._session.leases.facts.erasing(file.ino)
 
     def _untold(self, file: File) -> Optional[int]:

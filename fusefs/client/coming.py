@@ -1,4 +1,4 @@
-"""Directories whose listings were asked for before anybody needs them: who does then waits for them."""
+"""Directory listings that are being prefetched: a reader waits for them instead of asking again."""
 
 from __future__ import annotations
 

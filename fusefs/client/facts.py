@@ -204,7 +204,7 @@ class Facts:
                 self._recalled.popitem(last=False)
 
     def clear(self) -> None:
-        """Forget all; but for the same."""
+        """Forget all inodes, but for their ctimes as in ``recall``."""
         for ino, record in self._records.items():
             self._promised(ino, record)
         self._records.clear()
@@ -219,7 +219,7 @@ class Facts:
         return None if ctime_ns is None else max(mtime_ns, ctime_ns)
 
     def times_ns(self, ops: Sequence[Op]) -> tuple[int, ...]:
-        """The same for each of these commits; empty where one is not known, or other changes are among them."""
+        """``written_ns`` for each of these commits; empty where one is not known, or other changes are among them."""
         times = [self.written_ns(op.ino, op.mtime_ns) for op in ops if isinstance(op, Commit)]
         known = tuple([time_ns for time_ns in times if time_ns is not None])
         return known if len(known) == len(ops) else ()
@@ -327,7 +327,7 @@ class Facts:
         record.order = None
 
     def add_names(self, parent: int, names: Iterable[tuple[bytes, int]]) -> None:
-        """The same for those of these of which it is not known."""
+        """``put_name`` for those of these names that are not known yet."""
         record = self.take(parent)
         new = {} if record.complete else {name: ino for name, ino in names if name not in record.names}
         if new:

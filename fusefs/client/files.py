@@ -48,7 +48,7 @@ class File(Struct, eq=False):
     ino: int
     incarnation: int  # of the session that it is open under
     handles: int = 0
-    writable: bool = False  # one of them was, ever
+    writable: bool = False  # a handle was opened for writing at some time
     removed: bool = False  # its last name is gone; release it after the last handle
     needless: bool = False  # and no other mount can have it open: what is dirty goes with the last handle
     dead: Optional[FsError] = None  # the session has ended: every use raises this
@@ -74,8 +74,8 @@ class File(Struct, eq=False):
     shown: int = 0  # up to which of these nobody does any more
     uncovered: bool = False  # dirty bytes were read that no recall will take from the kernel
     fetching: int = 0  # reads that know where their bytes lie: no recall holds them up
-    written: int = 0  # bytes that were, since the last ones went into the journal
-    since: int = 0  # the newest entry there when the first of them was
+    written: int = 0  # bytes written since the last ones went into the journal
+    since: int = 0  # the journal's newest entry when the first of them was written
     journaled: int = 0  # entries in the journal that are about the data
     sealed: int = 0  # the generation of the newest that there has been
     reserved: int = 0  # of these, those whose bytes are taken already: up to generation ``taken``

@@ -91,7 +91,7 @@ class Flushing:
         return trio.current_time() + self._step_s
 
     def step(self, file: File) -> float:
-        """The same, for who waits too: much data may take many steps, and those who wait go on waiting."""
+        """The deadline of a write-back step that begins now; it also extends the wait of those who flush the file."""
         if self._committer.patient_until > file.patience:  # data move, and all wait for that: their commit needs time
             file.patience = math.inf
         file.moving_until = min(self.deadline(), file.patience)

@@ -1,4 +1,4 @@
-"""Open files and directories of this mount."""
+"""Open file descriptions of this mount, and how far to read ahead for each."""
 
 from __future__ import annotations
 

@@ -89,7 +89,7 @@ class Journal:
         self._done = 0  # all up to here have left
         self._units: deque[Unit] = deque()
         self._unit_end = 0  # the last entry of the newest of them
-        self._ending = False  # a unit
+        self._ending = False  # a unit is being ended
         self._tight = False  # the one that is being made must not be cut
         self._advanced_s = -math.inf  # when something was answered last
         self._answered = trio.lowlevel.ParkingLot()
@@ -100,7 +100,7 @@ class Journal:
         self._suspended = 0
         self._inos: deque[tuple[int, int]] = deque()  # ranges [first, end) of numbers to give
         self._inos_left = 0
-        self._ended = 0  # sessions that did
+        self._ended = 0  # how many sessions have ended
         self._wants_inos = trio.Event()
         self._sending = 0  # what may have arrived, and is not answered yet
         self._sendings = 0

@@ -35,7 +35,7 @@ class Leased:
         return self._session.leases.name_left_s(parent, name, ino, self._session.now_s())
 
     def listing(self, ino: int) -> tuple[float, Callable[[bytes, Attr], bool]]:
-        """Both for the entries of a directory: how long, and of which that is so."""
+        """For how long the entries of a directory may be cached, and a test of which (name, attributes) may."""
         left_s, known = self._session.leases.entries(ino, self._session.now_s())
         rests = self._files.rests
         return left_s, lambda name, attr: known(name, attr) and rests(attr)
@@ -69,15 +69,14 @@ class Leased:
         return self._session.leases.alone(ino, self._session.now_s())
 
     def owned_since(self, attr: Attr) -> int:
-        """Names the time since when nobody else could change the inode that these attributes were just returned of; 0:
-        somebody may have."""
+        """``alone_since`` of the inode, if these attributes are still the cached ones; else 0."""
         record = self._session.leases.facts.peek(attr.ino)
         if record is None or record.attr is None or record.attr.version != attr.version:
             return 0
         return self.alone_since(attr.ino)
 
     def alone_since(self, ino: int) -> int:
-        """The same as of now."""
+        """A number that stays the same while an inode stays leased exclusively; 0: it is not."""
         record = self._session.leases.facts.peek(ino) if self.alone(ino) else None
         return 0 if record is None else record.owned_at or -1  # it was made here
 

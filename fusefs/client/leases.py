@@ -349,8 +349,8 @@ class Leases:
         return (None, None) if record is None else (record.attr, record.names if record.complete else None)
 
     def read_last(self, ino: int, now_s: float) -> list[bytes] | None:
-        """The same in order, never changed afterwards, where they are as when a listing was read last; None: they are
-        not, or not all are known. Nothing is put in order for this: a large directory is also opened to be synced."""
+        """All names of a directory in order, a list that never changes, if they are as when it was last listed; else
+        None. Nothing is sorted for this: a large directory is also opened to be synced."""
         record = self._record(ino, now_s)
         return record.order if record is not None and record.complete else None
 

@@ -1,4 +1,4 @@
-"""Whether something has come between a request and its answer. Pure; when in doubt, it has."""
+"""When inodes were last recalled or changed, to tell whether an answer is stale. Pure; in doubt it says so."""
 
 from __future__ import annotations
 

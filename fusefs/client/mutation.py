@@ -1,4 +1,4 @@
-"""What is sent to be executed, under one number."""
+"""One request to change metadata, with the state that it keeps across retries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names and attributes: each call is one question or one mutation, answered by the service."""
+"""Names and attributes: answered from the cache or changed here where leases allow, else by the service."""
 
 from __future__ import annotations
 

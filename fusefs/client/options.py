@@ -46,7 +46,7 @@ class ClientOptions:
     write_through: bool = True  # a file that others can see: commit before write returns; False: at close and fsync
     log_data_bytes: int = limits.LOG_DATA_COMMIT_BYTES  # of one commit, that may go into the log entry; 0: none
     short_circuit: bool = False  # read blocks of chunk servers on this host from their files
-    lease_bytes_max: int = limits.LEASE_CACHE_BYTES  # of memory for them
+    lease_bytes_max: int = limits.LEASE_CACHE_BYTES  # of memory for what is cached under leases
     host: str = ""  # shown by `fusefs status`
     version: str = ""
     process: str = ""  # node.host.identity of this one

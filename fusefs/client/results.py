@@ -1,4 +1,4 @@
-"""What results of operations say: which inodes they are about, whether they failed. Pure."""
+"""Checking and unpacking the results of queries and operations. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a long sequential write leaves to be written back, before anybody wishes so."""
+"""Which chunks of a long sequential write may be written back before anybody asks for it."""
 
 from __future__ import annotations
 

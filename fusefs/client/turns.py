@@ -1,4 +1,4 @@
-"""Who waits for whom at a file: writers for a recall of its lease, a recall for changes under way, looks for writes."""
+"""Waits at one file: writers for a recall, a recall for changes under way, readers for write-through."""
 
 from __future__ import annotations
 

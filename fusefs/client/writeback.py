@@ -135,7 +135,7 @@ class WriteBack:
         return file.exclusive and self._unhindered(file)
 
     def takes(self, handle: Handle) -> bool:
-        """The same for a first one that is no append, where it is known that it ``stays``."""
+        """As ``follows``, for a first write that is no append, to a file of which it is known that it ``stays``."""
         file = handle.file
         return file.append_base is None and not file.ledger.pending(handle.seen_writing) and self._unhindered(file)
 
