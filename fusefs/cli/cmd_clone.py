@@ -79,6 +79,9 @@ def _prepare(source: str, target: str) -> tuple[Path, int, int, str]:
     parent, name = os.path.split(target.rstrip("/"))
     parent = os.path.realpath(parent or ".")  # a link may lead to another filesystem, whose numbers mean nothing here
     mounts = [mount_of(source, source), mount_of(parent, target)]
+    for mount in mounts:
+        if mount.owner not in (0, os.geteuid()):  # it may name any cluster, and tell the numbers of any files there
+            raise Failure(f"{mount.path} was mounted by user {mount.owner}: clone on a mount of your own, or of root's")
     paths = [os.path.realpath(table.cluster_of(mount.source)) for mount in mounts]
     if paths[0] != paths[1]:
         raise Failure(f"{source} is on {paths[0]}, {target} on {paths[1]}: a clone stays in one cluster")

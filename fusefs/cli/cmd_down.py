@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import click
 
-from fusefs.cli.layout import Layout, can_do_without, check_entry, layout_of, names_of
+from fusefs.cli.layout import MEMBER_PREFIX, SERVER_PREFIX, Layout, can_do_without, check_entry, layout_of, names_of
 from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Ending, started
@@ -134,7 +134,7 @@ def _stop_servers(layout: Layout, failures: list[str]) -> list[str]:
                 failures.append(f"{name} (process {server.pid}) has not stopped within {WAIT_S:g}s; see {where}")
     still = {*layout.living(), *(name for name in unlocked if started(layout, name))}
     for path in layout.run.glob("*.pid"):
-        if path.stem not in still and not path.stem.startswith("mount-"):
+        if path.stem not in still and path.stem.startswith((MEMBER_PREFIX, SERVER_PREFIX)):  # run may lead to /run
             with contextlib.suppress(OSError):  # it has stopped all the same
                 path.unlink()
     return [name for name in servers if name not in still]

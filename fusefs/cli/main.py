@@ -15,7 +15,7 @@ from fusefs.cli.options import with_json
 from fusefs.cli.output import Failure, open_standard_streams
 from node.host.exitcodes import Exit, describe, exit_code, first_leaf
 from node.host.loading import load
-from node.host.streams import drop_unwritable
+from node.host.streams import drop_unwritable, harmless
 
 DEBUG_VARIABLE = "FUSEFS_DEBUG"
 INTERRUPTED = 130  # as a shell says it: 128 + SIGINT
@@ -91,7 +91,7 @@ def _fail_with(words: list[str], error: BaseException) -> int:
 
 
 def _fail(words: list[str], line: str, code: int) -> int:
-    print(f"fusefs: {line}", file=sys.stderr)
+    print(f"fusefs: {harmless(line)}", file=sys.stderr)
     if "--json" in words:
         with contextlib.suppress(OSError):  # that nobody can be told there may be what has failed
             print(json.dumps({"error": line, "exit": int(code)}), flush=True)

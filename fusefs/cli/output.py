@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from node.host.exitcodes import Exit
+from node.host.streams import harmless
 
 if TYPE_CHECKING:
     from rich.status import Status
@@ -49,7 +50,7 @@ class Output:
     def line(self, text: str = "") -> None:
         """Print a line for a person."""
         if not self.as_json:
-            click.echo(text)
+            click.echo(harmless(text))
             sys.stdout.flush()
 
     def table(self, heads: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
@@ -67,7 +68,7 @@ class Output:
     def warning(self, text: str) -> None:
         """Print a line that must be seen, on standard error. Where nobody is left to see it, work goes on without."""
         with contextlib.suppress(OSError):
-            click.echo(text, err=True)
+            click.echo(harmless(text), err=True)
 
     def document(self, value: Mapping[str, Any]) -> None:
         """Print the JSON document, if that was asked for."""
@@ -80,7 +81,7 @@ class Progress:
     """What is being waited for, shown on a terminal when it takes longer than two seconds. A context manager."""
 
     def __init__(self, text: str) -> None:
-        self._text = text
+        self._text = harmless(text)
         self._lock = threading.Lock()
         self._shown: Status | None = None
         self._timer: threading.Timer | None = None
@@ -89,9 +90,9 @@ class Progress:
     def update(self, text: str) -> None:
         """Say what is waited for now."""
         with self._lock:
-            self._text = text
+            self._text = harmless(text)
             if self._shown is not None:
-                self._shown.update(text)
+                self._shown.update(self._text)
 
     def _show(self) -> None:
         from rich.console import Console

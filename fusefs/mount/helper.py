@@ -14,6 +14,7 @@ from fusefs.mount.launch import MountFailed, MountRequest, start_background
 from fusefs.mount.options import parse_options, split_options
 from node.host.cluster import load_cluster
 from node.host.exitcodes import UsageError, describe
+from node.host.streams import harmless
 
 FAILED = 32  # "mount failure" in mount(8)
 USAGE = "usage: mount.fusefs CLUSTER_TOML DIR [-sfnv] [-o OPTIONS]"
@@ -77,7 +78,7 @@ def answer(name: str, call: Callable[[], None], own: type[Exception]) -> int:
         line = str(error) if isinstance(error, own) else describe(error)
         if line is None:
             raise
-        print(f"{name}: {line}", file=sys.stderr)
+        print(f"{name}: {harmless(line)}", file=sys.stderr)
         return FAILED
     return 0
 

@@ -21,9 +21,10 @@ async def serve_profile(path: Path, document: Callable[[], MountProfile]) -> Non
     """Give whoever connects one document, until cancelled. Only the owner may."""
     path.unlink(missing_ok=True)
     limit = trio.CapacityLimiter(READERS_MAX)
-    with trio.socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
-        await listener.bind(os.fspath(path))
-        path.chmod(0o600)  # before anybody can connect
+    plain = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    with trio.socket.from_stdlib_socket(plain) as listener:
+        os.fchmod(listener.fileno(), 0o600)  # which bind gives the file: its name may be another user's link by then
+        plain.bind(os.fspath(path))
         listener.listen(READERS_MAX)
         try:
             async with trio.open_nursery() as nursery:

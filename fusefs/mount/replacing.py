@@ -65,7 +65,7 @@ def _layers(path: str) -> int:
 def _stage() -> str | None:
     """Make a directory on which to mount for a moment; None where that leads nowhere, or there is no place for one."""
     try:
-        return tempfile.mkdtemp(prefix="fusefs-") if _can_mount_beneath() else None
+        return os.path.realpath(tempfile.mkdtemp(prefix="fusefs-")) if _can_mount_beneath() else None
     except OSError as error:
         log.info("no directory on which to prepare the mount", error=str(error))
         return None

@@ -162,7 +162,12 @@ class MountState:
 
     def holder(self) -> int | None:
         """Return the pid of the living mount process (0: alive, pid unknown), None when there is none."""
-        return lock_holder(self.lock_path)
+        try:
+            return lock_holder(self.lock_path)
+        except (BlockingIOError, PermissionError):
+            if os.geteuid():
+                raise
+            return None  # no lock of a mount keeps root out; a user's lease does, or a FUSE mount of his
 
     def info(self) -> MountInfo | None:
         try:

@@ -26,7 +26,7 @@ LINKS_MAX = 40  # as the kernel follows
 KEPT_S = 1.0  # a mount namespace that has a mount for longer after its unmount is taken for one that stays
 
 MTAB = "/etc/mtab"
-_MNT_DETACH = 2
+_MNT_DETACH, _UMOUNT_NOFOLLOW = 2, 8
 _CONNECTIONS = "/sys/fs/fuse/connections"
 _SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT = 430, 431, 432  # the same on every architecture
 _FSOPEN_CLOEXEC = _FSMOUNT_CLOEXEC = 1
@@ -59,7 +59,8 @@ def source_of(cluster_path: Path) -> str:
 
 def cluster_of(source: str) -> Path:
     """Return the cluster.toml that ``source_of`` was given."""
-    return Path(os.fsdecode(urllib.parse.unquote_to_bytes(source.replace("%00", "%2500"))))  # any user may name any
+    quoted = os.fsencode(source).replace(b"%00", b"%2500")  # any user may name any
+    return Path(os.fsdecode(urllib.parse.unquote_to_bytes(quoted)))
 
 
 def read_table(text: str | None = None, *, process: str = "self") -> list[Mount]:
@@ -112,7 +113,14 @@ def mounts_of(cluster_path: Path) -> list[Mount]:
     """Return this host's mounts of one cluster.toml, by whatever path it was named."""
     real = os.path.realpath(cluster_path)
     mounts = [mount for mount in read_table() if mount.type == FUSE_TYPE]
-    return [mount for mount in mounts if os.path.realpath(cluster_of(mount.source)) == real]
+    return [mount for mount in mounts if _leads_to(cluster_of(mount.source), real)]
+
+
+def _leads_to(path: Path, real: str) -> bool:
+    try:
+        return os.path.realpath(path) == real
+    except (OSError, RecursionError):  # a user's links: one is gone when it is read, or there are a thousand
+        return False
 
 
 def places_of(device: str, source: str) -> list[str]:
@@ -297,7 +305,7 @@ def unmount(path: str, *, lazy: bool = False) -> None:
     ``lazy`` takes it out of the tree at once; those who use it keep it until they are done.
     """
     if os.geteuid() == 0:
-        checked(LIBC.umount2(os.fsencode(path), _MNT_DETACH if lazy else 0), path)
+        _unmount_exactly(path, _MNT_DETACH if lazy else 0)
         return
     command = ["fusermount3", "-u", *(["-z"] if lazy else []), "--", path]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
@@ -307,6 +315,19 @@ def unmount(path: str, *, lazy: bool = False) -> None:
         if MTAB in text and not os.path.exists(MTAB):  # as on a minimal system without systemd
             text += f"; as root: ln -s ../proc/self/mounts {MTAB}"
         raise OSError(errno.EBUSY if busy else errno.EPERM, text or os.strerror(errno.EPERM), path)
+
+
+def _unmount_exactly(path: str, flags: int) -> None:
+    """Follow no link: who owns a directory on the way could have any filesystem of the host taken away."""
+    directory, name = os.path.split(path)
+    descriptor = os.open(directory, os.O_PATH | os.O_DIRECTORY)
+    try:
+        held = f"/proc/self/fd/{descriptor}"
+        if os.readlink(held) != directory:
+            raise OSError(errno.ELOOP, "it has been moved, and a symbolic link is in its place", path)
+        checked(LIBC.umount2(os.fsencode(f"{held}/{name}"), flags | _UMOUNT_NOFOLLOW), path)
+    finally:
+        os.close(descriptor)
 
 
 def users_of(path: str, users_max: int = 3) -> list[str]:

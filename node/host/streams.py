@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import re
 import sys
 import threading
 from collections import deque
@@ -77,3 +78,8 @@ class ImpatientHandler(logging.Handler):
                     said, self._left_out = f"{self._left_out} lines were left out: the log was not taken", 0
                     record = logging.LogRecord(__name__, logging.WARNING, "", 0, said, (), None)
                     self._add(f"{self.format(record)}\n".encode())
+
+
+def harmless(text: str) -> str:
+    """Spell out what a terminal would obey: any user chooses the names of his processes and mount points."""
+    return re.sub(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]", lambda found: f"\\x{ord(found[0]):02x}", text)

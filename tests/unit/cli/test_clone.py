@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from fusefs.cli.cmd_clone import _check, _user
+from fusefs.cli.cmd_clone import _check, _prepare, _user
 from fusefs.cli.output import Failure
+from fusefs.mount.table import Mount
 from tests.harness import CI
 
 NOBODY = 65534
@@ -78,3 +79,10 @@ def test_what_may_not_be_read_or_made_is_not_cloned(
     with as_nobody(), pytest.raises(Failure) as refused:
         _check(source, parent, f"{parent}/copy", "copy")
     assert "permission denied" in str(refused.value) and f"{named}:" in str(refused.value)
+
+
+def test_another_users_mount_is_not_believed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    his = Mount(str(tmp_path), "0:57", "fuse.fusefs", "/etc/fusefs/cluster.toml", owner=os.geteuid() + 1)
+    monkeypatch.setattr("fusefs.cli.cmd_clone.mount_of", lambda *_: his)
+    with pytest.raises(Failure, match="was mounted by user"):
+        _prepare(str(tmp_path / "a"), str(tmp_path / "b"))

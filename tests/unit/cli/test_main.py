@@ -144,3 +144,18 @@ def test_count() -> None:
 def test_what_this_user_may_not_read_is_no_wrong_usage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.access", lambda *_, **__: False)
     assert main(["status", str(tmp_path)]) == 6, "whoever reads it finds out"
+
+
+def test_a_name_does_not_steer_the_terminal(
+    failing: Callable[[BaseException], None], capsys: pytest.CaptureFixture[str]
+) -> None:
+    failing(Failure("\x1bc (7) uses it"))
+    main(["fail"])
+    assert capsys.readouterr().err == "fusefs: \\x1bc (7) uses it\n"
+
+
+def test_down_removes_no_pid_files_of_other_programs(tmp_path: Path) -> None:
+    (tmp_path / "cluster.toml").touch()
+    (tmp_path / "run").mkdir()
+    (other := tmp_path / "run" / "sshd.pid").write_text("1\n")
+    assert main(["down", str(tmp_path)]) == 0 and other.exists()

@@ -113,3 +113,23 @@ def test_metrics_show_operations_and_caches() -> None:
     assert 'fusefs_mount_operation_seconds_bucket{le="0.0025",operation="read"} 1.0' in text
     assert 'fusefs_mount_operation_bytes_total{operation="read"} 4096.0' in text
     assert "fusefs_mount_client_cache_bytes 5.0" in text
+
+
+async def test_no_mode_is_changed_by_the_name_of_the_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path, precious = tmp_path / "s.sock", tmp_path / "passwd"
+    precious.touch()
+    precious.chmod(0o644)
+    real = socket.socket.bind
+
+    def overtaken(self: socket.socket, address: str) -> None:
+        real(self, address)
+        path.unlink()
+        path.symlink_to(precious)
+
+    monkeypatch.setattr(socket.socket, "bind", overtaken)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(serve_profile, path, lambda: document(profile()))
+        with trio.fail_after(30):
+            await until(path.is_symlink)
+        nursery.cancel_scope.cancel()
+    assert stat.S_IMODE(precious.stat().st_mode) == 0o644

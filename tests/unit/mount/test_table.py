@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
+import signal
 from pathlib import Path
 
 import pytest
@@ -246,3 +248,28 @@ def test_what_any_user_may_mount_or_leave_behind_does_no_harm(tmp_path: Path) ->
     state.failure_path.symlink_to("secret")
     os.mkfifo(state.info_path)
     assert state.take_failure() is None and state.info() is None
+
+
+def test_no_source_keeps_other_mounts_from_being_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for number in range(3000):
+        (tmp_path / str(number)).symlink_to(str(number + 1))
+    mounts = [table.Mount("/m", "0:1", "fuse.fusefs", source) for source in ("/c.toml", "/\udcff", f"{tmp_path}/0")]
+    monkeypatch.setattr(table, "read_table", lambda: mounts)
+    assert table.mounts_of(Path("/c.toml")) == mounts[:1]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_a_lease_on_a_lock_does_not_stop_root(tmp_path: Path) -> None:
+    state = MountState(tmp_path, "mount-m")
+    with state.lock_path.open("w") as file:
+        fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # which is ignored
+        fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+        assert state.holder() is None
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_unmounts_nothing_through_a_link(tmp_path: Path) -> None:
+    (tmp_path / "srv" / "data").mkdir(parents=True)
+    (tmp_path / "his").symlink_to("srv")
+    with pytest.raises(OSError, match="symbolic link"):
+        table.unmount(str(tmp_path / "his" / "data"))
