@@ -2,10 +2,9 @@
 
 How to embed it. Give ``machine.Machine`` the tables (``tables.Tables``, ordered bytes to bytes). For each committed
 entry, in order, call ``apply(index, term, data)``; entries of other kinds (a leader's first, membership) are passed
-with empty data, so that the applied index follows the log. Answer the proposer with ``Outcome.reply``, or send
-``Outcome.encoded`` where it is not empty. ``query`` answers reads from the state as it is; waiting for the right index
-is the caller's. After the tables were replaced or rolled back call ``reload``. An exception out of ``apply`` ends the
-process.
+with empty data, so that the applied index follows the log. Answer the proposer with ``Outcome.reply``. ``query``
+answers reads from the state as it is; waiting for the right index is the caller's. After the tables were replaced or
+rolled back call ``reload``. An exception out of ``apply`` ends the process.
 
 What it promises, and who tests it:
 

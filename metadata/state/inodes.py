@@ -120,7 +120,6 @@ class Inodes:
                 continue
             self._tables.put(keys.orphan(session, ino), b"")
             inode.holders += 1
-            turn.orphaned.setdefault(session, []).append(ino)
         if inode.holders:
             self.save(inode)
             return not vouched and turn.session in turn.live

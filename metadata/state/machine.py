@@ -45,8 +45,6 @@ class Outcome:
     """What an entry led to. ``reply`` answers whoever proposed it; the rest is for the leader's memory."""
 
     reply: msgspec.Struct | FsError
-    encoded: bytes = b""  # the reply as msgpack where the machine had to encode it anyway: send it as it is
-    orphaned: dict[int, list[int]] = field(default_factory=dict)  # session -> removed inodes that it may hold
     freed: list[int] = field(default_factory=list)  # inodes that ceased to exist
     ended: list[int] = field(default_factory=list)  # sessions that ceased to exist
     granted: list[tuple[int, int]] = field(default_factory=list)  # (session, ticket): their lock's turn has come
@@ -101,14 +99,14 @@ class Machine:
         command = decode_command(data)
         time_ns = max(min(command.time_ns, ENTRY_TIME_MAX_NS), applied.time_ns + 1)
         turn = Turn(time_ns, 0, self._sessions.live, self._root.record.gc_epoch, self._root.groups)
-        encoded, sequence, journal = b"", 0, False
+        sequence, journal = 0, False
         settled: tuple[int, ...] = ()
         reply: msgspec.Struct | FsError
         try:
             if type(command.body) is Submit:
                 turn.session, sequence = command.body.session, command.body.sequence
                 journal, settled = command.body.journal, command.body.settled
-                reply, encoded = self._shard.submit(command.body, turn)
+                reply = self._shard.submit(command.body, turn)
             elif type(command.body) is Audit:
                 reply = self._auditor.apply(command.body, index)
             elif type(command.body) is Begin:
@@ -124,18 +122,7 @@ class Machine:
         touched = (*self._shard.inodes.changed(), *turn.freed)
         self._finish(Applied(index, term, time_ns))
         return Outcome(
-            reply,
-            encoded,
-            turn.orphaned,
-            turn.freed,
-            turn.ended,
-            turn.granted,
-            turn.fenced,
-            touched,
-            turn.session,
-            sequence,
-            journal,
-            settled,
+            reply, turn.freed, turn.ended, turn.granted, turn.fenced, touched, turn.session, sequence, journal, settled
         )
 
     def _drop_locks(self, body: msgspec.Struct | None, turn: Turn) -> None:

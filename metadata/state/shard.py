@@ -149,13 +149,12 @@ class Shard:
 
     # --- Submit -----------------------------------------------------------------------------------------------
 
-    def submit(self, submit: Submit, turn: Turn) -> tuple[SubmitReply, bytes]:
-        """Execute, or find what was answered before; return the reply and its encoding. Raises FsError, and then
-        nothing was executed or recorded."""
+    def submit(self, submit: Submit, turn: Turn) -> SubmitReply:
+        """Execute, or find what was answered before. Raises FsError, and then nothing was executed or recorded."""
         check_submit(submit)
         recorded = self.sessions.admit(submit)
         if recorded is not None:
-            return decode_reply(recorded), recorded
+            return decode_reply(recorded)
         self._check_bases(submit)
         turn.foretold = submit.journal
         results: list[Result] = []
@@ -173,9 +172,8 @@ class Shard:
                     results.extend([_SKIPPED] * (len(submit.ops) - len(results)))
                     break
         reply = SubmitReply(tuple(results))
-        answer = encode_reply(reply)
-        self.sessions.record(submit, answer)
-        return reply, answer
+        self.sessions.record(submit, encode_reply(reply))
+        return reply
 
     def _check_bases(self, submit: Submit) -> None:
         """Refuse a journal that was written on another state than this one (rule 1)."""

@@ -14,8 +14,7 @@ class Turn:
     """One entry being applied. The epochs are those before the entry; ``live`` are all registered sessions."""
 
     __slots__ = (
-        "time_ns", "session", "live", "gc_epoch", "groups", "work", "orphaned", "freed", "ended", "granted", "fenced",
-        "foretold",
+        "time_ns", "session", "live", "gc_epoch", "groups", "work", "freed", "ended", "granted", "fenced", "foretold",
     )  # fmt: skip
 
     def __init__(
@@ -28,7 +27,6 @@ class Turn:
         self.groups = groups
         self.foretold = False  # the session has done this by itself, and told its programs so
         self.work = 0  # rows and extents touched so far, where an operation may touch many
-        self.orphaned: dict[int, list[int]] = {}  # session -> removed inodes it may hold, for the leader to ask
         self.freed: list[int] = []  # inodes that ceased to exist
         self.ended: list[int] = []  # sessions that ceased to exist
         self.granted: list[tuple[int, int]] = []  # (session, ticket) of locks whose turn has come

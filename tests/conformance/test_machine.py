@@ -45,7 +45,7 @@ def recorded(seed: int, steps: int = 600) -> World:
 
 def plain(outcome: Outcome) -> tuple[object, ...]:
     reply = (outcome.reply.code, outcome.reply.detail) if isinstance(outcome.reply, FsError) else outcome.reply
-    return reply, outcome.encoded, outcome.orphaned, outcome.freed, outcome.ended
+    return reply, outcome.touched, outcome.freed, outcome.ended
 
 
 @pytest.mark.parametrize("seed", range(2))

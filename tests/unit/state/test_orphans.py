@@ -24,7 +24,6 @@ def test_a_removed_file_stays_for_every_session(world: World) -> None:
     removed = world.do(api.Remove(ROOT, b"f"))
     assert (removed.nlink, removed.held) == (0, True)
     assert [world.machine.orphans_of(session) for session in (1, 2, 3)] == [(ino,)] * 3
-    assert world.last is not None and world.last.orphaned == {1: [ino], 2: [ino], 3: [ino]}
     world.write(ino, extent(0, 4, 2))
     assert world.attr(ino).nlink == 0 and len(world.extents(ino)) == 2
     world.do(api.Release((ino,)), 1)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
 import pytest
 
 from metadata import api
@@ -32,9 +31,7 @@ def make(name: bytes) -> api.Make:
 def test_a_repeated_request_is_answered_and_not_executed(world: World) -> None:
     first = send(world, 1)
     for _ in range(3):
-        again = send(world, 1)
-        assert again == first
-        assert world.last is not None and world.last.encoded == msgspec.msgpack.encode(first)
+        assert send(world, 1) == first
     assert world.names() == [b"1"]
     assert world.attr(ROOT).version == first.results[0].parent.version
 
