@@ -97,49 +97,42 @@ def weight_of(candidate: Candidate, strategy: str) -> float:
     return candidate.weight if strategy == WEIGHTED else float(candidate.weight > 0)
 
 
-def choose(
-    group: int, candidates: Sequence[Candidate], count: int, keep: Sequence[int] = (), strategy: str = WEIGHTED
-) -> tuple[int, ...]:
-    """Return at most ``count`` servers for a group: ``keep`` first, as they are, then the best draws.
+def choose(group: int, candidates: Sequence[Candidate], count: int, strategy: str = WEIGHTED) -> tuple[int, ...]:
+    """Return at most ``count`` servers for a group, the best draws first.
 
     Each choice takes the server whose rack, then whose host, has the fewest copies so far; the draw decides the rest.
     """
     by_id = {candidate.server: candidate for candidate in candidates}
-    chosen = [server for server in keep if server in by_id][:count]
     weights = {c.server: weight_of(c, strategy) for c in candidates}
     draws = {server: score(group, server, weight) for server, weight in weights.items() if weight > 0.0}
-    domains = Domains([by_id[server] for server in chosen])
-    free = [by_id[server] for server in sorted(draws, key=lambda s: (-draws[s], s)) if server not in chosen]
-    chosen += _least_crowded(free, domains, count - len(chosen))
-    return tuple(chosen)
+    return _least_crowded([by_id[server] for server in sorted(draws, key=lambda s: (-draws[s], s))], count)
 
 
 def plan(candidates: Sequence[Candidate], replicas: int, groups: int, strategy: str = WEIGHTED) -> Table:
     """Return the ideal table. Groups are shorter than ``replicas`` while there are fewer servers than that."""
     assert groups & (groups - 1) == 0, groups
-    if strategy == ROUND_ROBIN:  # numbers without gaps, so that the circle is even
+    if strategy == ROUND_ROBIN:
         ranked = sorted(candidates, key=lambda c: c.server)
-        places = {place: c for place, c in enumerate(ranked)}
-        return tuple(_circle(group, places, replicas) for group in range(groups))
+        return tuple(_circle(group, ranked, replicas) for group in range(groups))
     return tuple(choose(group, candidates, replicas, strategy=strategy) for group in range(groups))
 
 
-def _circle(group: int, places: dict[int, Candidate], count: int) -> tuple[int, ...]:
+def _circle(group: int, places: Sequence[Candidate], count: int) -> tuple[int, ...]:
     """The servers behind place ``group`` on the circle, each the next one whose domains are least crowded."""
     able = [places[(group + step) % len(places)] for step in range(len(places))]
-    free = [candidate for candidate in able if candidate.weight > 0.0]
-    return tuple(_least_crowded(free, Domains(), count))
+    return _least_crowded([candidate for candidate in able if candidate.weight > 0.0], count)
 
 
-def _least_crowded(free: list[Candidate], domains: Domains, count: int) -> list[int]:
+def _least_crowded(free: list[Candidate], count: int) -> tuple[int, ...]:
     """Take ``count`` of them one after the other, each the first one whose domains are least crowded by then."""
+    domains = Domains()
     chosen: list[int] = []
     while free and len(chosen) < count:
         crowding = list(map(domains.crowding, free))
         best = free.pop(crowding.index(min(crowding)))
         chosen.append(best.server)
         domains.place(best)
-    return chosen
+    return tuple(chosen)
 
 
 def _host(candidate: Candidate) -> tuple[str, str]:

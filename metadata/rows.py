@@ -181,12 +181,12 @@ def _may_go(group: Group, leaver: int, view: View, read: Read) -> bool:
     return enough >= view.write_quorum
 
 
-def readings(group: Group, view: View, read: Read, reconcile: bool) -> dict[int, tuple[int, ...]]:
+def readings(group: Group, view: View, reconcile: bool) -> dict[int, tuple[int, ...]]:
     """Who has to read from whom: filling members; everybody, while somebody leaves or the members differ."""
     living = [server for server in group.servers if view.living(server)]
     wanted: dict[int, tuple[int, ...]] = {}
+    all_read = reconcile or bool(group.leaving)
     for server in living:
-        all_read = reconcile or bool(group.leaving)
         if server in group.filling or (all_read and server not in group.leaving):
             sources = tuple([source for source in living if source != server])
             if sources:

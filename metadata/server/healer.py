@@ -220,7 +220,7 @@ class Healer:
             self._tasks.start_soon(self._set_strategy, call, call.request.strategy)
             return
         if isinstance(call.request, StartScrub):
-            self.healing.orders.scrub(call.request.bytes_per_s, True)
+            self.healing.orders.scrub(call.request.bytes_per_s)
         call.reply(self.progress())
 
     async def _change_server(self, call: Call, request: ChangeServer) -> None:

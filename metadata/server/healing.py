@@ -197,7 +197,7 @@ class Healing:
         for number, group in enumerate(volume.groups):
             if not all(map(view.living, group.servers)):
                 read = self.orders.read_by(number, group.changed, group.servers)
-                if readings(group, view, read, reconcile=False).keys() <= read.keys():
+                if readings(group, view, reconcile=False).keys() <= read.keys():
                     found.add(number)
         return found
 
@@ -253,7 +253,7 @@ class Healing:
         wanted = []
         for number, group in enumerate(volume.groups):
             read = self.orders.read_by(number, group.changed, group.servers)
-            copies, planned = live_copies(group, view), readings(group, view, read, number in self._reconcile)
+            copies, planned = live_copies(group, view), readings(group, view, number in self._reconcile)
             if number in unread and not group.changing:
                 planned |= self._consult(number, group, view, read, unread[number])
             wanted += [(copies, number, one, group.changed, frozenset(sources)) for one, sources in planned.items()]

@@ -403,10 +403,6 @@ class Leasing:
         except FsError as error:
             call.fail(error)
 
-    def held(self, session: int) -> int:
-        """How many leases a session holds."""
-        return self.table.held(session)
-
     def statistics(self) -> dict[str, float]:
         return {**self.table.statistics(), "parked": len(self._parked)}
 

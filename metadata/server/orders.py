@@ -26,8 +26,7 @@ class Task:
     sources: frozenset[int]
     given: bool = False  # it counts against the bounds
     done: bool = False
-    missing: int = 0  # blocks, as last reported
-    pulled: int = 0  # likewise
+    pulled: int = 0  # blocks, as last reported
     stuck: bool = False  # likewise
     turn: int = 0  # when it was given last
     failed: frozenset[int] = frozenset()  # sources that did not answer, as last reported
@@ -119,9 +118,9 @@ class OrderBook:
             for key, epoch in wanted.items()
         }
 
-    def scrub(self, bytes_per_s: int, restart: bool) -> None:
-        """Have every server scrub."""
-        self._scrub = Scrub(self._number(), bytes_per_s, restart)
+    def scrub(self, bytes_per_s: int) -> None:
+        """Have every server begin a pass of scrubbing."""
+        self._scrub = Scrub(self._number(), bytes_per_s, restart=True)
 
     # --- what is told and heard ------------------------------------------------------------------------------
 
@@ -154,7 +153,6 @@ class OrderBook:
                     task.done = task.done or report.complete
                     task.stuck = report.stuck and not task.done
                     task.failed = task.asked.intersection(report.failed)
-                    task.missing = 0 if task.done else report.missing
                     self.pulled += max(0, report.pulled - task.pulled)
                     task.pulled = report.pulled
 

@@ -52,7 +52,7 @@ class Reporter:
         own = self._status()
         if brief or not self._node.settled:
             return api.StatusReply(own, roster=self.roster())
-        machine, leader, held = self._machine, self._leader, self._leasing.held
+        machine, leader, held = self._machine, self._leader, self._leasing.table.held
         return api.StatusReply(
             own,
             self._members(own),

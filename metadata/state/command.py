@@ -20,7 +20,7 @@ from typing import Optional
 
 import msgspec
 
-from metadata.api import CloseSession, Commit, OpenSession, ServerRecord, Submit
+from metadata.api import CloseSession, Commit, OpenSession, Submit
 from node.wire.errors import Code, FsError
 
 COMMAND_VERSION = 3
@@ -289,11 +289,10 @@ class Command(msgspec.Struct, frozen=True):
     body: Optional[msgspec.Struct]
 
 
-def encode_command(kind: int, time_ns: int, body: bytes | msgspec.Struct, machine: int | None = None) -> bytes:
+def encode_command(kind: int, time_ns: int, body: bytes | msgspec.Struct) -> bytes:
     """Return an entry's data. ``body`` as bytes must be an encoded struct of this kind (see BODIES), as version 1 had
     it."""
     owner, kind_of_body = BODIES[kind]
-    assert machine is None or machine == owner, (kind, machine)
     version = 2 if kind == CommandKind.MOVE_OUT else 1
     if isinstance(body, msgspec.Struct):
         assert type(body) is kind_of_body, (kind, type(body))
@@ -324,39 +323,3 @@ def decode_command(data: bytes) -> Command:
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         body = None
     return Command(CommandKind(kind), machine, shard, time_ns, body)
-
-
-__all__ = [
-    "AdoptBlocks",
-    "AdvanceEpoch",
-    "Audit",
-    "AuditReply",
-    "BODIES",
-    "Begin",
-    "BlocksReply",
-    "Command",
-    "CommandKind",
-    "CountLosses",
-    "EpochReply",
-    "ExpireSession",
-    "FenceReply",
-    "FenceSession",
-    "ForgetBlocks",
-    "Format",
-    "FormatReply",
-    "IntroduceServer",
-    "MoveOut",
-    "Nothing",
-    "ROOT",
-    "Reclaim",
-    "ReclaimReply",
-    "Refound",
-    "RegisterServer",
-    "SHARD",
-    "ServerRecord",
-    "SetServerState",
-    "SetTable",
-    "TableItem",
-    "decode_command",
-    "encode_command",
-]

@@ -73,11 +73,6 @@ SERVER = b"V"
 SERVER_UUID = b"W"
 GROUP = b"P"
 SLOT = b"Z"
-ACL = b"A"
-SNAPSHOT = b"C"
-FRAGMENTS = b"F"
-QUOTA = b"Q"
-TRASH = b"T"
 
 APPLIED_KEY = b"Ma"
 AUDITED_KEY = b"Md"
@@ -88,8 +83,6 @@ INTRODUCED_KEY = b"Mk"
 LOST_KEY = b"Mx"
 SHARD_KEY = b"Mv"
 LOGGED_KEY = b"Mb"
-
-RESERVED = (ACL, SNAPSHOT, FRAGMENTS, QUOTA, TRASH)
 
 JOB_DATA = 0  # id: inode, generation: extent rows of that generation, which no inode has any more
 JOB_PURGE = 1  # id: inode, generation 0: rows inside the inode's purges

@@ -95,18 +95,17 @@ class Sessions:
         self._set(session)
         return session
 
-    def end(self, ident: int, turn: Turn) -> bool:
-        """End a session; a job frees what it held. Returns whether there was one."""
+    def end(self, ident: int, turn: Turn) -> None:
+        """End a session, if there is one; a job frees what it held."""
         session = self.by_id.pop(ident, None)
         if session is None:
-            return False
+            return
         self._dirty.discard(ident)
         self._tables.delete(keys.session(ident))
         self._tables.delete(keys.nonce(session.nonce))
         self._tables.put(keys.job(keys.JOB_SESSION, ident), b"")
         self.live = tuple(self.by_id)
         turn.ended.append(ident)
-        return True
 
     # --- exactly once -----------------------------------------------------------------------------------------
 

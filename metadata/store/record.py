@@ -7,7 +7,7 @@ written; what is not written yet is zero. A record is::
     length u32      of the payload
     magic u16       finds the next record behind an illegible one
     kind u8, flags u8 (0)
-    group u32
+    group u32 (0)
     stable u32      everything below this offset of the segment was durable when this record was written
     last u64, last_term u64         the log's last entry after this record
     term u64, vote u64, commit u64  the hard state after this record
@@ -134,21 +134,11 @@ def check_file_header(data: bytes, path: str, number: int, cluster_id: bytes) ->
 
 
 def encode_record(
-    number: int,
-    offset: int,
-    kind: int,
-    stable: int,
-    last: int,
-    last_term: int,
-    hard: HardState,
-    payload: bytes,
-    group: int = 0,
+    number: int, offset: int, kind: int, stable: int, last: int, last_term: int, hard: HardState, payload: bytes
 ) -> bytes:
     """Return the bytes of one record for this place in this segment."""
     length = len(payload)
-    body = _BODY.pack(
-        length, _MAGIC, kind, 0, group, stable, last, last_term, hard.term, hard.vote, hard.commit
-    ) + payload
+    body = _BODY.pack(length, _MAGIC, kind, 0, 0, stable, last, last_term, hard.term, hard.vote, hard.commit) + payload
     return _SUM.pack(xxh3_64_intdigest(body, number << 32 | offset)) + body + _PAD[-length % 8]
 
 

@@ -58,7 +58,7 @@ class Life:
                 self.held[server].add(block)
 
     def begin_reading(self) -> None:
-        wanted = readings(self.group, self.view, self.read, False)
+        wanted = readings(self.group, self.view, False)
         for reader, sources in wanted.items():
             able = [source for source in sources if source not in self.gone]
             if reader not in self.gone and reader not in self.asked and self.rng.random() < 0.5:
