@@ -53,7 +53,7 @@ class Healing:
         self._left_read: set[tuple[int, int]] = set()  # likewise: it was there when it left, and so was read
         self._draws = Draws()
         self._widened_s = now_s  # when sources that were left out were last tried again
-        self.counts = {"suspect": 0, "out": 0, "back": 0, "substitutes": 0, "moves": 0}
+        self.counts = {"substitutes": 0, "moves": 0}
 
     # --- servers ---------------------------------------------------------------------------------------------
 
