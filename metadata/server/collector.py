@@ -31,17 +31,15 @@ be a candidate is deleted, or kept as a candidate, after that. Copies that repai
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, Optional, Protocol
+from typing import NamedTuple, Optional
 
-import msgspec
 import trio
 
 from metadata.api import GarbageReply, ServerRecord
 from metadata.placement import group_of
-from metadata.server.duty import repeat
+from metadata.server.duty import CallServer, RaftGroup, repeat
 from metadata.server.epoch_age import EpochAge
 from metadata.server.fleet import GONE, Fleet
-from metadata.server.node import Node
 from metadata.state.command import AdoptBlocks, AdvanceEpoch, CommandKind, ForgetBlocks
 from metadata.state.machine import Machine
 from metadata.store.disk import File
@@ -60,30 +58,6 @@ log = get_logger(__name__)
 DISTANCE = 2  # epochs between the loss of the last reference and the deletion
 
 
-class Group(Protocol):
-    """What the collector needs of the group that it is a leader of."""
-
-    @property
-    def leads(self) -> bool:
-        """Whether this member leads, and holds what earlier leaders acknowledged."""
-
-    @property
-    def term(self) -> int:
-        """Of the present leadership."""
-
-    def check(self) -> None:
-        """Raise NOT_LEADER, with a hint, unless it ``leads``."""
-
-    async def propose(self, kind: CommandKind, body: msgspec.Struct) -> None:
-        """Return when an entry is applied. Raises FsError: then it may or may not come to be."""
-
-    async def barrier(self) -> None:
-        """Return when applied state is as new as anything acknowledged before. Raises FsError: another one leads."""
-
-
-CallServer = Callable[..., Any]  # (record, request, timeout_s=) -> reply body
-
-
 class Round(NamedTuple):
     """What one round did."""
 
@@ -98,7 +72,7 @@ class Collector:
     """Collects while its member leads. ``fleet`` gives the leader's present view of the chunk servers."""
 
     def __init__(
-        self, group: Group, machine: Machine, fleet: Callable[[], Fleet], call: CallServer, *, interval_s: float
+        self, group: RaftGroup, machine: Machine, fleet: Callable[[], Fleet], call: CallServer, *, interval_s: float
     ) -> None:
         self._group = group
         self._machine = machine
@@ -362,52 +336,3 @@ class Collector:
     def statistics(self) -> dict[str, float]:
         """Totals of this member's rounds."""
         return {f"gc_{name}": value for name, value in self._totals.items()}
-
-
-class NodeGroup:
-    """The group as a node shows it."""
-
-    def __init__(self, node: Node, encode: Callable[[CommandKind, msgspec.Struct], bytes]) -> None:
-        self._node = node
-        self._encode = encode
-
-    @property
-    def leads(self) -> bool:
-        return self._node.settled
-
-    @property
-    def term(self) -> int:
-        return self._node.core.term
-
-    def check(self) -> None:
-        if not self._node.settled:
-            raise self._node.not_leader()
-
-    async def propose(self, kind: CommandKind, body: msgspec.Struct) -> None:
-        done = trio.Event()
-        found: list[Optional[FsError]] = []
-
-        def told(outcome: Any, error: Optional[FsError]) -> None:
-            reply = outcome.reply if outcome is not None else error
-            found.append(reply if isinstance(reply, FsError) else None)
-            done.set()
-
-        self._node.propose(self._encode(kind, body), told)
-        await done.wait()
-        if found[0] is not None:
-            raise found[0]
-
-    async def barrier(self) -> None:
-        if self._node.readable_now:
-            return
-        done = trio.Event()
-        found: list[Optional[FsError]] = []
-
-        def told(error: Optional[FsError]) -> None:
-            found.append(error)
-            done.set()
-
-        self._node.read(told)
-        await done.wait()
-        if found[0] is not None:
-            raise found[0]

@@ -16,8 +16,7 @@ from msgspec.structs import replace
 
 from metadata.api import ChangeServer, HealingReply, ServerRecord, SetStrategy, StartScrub
 from metadata.placement import STRATEGIES, WEIGHTED, group_of
-from metadata.server.collector import CallServer, Group
-from metadata.server.duty import repeat
+from metadata.server.duty import CallServer, RaftGroup, repeat
 from metadata.server.fleet import Fleet
 from metadata.server.healing import Healing, Volume
 from metadata.server.losses import Losses
@@ -39,7 +38,7 @@ class Healer:
 
     def __init__(
         self,
-        group: Group,
+        group: RaftGroup,
         machine: Machine,
         fleet: Callable[[], Fleet],
         call: CallServer,

@@ -23,7 +23,7 @@ from contextlib import suppress
 
 from metadata.api import ServerRecord
 from metadata.placement import group_of
-from metadata.server.collector import CallServer, Group
+from metadata.server.duty import CallServer, RaftGroup
 from metadata.server.fleet import Fleet
 from metadata.state.command import CommandKind, CountLosses
 from metadata.state.machine import Machine
@@ -40,7 +40,8 @@ class Losses:
     and else after a rest that grows with the volume."""
 
     def __init__(
-        self, group: Group, machine: Machine, fleet: Callable[[], Fleet], call: CallServer, now_s: Callable[[], float]
+        self, group: RaftGroup, machine: Machine, fleet: Callable[[], Fleet], call: CallServer,
+        now_s: Callable[[], float],
     ) -> None:
         self._group = group
         self._machine = machine

@@ -17,7 +17,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Optional
 
-import msgspec
 import trio
 
 from metadata.api import (
@@ -37,7 +36,8 @@ from metadata.server import wire
 from metadata.server.alone import go_on_alone
 from metadata.server.audits import Audits
 from metadata.server.backups import Backups
-from metadata.server.collector import Collector, NodeGroup
+from metadata.server.collector import Collector
+from metadata.server.duty import NodeGroup
 from metadata.server.epoch_age import kept_in
 from metadata.server.healer import Healer
 from metadata.server.leader import Leader
@@ -56,7 +56,7 @@ from metadata.server.service import Service
 from metadata.server.snapshots import Receiver, wanted
 from metadata.server.stable import Stable
 from metadata.server.status import Reporter, role_of
-from metadata.state.command import CommandKind, encode_command
+from metadata.state.command import encode_command
 from metadata.state.machine import Machine, Outcome
 from metadata.state.records import Introduced
 from metadata.store import layout
@@ -359,6 +359,9 @@ class MetadataMember:
         configured = max(member.id for member in config.members)
         alone = self._serving.cancel
         self.membership = membership = Membership(node, self.peers, lambda: self.members, configured, alone)
+        collector, healer = self._make_duties(node, machine, leader)
+        leader.reported, leader.orders_for = healer.reported, healer.orders_for
+        reporter.under_replicated, reporter.uncompared = healer.under_replicated, healer.uncompared
         self.service = Service(
             node,
             machine,
@@ -367,8 +370,8 @@ class MetadataMember:
             leasing,
             wall_ns=self._wall_ns,
             change_members=membership.change,
-            collect_garbage=self._make_collector(node, machine, leader).handle,
-            healing=self._make_healer(node, machine, leader).handle,
+            collect_garbage=collector.handle,
+            healing=healer.handle,
         )
         self.peers.on_digest = audits.heard
         self.peers.refounded = lambda: len(machine.foundings) > 1
@@ -386,33 +389,22 @@ class MetadataMember:
         )
         return receiver
 
-    def _make_healer(self, node: Node, machine: Machine, leader: Leader) -> Healer:
-        assert self.chunk_servers is not None and self.reporter is not None
-        self.healer = healer = Healer(
-            NodeGroup(node, self._encode),
-            machine,
-            lambda: leader.fleet,
-            self.chunk_servers.call,
+    def _make_duties(self, node: Node, machine: Machine, leader: Leader) -> tuple[Collector, Healer]:
+        """Make all that calls chunk servers while this member leads; return those that take requests too."""
+        options = self.place.config.metadata
+        group = NodeGroup(node, lambda kind, body: encode_command(kind, self._wall_ns(), body))
+        self.chunk_servers = ChunkServers(self._connect_server)
+        common = group, machine, lambda: leader.fleet, self.chunk_servers.call
+        self.collector = Collector(*common, interval_s=options.gc_interval)
+        self.mover = Mover(*common)
+        self.healer = Healer(
+            *common,
             now_s=lambda: node.running_s,
-            noout_s=self.place.config.metadata.noout,
-            ask_s=self.place.config.metadata.compare,
+            noout_s=options.noout,
+            ask_s=options.compare,
             unused=lambda: leader.unused,
         )
-        leader.reported, leader.orders_for = healer.reported, healer.orders_for
-        self.reporter.under_replicated = healer.under_replicated
-        self.reporter.uncompared = healer.uncompared
-        return healer
-
-    def _encode(self, kind: CommandKind, body: msgspec.Struct) -> bytes:
-        return encode_command(kind, self._wall_ns(), body)
-
-    def _make_collector(self, node: Node, machine: Machine, leader: Leader) -> Collector:
-        group = NodeGroup(node, self._encode)
-        interval_s = self.place.config.metadata.gc_interval
-        self.chunk_servers = calls = ChunkServers(self._connect_server)
-        self.collector = Collector(group, machine, lambda: leader.fleet, calls.call, interval_s=interval_s)
-        self.mover = Mover(group, machine, lambda: leader.fleet, calls.call)
-        return self.collector
+        return self.collector, self.healer
 
     def _connect_server(self, record: ServerRecord) -> Connection:
         place = self.place
@@ -531,18 +523,12 @@ class MetadataMember:
     def statistics(self) -> dict[str, float]:
         """Counters and gauges of all parts."""
         found: dict[str, float] = dict(self.peers.statistics())
-        if self.node is not None and self.service is not None and self.leader is not None:
-            found |= self.node.statistics() | self.service.statistics() | self.leader.statistics()
-            if self.collector is not None:
-                found |= self.collector.statistics()
-            if self.mover is not None:
-                found |= self.mover.statistics()
-            if self.healer is not None:
-                found |= self.healer.statistics()
-                if self.node.settled:  # others do not know
-                    found["under_replicated_blocks"] = self.healer.under_replicated()
-        if self.audits is not None and self.backups is not None:
-            found |= self.audits.statistics() | self.backups.statistics()
+        parts = self.node, self.service, self.leader, self.collector, self.mover, self.healer, self.audits, self.backups
+        for part in parts:
+            if part is not None:
+                found |= part.statistics()
+        if self.healer is not None and self.node is not None and self.node.settled:  # others do not know
+            found["under_replicated_blocks"] = self.healer.under_replicated()
         return found
 
 

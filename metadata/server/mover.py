@@ -12,14 +12,12 @@ put now, because its servers are away or full, is left where it is until the nex
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
 
 import trio
 
 from metadata.api import ServerRecord
 from metadata.placement import group_of, write_quorum
-from metadata.server.collector import Group
-from metadata.server.duty import repeat
+from metadata.server.duty import CallServer, RaftGroup, repeat
 from metadata.server.fleet import GONE, Fleet
 from metadata.state.command import CommandKind, MoveOut
 from metadata.state.machine import Machine
@@ -36,18 +34,10 @@ ENCODE_BYTES = 64 * KIB  # encoded without letting others run
 Plain = Sequence[tuple[bytes, bytes]]
 
 
-class CallServer(Protocol):
-    """Ask a chunk server; raises FsError."""
-
-    async def __call__(
-        self, record: ServerRecord, request: Any, data: Sequence[Buffer] = (), *, timeout_s: float
-    ) -> Any: ...
-
-
 class Mover:
     """Moves while its member leads. ``fleet`` gives the leader's present view of the chunk servers."""
 
-    def __init__(self, group: Group, machine: Machine, fleet: Callable[[], Fleet], call: CallServer) -> None:
+    def __init__(self, group: RaftGroup, machine: Machine, fleet: Callable[[], Fleet], call: CallServer) -> None:
         self._group = group
         self._machine = machine
         self._fleet = fleet
