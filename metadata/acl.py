@@ -92,17 +92,21 @@ def permits(entries: Sequence[Entry], group: int, wanted: int, uid: int, member:
     return any(perm & wanted == wanted for perm in perms)
 
 
+def _perms_of(mode: int, entries: Sequence[Entry]) -> dict[int, int]:
+    """The three groups of bits of a mode, by the tags that they stand for in this list."""
+    group = MASK if any(entry.tag == MASK for entry in entries) else GROUP_OBJ
+    return {USER_OBJ: mode >> 6 & 7, group: mode >> 3 & 7, OTHER: mode & 7}
+
+
 def with_bits(entries: Sequence[Entry], mode: int) -> tuple[Entry, ...]:
     """The list after chmod(2)."""
-    group = MASK if any(entry.tag == MASK for entry in entries) else GROUP_OBJ
-    wanted = {USER_OBJ: mode >> 6 & 7, group: mode >> 3 & 7, OTHER: mode & 7}
+    wanted = _perms_of(mode, entries)
     return tuple(entry._replace(perm=wanted.get(entry.tag, entry.perm)) for entry in entries)
 
 
 def inherited(default: Sequence[Entry], mode: int) -> tuple[Entry, ...]:
     """The access list of what is made with ``mode`` where ``default`` is handed down: nobody gets more than either."""
-    group = MASK if any(entry.tag == MASK for entry in default) else GROUP_OBJ
-    most = {USER_OBJ: mode >> 6 & 7, group: mode >> 3 & 7, OTHER: mode & 7}
+    most = _perms_of(mode, default)
     return tuple(entry._replace(perm=entry.perm & most.get(entry.tag, 7)) for entry in default)
 
 

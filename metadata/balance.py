@@ -8,6 +8,7 @@ the one whose draw likes the new server best. So few groups move, and everybody 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
@@ -47,11 +48,7 @@ def targets(candidates: Sequence[Candidate], replicas: int, groups: int, strateg
 
 def slots(rows: Sequence[Sequence[int]]) -> dict[int, int]:
     """Count the slots of every server."""
-    counts: dict[int, int] = {}
-    for row in rows:
-        for server in row:
-            counts[server] = counts.get(server, 0) + 1
-    return counts
+    return Counter([server for row in rows for server in row])
 
 
 def loads(rows: Sequence[Sequence[int]], sizes: Sequence[float] | None = None) -> dict[int, float]:

@@ -398,12 +398,7 @@ class LeaseTable:
 
     def unsaid(self, inos: Iterable[int], asking: int) -> set[Debt]:
         """What must be acknowledged before ``asking`` may change these inodes."""
-        if not self._unsaid:
-            return set()
-        found: set[Debt] = set()
-        for ino in inos:
-            found |= self._unsaid.get(ino, set())
-        return {debt for debt in found if debt[0] != asking}
+        return _of_others(self._unsaid, inos, asking) if self._unsaid else set()
 
     # --- mutations under way ----------------------------------------------------------------------------------
 
@@ -494,12 +489,7 @@ class LeaseTable:
 
     def debts(self, inos: Iterable[int], asking: int = 0) -> set[Debt]:
         """What must be acknowledged before anybody sees these inodes; ``asking`` does not wait for itself."""
-        if not self._owed:
-            return set()
-        found: set[Debt] = set()
-        for ino in inos:
-            found |= self._owed.get(ino, set())
-        return {debt for debt in found if debt[0] != asking} if asking else found
+        return _of_others(self._owed, inos, asking) if self._owed else set()
 
     def wait(self, debts: set[Debt], fire: Fire) -> None:
         """Call ``fire`` when all of ``debts``, which is not empty, are paid."""
@@ -590,6 +580,14 @@ class LeaseTable:
             "precedences": self.precedence.count,
             **self.counts,
         }
+
+
+def _of_others(debts: dict[int, set[Debt]], inos: Iterable[int], asking: int) -> set[Debt]:
+    """The debts for these inodes, but for those of ``asking``."""
+    found: set[Debt] = set()
+    for ino in inos:
+        found.update(debts.get(ino, ()))
+    return {debt for debt in found if debt[0] != asking} if asking else found
 
 
 class _Waiter:

@@ -89,7 +89,7 @@ class Collector:
         self._not_led_s = 0.0  # when this member was last seen not to lead, or began
         self._turn = trio.Lock()
         self._tasks = Tasks()
-        self._totals = {"rounds": 0, "listed": 0, "adopted": 0, "deleted": 0, "kept": 0, "advanced": 0}
+        self._totals = dict.fromkeys(("rounds", *Round._fields), 0)
 
     async def run(self, kept: Optional[File], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Take a round every interval while this member leads, until cancelled. ``kept``: the file in which the age of
@@ -147,8 +147,8 @@ class Collector:
             advanced = self._machine.gc_epoch == epoch and await self._advance()  # else another one led meanwhile
             done = Round(listed, adopted, deleted, kept, advanced)
         self._totals["rounds"] += 1
-        for name in ("listed", "adopted", "deleted", "kept", "advanced"):
-            self._totals[name] += int(getattr(done, name))
+        for name, count in done._asdict().items():
+            self._totals[name] += count
         if deleted:
             log.info("garbage collected", blocks=deleted, epoch=self._machine.gc_epoch, kept=kept)
         return done

@@ -340,8 +340,8 @@ class Healing:
             if record.state not in (OUT, DRAINING) and stored_bytes > room_bytes:
                 there = f"{format_size(stored_bytes)}, and the others have room for {format_size(room_bytes)}"
                 raise FsError(Code.NO_SPACE, f"{name} cannot be drained: it stores {there}")
-            out = record.state in (OUT, DRAINING) and not (record.state == OUT and not record.note)
-            return None if out else SetServerState(server, DRAINING)
+            already = record.state == DRAINING or (record.state == OUT and record.note)
+            return None if already else SetServerState(server, DRAINING)
         if action == "serve":
             again = record.note == "drained" or record.state == DRAINING
             return SetServerState(server, "serving" if fleet.alive(server) else "suspect") if again else None

@@ -472,9 +472,7 @@ def spoken_of(queries: Sequence[api.Query], results: Sequence[api.Result]) -> li
     inos: list[int] = []
     for query, result in zip(queries, results, strict=True):
         kind = type(query)
-        if kind is api.Lookup:
-            inos.append(query.parent)  # type: ignore[union-attr]
-        elif kind is api.Walk:
+        if kind is api.Lookup or kind is api.Walk:
             inos.append(query.parent)  # type: ignore[union-attr]
         elif kind is api.GetLock:
             if not (isinstance(result, api.LockState) and (result.taken or result.held or result.waiting)):

@@ -109,7 +109,7 @@ class Mover:
         row = groups[group_of(block, len(groups))]
         fleet = self._fleet()
         able = [server for server in row.servers if server not in row.leaving and fleet.takes(server)]
-        return able if len(able) > self._machine.replicas // 2 else ()
+        return able if len(able) >= write_quorum(self._machine.replicas) else ()
 
     async def _put(self, record: ServerRecord, request: Put, frames: Sequence[Buffer]) -> Sequence[int]:
         """Put on one server; return the code of each block, none where it did not answer."""

@@ -96,9 +96,7 @@ class Auditor:
             self._say(f"{what} is {kept!r}, should be {true!r}")
 
     def _rows(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-        yield from self._scan(prefix, keys.prefix_end(prefix))
-
-    def _scan(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
+        low, high = prefix, keys.prefix_end(prefix)
         while True:
             page = self._tables.range(low, high, _PAGE)
             yield from page

@@ -125,7 +125,7 @@ class Names:
             if is_directory:
                 mode |= stat.S_ISGID
         now = turn.time_ns
-        inode = Inode(
+        return Inode(
             ino=0,
             mode=mode,
             nlink=2 if is_directory else 1,
@@ -145,7 +145,6 @@ class Names:
             target=op.target,
             quota=parent.quota,
         )
-        return inode
 
     def link(self, op: Link, turn: Turn) -> AttrResult:
         check_name(op.name)
@@ -277,7 +276,6 @@ class Names:
                 raise FsError(Code.IS_DIRECTORY, repr(op.new_name))
             if is_directory and replaced.size:
                 raise FsError(Code.NOT_EMPTY, repr(op.new_name))
-        if replaced is not None:
             self._leave(target, op.new_name)
             target.nlink -= is_directory
         self._leave(source, op.name)

@@ -36,7 +36,8 @@ class Jobs:
             kind, ident, generation = keys.parse_job(key)
             left = budget - done
             if kind == keys.JOB_DATA:
-                rows, finished = self._bounded(self._data.drop_rows(ident, generation, left, turn), left)
+                rows = self._data.drop_rows(ident, generation, left, turn)
+                finished = rows < left
             elif kind == keys.JOB_PURGE:
                 rows, finished = self._purge(ident, left, turn)
             elif kind == keys.JOB_XATTRS:
@@ -51,10 +52,6 @@ class Jobs:
             done += 1
         return done
 
-    @staticmethod
-    def _bounded(rows: int, budget: int) -> tuple[int, bool]:
-        return rows, rows < budget
-
     def _purge(self, ino: int, budget: int, turn: Turn) -> tuple[int, bool]:
         inode = self._inodes.find(ino)
         done = 0
@@ -68,7 +65,7 @@ class Jobs:
         rows = self._tables.range(*bounds, budget)
         for key, _ in rows:
             self._tables.delete(key)
-        return self._bounded(len(rows), budget)
+        return len(rows), len(rows) < budget
 
     def _session(self, ident: int, budget: int, turn: Turn) -> tuple[int, bool]:
         """Release the session's orphans, then forget its results and unused inode numbers."""

@@ -80,8 +80,8 @@ class Root:
         self.reload()
         self.handlers: dict[type[msgspec.Struct], Callable[[Any, Turn], msgspec.Struct]] = {
             OpenSession: self.open_session,
-            CloseSession: self.close_session,
-            ExpireSession: self.expire_session,
+            CloseSession: self.end_session,
+            ExpireSession: self.end_session,
             FenceSession: self.fence_session,
             RegisterServer: self.register_server,
             IntroduceServer: self.introduce_server,
@@ -174,11 +174,7 @@ class Root:
             session.id, SESSION_LEASE_S, self.record.gc_epoch, self.record.pg_epoch, session.fence
         )
 
-    def close_session(self, body: CloseSession, turn: Turn) -> CloseSessionReply:
-        self._sessions.end(body.session, turn)
-        return CloseSessionReply()
-
-    def expire_session(self, body: ExpireSession, turn: Turn) -> CloseSessionReply:
+    def end_session(self, body: CloseSession | ExpireSession, turn: Turn) -> CloseSessionReply:
         self._sessions.end(body.session, turn)
         return CloseSessionReply()
 
