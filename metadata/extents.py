@@ -1,7 +1,7 @@
 """The algebra of extents: pure functions over ordered, disjoint sequences of them.
 
 A sequence is ordered by offset, its extents do not overlap and none crosses a multiple of BLOCK_BYTES_MAX. Functions
-take and return such sequences; ``well_formed`` tells whether one from outside is.
+take and return such sequences; ``fault_in`` tells what is wrong with one from outside.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Amended(NamedTuple):
     come: list[Extent]
 
 
-def well_formed(extents: Sequence[Extent]) -> str:
+def fault_in(extents: Sequence[Extent]) -> str:
     """Return what is wrong with extents that came from outside, "" where nothing is."""
     last = 0
     for extent in extents:

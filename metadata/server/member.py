@@ -148,7 +148,7 @@ class MetadataMember:
         self.server = self._make_server(place.own.address)
         self.peer_server = self._make_server(place.own.peer_address, members_only=True)
         for method in CATALOGUE:
-            self.server.register(method, self._not_yet)
+            self.server.register(method, self._handle)
         self.peers.register(self.peer_server)
 
     # --- making ----------------------------------------------------------------------------------------------
@@ -452,8 +452,8 @@ class MetadataMember:
 
     # --- serving ---------------------------------------------------------------------------------------------
 
-    def _not_yet(self, call: Call) -> None:
-        """Every method, until there is a service."""
+    def _handle(self, call: Call) -> None:
+        """Take any request for the service. Until there is one, only GetStatus is answered."""
         if self.service is not None:
             if not call.known or admit(call, self.service.node, self.service.machine):
                 self.service.handle(call)

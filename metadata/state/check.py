@@ -1,4 +1,4 @@
-"""The auditor: recomputes from the rows themselves whatever the state keeps as a count, a total or a back reference.
+"""Recomputes from the rows themselves whatever the state keeps as a count, a total or a back reference.
 
 It reads everything, changes nothing and stops at nothing: each contradiction is one line. A sound state has none,
 after every entry. Memory is proportional to the number of inodes and blocks.
@@ -47,12 +47,12 @@ _KNOWN = frozenset(b"DIXLEORUKGBHJSNVWPZM")
 
 def check(tables: Tables) -> list[str]:
     """Return what is wrong with a state, nothing where it is sound."""
-    auditor = Auditor(tables)
-    auditor.run()
-    return auditor.findings
+    checker = _Checker(tables)
+    checker.run()
+    return checker.findings
 
 
-class Auditor:
+class _Checker:
     """One pass over all rows, then the comparison."""
 
     def __init__(self, tables: Tables) -> None:
@@ -255,7 +255,7 @@ class Auditor:
             self._say(f"{where}: extents, but no file")
 
     def _check_extents(self, where: str, extents: tuple[Extent, ...]) -> None:
-        fault = algebra.well_formed(extents)
+        fault = algebra.fault_in(extents)
         if fault:
             self._say(f"{where}: {fault}")
         if list(extents) != algebra.merge(extents):

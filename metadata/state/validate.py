@@ -67,7 +67,7 @@ def check_extents(extents: tuple[Extent, ...]) -> None:
     """Extents as a commit may bring them."""
     if len(extents) > COMMIT_EXTENTS_MAX:
         raise FsError(Code.TOO_BIG, f"{len(extents)} extents in one commit")
-    fault = algebra.well_formed(extents)
+    fault = algebra.fault_in(extents)
     if fault:
         raise FsError(Code.INVALID, fault)
 

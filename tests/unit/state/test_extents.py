@@ -45,7 +45,7 @@ def sequences(draw: st.DrawFn) -> list[Extent]:
 
 
 def assert_merged(extents: Sequence[Extent]) -> None:
-    assert algebra.well_formed(extents) == ""
+    assert algebra.fault_in(extents) == ""
     assert algebra.merge(extents) == list(extents)
 
 
@@ -76,7 +76,7 @@ def test_erase_and_clip_share_the_bytes(extents: list[Extent], low: int, high: i
     inside = {at: byte for at, byte in painted(extents).items() if low <= at < high}
     assert painted(taken) == inside
     assert painted(left) == {at: byte for at, byte in painted(extents).items() if at not in inside}
-    assert algebra.well_formed(left) == algebra.well_formed(taken) == ""
+    assert algebra.fault_in(left) == algebra.fault_in(taken) == ""
 
 
 def test_a_few_of_many_are_looked_at() -> None:
@@ -95,7 +95,7 @@ def test_a_few_of_many_are_looked_at() -> None:
 def test_shift_moves_every_byte_and_splits_at_chunks(extents: list[Extent], delta: int) -> None:
     moved = algebra.shift(extents, delta)
     assert painted(moved) == {at + delta: byte for at, byte in painted(extents).items()}
-    assert algebra.well_formed(moved) == ""
+    assert algebra.fault_in(moved) == ""
     assert algebra.covered(moved) == algebra.covered(extents)
     assert algebra.merge(algebra.shift(moved, -delta)) == algebra.merge(extents)
 
@@ -127,4 +127,4 @@ def test_grouping_loses_nothing(extents: list[Extent]) -> None:
     ],
 )
 def test_what_is_not_well_formed(extents: list[Extent]) -> None:
-    assert algebra.well_formed(extents) != ""
+    assert algebra.fault_in(extents) != ""
