@@ -122,9 +122,9 @@ class Submit(msgspec.Struct, frozen=True, array_like=True):
     Sequences begin at 1; requests may arrive in any order within RESULT_WINDOW of the lowest unacknowledged. A sequence
     that has a result is answered with it, whatever else the request says. Refused whole, nothing executed or recorded:
     UNKNOWN_SESSION; FENCED (``fence`` is not the session's); RETRY; OVERLOADED (the window, or SESSION_RESULT_BYTES_MAX
-    of results: raise ``lowest_unacked``); TOO_BIG (SUBMIT_OPS_MAX, SUBMIT_EXTENTS_MAX); INVALID (numbers that make no
-    sense). Else each operation stands alone: one that Failed left no trace, the others count. What is left of a Submit
-    after SUBMIT_WORK_MAX rows and extents were touched (by clones, truncates, releases) is Failed OVERLOADED.
+    of results: raise ``lowest_unacked``); TOO_BIG (SUBMIT_EXTENTS_MAX); INVALID (not 1 to SUBMIT_OPS_MAX operations,
+    numbers that make no sense). Else each operation stands alone: one that Failed left no trace, the others count. What
+    is left after SUBMIT_WORK_MAX rows and extents were touched (by clones, truncates, releases) is Failed OVERLOADED.
 
     ``journal``: operations that the session has answered already, under exclusive leases on all that they touch. They
     wait for no recall and no grace: whoever else wants to see these inodes waits for them. ``times_ns`` (one for each
@@ -176,7 +176,7 @@ class SubmitReply(msgspec.Struct, frozen=True, array_like=True):
 class Read(msgspec.Struct, frozen=True, array_like=True):
     """Answer ``queries``, all from one state that is at least as new as any mutation acknowledged before.
 
-    At most READ_QUERIES_MAX, else TOO_BIG. A query whose answer does not fit into this reply any more is Failed
+    From 1 to READ_QUERIES_MAX, else INVALID. A query whose answer does not fit into this reply any more is Failed
     OVERLOADED: ask it again in another Read.
 
     With ``lease`` the session asks for read leases on the inodes that the answers speak of (of a directory: its names

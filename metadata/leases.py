@@ -28,7 +28,7 @@ reader is answered from the state after the acknowledgement, and a mutation is n
 (``pend``). An exclusive lease ends with its acknowledgement or with a fence in the log, never by time alone: whoever
 is silent until its leases have ended keeps them as long as nobody needs them, so a machine that slept loses nothing.
 An inode that two want to change is given to nobody exclusively for a while. And nobody has any lease on a directory in
-which several change names in turns (``contend``). Both is otherwise where their turns are long, or are made so
+which several change names in turns (``contend``). Neither holds where their turns are long, or are made so
 (``metadata.sharing``).
 
 Leases are this leader's memory. One that begins does not know what its predecessors granted, so until every session

@@ -88,7 +88,7 @@ def score(group: int, server: int, weight: float) -> float:
     """Return a server's draw for a group: higher wins, in proportion to the weight over many groups."""
     assert weight > 0.0
     drawn = int.from_bytes(blake2b(b"%d/%d" % (group, server), digest_size=8).digest(), "big")
-    uniform = (drawn + 1) / ((1 << 64) + 1)  # in (0, 1): a logarithm of 0 or a division by 0 cannot happen
+    uniform = (drawn + 1) / ((1 << 64) + 1)  # never 0; 1 only by rounding
     return weight / -math.log(uniform) if uniform < 1.0 else math.inf
 
 

@@ -1,8 +1,8 @@
 """What the data of a log entry is: a fixed header and a msgpack body.
 
 Header, 16 bytes, big-endian: format version (1), machine (1), kind (1), zero (1), shard (4), time in ns (8). The
-body is the request as it came, so a Submit goes into the log without being encoded again. The time is what the
-leader's clock said; apply makes it rise strictly, so it is the only clock of the state.
+body is a session's request, or one of the structs here. The time is what the leader's clock said; apply makes it rise
+strictly, so it is the only clock of the state.
 
 Two machines live in one group: the root, which registers sessions, chunk servers, placement and epochs, and a shard,
 which holds inodes. The tag says whose command it is; the shard's number is 0 until slots move to other groups.

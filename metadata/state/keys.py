@@ -40,11 +40,12 @@ The root's rows::
 The machine's rows::
 
     Ma                    applied            records.Applied: index, term and time of the last applied entry
+    Md                    audited            records.Audited: the digest of the last slice, where the next one begins
 
-The member's row, put by whoever applies changes of membership (``metadata.server.stable``)::
+The member's rows, put by whoever applies changes of membership (``metadata.server.stable``)::
 
     Mc                    membership         raft ConfState as of the applied index
-    Md                    audited            records.Audited: the digest of the last slice, where the next one begins
+    Mm                    members            server.roster.Directory: those that the log has introduced
 
 Reserved, nothing is stored there yet: ``A`` shared ACL records, ``C`` versions kept for snapshots, ``F`` fragments of
 a large directory (until then frag is 0), ``Q`` quota usage by quota id, ``T`` trash by day.

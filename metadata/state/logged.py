@@ -63,8 +63,8 @@ class Logged:
         return self._tables.get(keys.logged(block)) if self.blocks else None
 
     def among(self, extents: Iterable[Extent], bytes_max: int) -> tuple[int, Plain]:
-        """The blocks of these extents that are here; of so many extents, from the first on, as have no more than
-        ``bytes_max`` here, but of one at least."""
+        """Go through extents until their blocks that are here would exceed ``bytes_max``, but through one at least.
+        Return through how many, and those blocks."""
         found: dict[bytes, bytes] = {}
         size = count = 0
         for extent in extents:

@@ -4,8 +4,8 @@ Each chunk carries a digest that covers it and, through its predecessor's digest
 name of the snapshot. So a legible last chunk that continues its predecessors is the whole state, in order, unaltered.
 Chunks are numbered and cut the same way each time, so a receiver asks for the first one that it has not got.
 
-Installation: all chunks in the spool, then ``engine.replace(spool.items())``, which verifies them once more while
-reading, then the log's ``install`` and ``sync``, then ``spool.discard()``. Whatever fails before the engine's switch
+Installation: all chunks in the spool, then ``engine.load(spool.items())``, which verifies them once more while
+reading, then the engine's ``switch``, the log's ``install`` and ``spool.discard()``. Whatever fails before the switch
 leaves the old state; after it ``log.reconcile`` completes the rest at the next start.
 """
 
