@@ -305,7 +305,7 @@ def weakened(what: str, patch: pytest.MonkeyPatch) -> Iterator[None]:
         orders = Healing.plan_orders
         patch.setattr(Healing, "plan_orders", lambda healing, *args: _no_drops(healing, orders, args))
     elif what == "differences are not looked for":
-        patch.setattr(Healing, "compare", lambda healing, volume, view, now_s: None)
+        patch.setattr(Healing, "compare", lambda *_: None)
     elif what == "unconditional":
         real = Service.delete
         patch.setattr(Service, "delete", lambda service, call: real(service, _asking(call, any_epoch(call.request))))
