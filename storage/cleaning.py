@@ -156,6 +156,8 @@ class Cleaner:
         try:
             batch, more = self._batch(number, records)
             written = self._move(batch) if batch else 1
+        except FileNotFoundError:  # somebody has removed it; what was needed in it is for a scrub to find
+            written, more = 1, False
         except OSError:
             self._moving = (0, iter(()))
             raise

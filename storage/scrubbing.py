@@ -152,6 +152,7 @@ class Scrubber:
         if number not in self._segments.lengths():
             return self._next(state)
         try:
+            self._segments.check_there(number)
             if offset == SEGMENT_HEADER_BYTES:
                 self._uncache(number)
             if self._segments.salts[number] is not None and self._segments.has_header(number):
@@ -159,7 +160,10 @@ class Scrubber:
             _log.error("segment %s has lost its header", segment_name(number))
             offset = 0
         except (FileNotFoundError, KeyError):
-            return self._next(state)  # compacted meanwhile
+            if number not in self._segments.lengths():
+                return self._next(state)  # compacted meanwhile
+            _log.error("segment %s is missing", segment_name(number))
+            offset = 0
         except OSError as error:
             if error.errno in PASSING:
                 raise
@@ -264,7 +268,10 @@ class Scrubber:
                 payload = self._segments.read(number, entry.stored, entry.offset)
                 blocks.verify(payload, block, entry.plain)
             except FileNotFoundError:
-                return damaged
+                now = self._journal.catalog.get(block)
+                if now is not None and now[:2] == entry[:2]:  # else compacted meanwhile
+                    self._bad(block, now, "segment file is missing")
+                    damaged += 1
             except (FsError, OSError) as error:
                 if isinstance(error, OSError) and error.errno in PASSING:
                     raise

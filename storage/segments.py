@@ -134,6 +134,10 @@ class Segments:
         except FsError:
             return False  # it was of this format, so what looks like a newer one is damage
 
+    def check_there(self, number: int) -> None:
+        """Raise FileNotFoundError unless a start would find a segment: one that is open is read without its name."""
+        self._disk.open(segment_name(number)).close()
+
     def _check(self, name: str, number: int, header: SegmentHeader) -> None:
         if header.cluster != self._cluster:
             detail = f"segment {name} belongs to cluster {header.cluster.hex()}, not to {self._cluster.hex()}"
@@ -332,7 +336,8 @@ class Segments:
     def remove(self, number: int) -> None:
         """Remove a segment that is not the active one, durably. Reads that have begun still finish."""
         assert number != self.active
-        self._disk.remove(segment_name(number))
+        with contextlib.suppress(FileNotFoundError):  # somebody else has
+            self._disk.remove(segment_name(number))
         with self._files_lock:  # only now: who reads may open it until its name is gone, and would keep its space
             self._files.pop(number, None)
             self._removals += 1

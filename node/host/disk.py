@@ -1,7 +1,7 @@
 """The disk as a store sees it: one directory of plain files, behind a protocol so that a faulty one can stand in.
 
 Whatever returns has been handed to the kernel, not to the disk: bytes are durable after ``fdatasync``, names after
-``fsync_directory``. Errors are OSError, with the errno that the kernel gave.
+``fsync_directory``. Errors are OSError, with the kernel's errno; but EAGAIN for a file whose directory is away.
 """
 
 from __future__ import annotations
@@ -9,7 +9,8 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Optional, Protocol
 
@@ -177,13 +178,25 @@ class SystemDisk:
             fsync_directory(directory.parent)
 
     def open(self, name: str, *, create: bool = False) -> SystemFile:
-        return SystemFile(self._directory / name, create=create, direct=self._direct)
+        with nullcontext() if create else self._in_place():
+            return SystemFile(self._directory / name, create=create, direct=self._direct)
 
     def list(self) -> list[str]:
         return sorted(os.listdir(self._directory))
 
     def remove(self, name: str) -> None:
-        os.unlink(self._directory / name)
+        with self._in_place():
+            os.unlink(self._directory / name)
+
+    @contextmanager
+    def _in_place(self) -> Iterator[None]:
+        """No file is taken for lost while the whole directory is away: renamed, or its disk unmounted lazily."""
+        try:
+            yield
+        except FileNotFoundError:
+            if self._directory.is_dir():
+                raise
+            raise OSError(errno.EAGAIN, "the directory is not where it was", str(self._directory)) from None
 
     def fsync_directory(self) -> None:
         fsync_directory(self._directory)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from node.host.direct import PAGE_BYTES
-from node.host.disk import SystemDisk
+from node.host.disk import PASSING, SystemDisk
 from node.wire.limits import DIRECT_BYTES_MIN, DIRECT_STEP_BYTES
 
 DATA = Random(1).randbytes(DIRECT_STEP_BYTES + DIRECT_BYTES_MIN + 77)
@@ -85,3 +85,16 @@ def test_what_the_disk_says_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert raised.value.errno == code
     with pytest.raises(OSError):
         fcntl.fcntl(direct.opened[0], fcntl.F_GETFD)
+
+
+def test_no_file_is_missing_while_its_directory_is_away(tmp_path: Path) -> None:
+    """Or a scrub would condemn all blocks of a store that was renamed while it ran."""
+    disk = SystemDisk(tmp_path / "segments")
+    for reach in (disk.open, disk.remove):
+        with pytest.raises(FileNotFoundError):
+            reach("f")
+    (tmp_path / "segments").rename(tmp_path / "elsewhere")
+    for reach in (disk.open, disk.remove):
+        with pytest.raises(OSError, match="not where it was") as raised:
+            reach("f")
+        assert raised.value.errno in PASSING

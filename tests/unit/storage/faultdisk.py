@@ -142,6 +142,8 @@ class FaultDisk:
         return sorted(self._names)
 
     def remove(self, name: str) -> None:
+        if name not in self._names:
+            raise FileNotFoundError(errno.ENOENT, name)
         self.step(lambda: self._names.__delitem__(name))
 
     def fsync_directory(self) -> None:

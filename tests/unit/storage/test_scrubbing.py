@@ -23,7 +23,7 @@ from storage.server.scrubbing import Scrubbing
 from storage.store import BlockStore
 from tests.unit.storage.faultdisk import FaultDisk
 from tests.unit.storage.stores import commit, delete, open_store, outcome, plain, put, read, store_all, touch
-from tests.unit.storage.test_cleaning import Clock, clean, cleaner_of
+from tests.unit.storage.test_cleaning import Clock, clean, cleaner_of, confirm_all
 
 SIZE = 3000
 
@@ -167,6 +167,33 @@ def test_a_segment_whose_headers_are_bad_is_written_anew() -> None:
     assert all(store.locate(name).segment != 1 for name in inside)
     again = open_store(disk, MemoryCatalog())
     assert all(read(again, name) for name in names)
+
+
+def test_a_segment_that_was_removed_and_is_still_open_is_written_anew() -> None:
+    disk = FaultDisk()
+    store = open_store(disk)
+    names = fill(store)
+    disk.remove(segment_name(1))
+    scrub(store)
+    confirm_all(store)
+    clean(store, cleaner_of(store)[0])
+    assert 1 not in store.journal.segments.numbers
+    again = open_store(disk, MemoryCatalog())
+    assert all(read(again, name) for name in names)
+
+
+def test_the_blocks_of_a_segment_that_is_gone_are_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("storage.segments.STORE_OPEN_SEGMENTS_MAX", 1)
+    disk = FaultDisk()
+    store = open_store(disk)
+    inside = {name for name in fill(store) if store.locate(name).segment == 1}
+    confirm_all(store)
+    clean(store, cleaner_of(store)[0])
+    disk.remove(segment_name(1))
+    assert scrub(store).state.damaged == len(inside) > 0
+    assert set(store.bad_blocks(100)) == inside
+    clean(store, cleaner_of(store)[0])
+    assert 1 not in store.journal.segments.numbers
 
 
 def test_a_disk_that_cannot_read_a_stretch(monkeypatch: pytest.MonkeyPatch) -> None:
