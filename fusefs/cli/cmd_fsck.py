@@ -49,6 +49,7 @@ class Audit:
     short: list[bytes] = field(default_factory=list)  # referenced, on fewer servers than its group has
     unreferenced: list[bytes] = field(default_factory=list)  # stored, old, and the volume does not know it
     files: list[Casualty] = field(default_factory=list)  # that use what is lost
+    not_asked: list[str] = field(default_factory=list)  # servers that are out, and whose disks were not given up
 
     @property
     def clean(self) -> bool:
@@ -89,6 +90,8 @@ def _print(output: Output, audit: Audit) -> None:
         output.line(f"{count(len(audit.files), 'file')} cannot be read whole:")
     for file in audit.files:
         output.line(f"  {file.line()}")
+    for name in audit.not_asked if audit.lost else ():
+        output.warning(f"{name} is out and was not asked, but may have good copies: start it before you give files up")
 
 
 async def run_audit(config: ClusterConfig, keys: CurveKeys | None) -> Audit:
@@ -105,6 +108,8 @@ async def run_audit(config: ClusterConfig, keys: CurveKeys | None) -> Audit:
                 servers[record.server] = _asking(connection, record.name)
         audit = await compare(cluster, ask, servers)
         audit.files = await casualties_of(audit.lost, ask, CALL_TIMEOUT_S)
+        out = {record.name for record in cluster.servers if record.state == "out" and record.note != "lost"}
+        audit.not_asked = [server.name for server in config.servers if server.name in out]
         nursery.cancel_scope.cancel()
     return audit
 

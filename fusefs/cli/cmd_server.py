@@ -28,6 +28,8 @@ from node.host.paths import ipc_address
 from node.host.units import format_size
 from node.wire.errors import Code, FsError
 
+KEEP_DISK = "keep its disk until `fusefs fsck` is clean"
+
 
 @click.group()
 def server() -> None:
@@ -120,11 +122,12 @@ def drain(context: click.Context, cluster: str, name: str, key: Path | None, no_
     command = shlex.join(["fusefs", "server", "remove", cluster, name])
     empty = last.record.note == "drained"
     if empty and not last.record.alive:  # rows go on without one that is away, and do not read it
-        advice = "keep its disk until `fusefs fsck` is clean"
         if reply.under_replicated_blocks:
             doubt = f"{name} does not answer, and may have the only good copies of blocks that are missing"
-            raise Failure(f"{doubt}: start it, and {advice}", Exit.FINDINGS)
-        output.warning(f"{name} does not answer, and may not have been read: {advice}")
+            raise Failure(f"{doubt}: start it, and {KEEP_DISK}", Exit.FINDINGS)
+        output.warning(f"{name} does not answer, and may not have been read: {KEEP_DISK}")
+    elif empty:
+        _warn_of_missing(output, reply, name)
     output.line(f"{name} is empty; remove it with: {command}" if empty else f"{name} is being drained")
     output.document({"name": name, "state": last.record.state, "groups": last.groups})
 
@@ -139,6 +142,7 @@ def remove(context: click.Context, cluster: str, name: str, key: Path | None, lo
     configured = any(entry.name == name for entry in config.servers)
     if lost and name in layout.living():
         raise Failure(f"{name} runs here: drain it instead, or stop it first")
+    before: HealingReply | None = None if lost else _ask(config, path, key, GetHealing())
     try:
         _ask(config, path, key, ChangeServer("lost" if lost else "remove", name))
     except FsError as error:
@@ -148,7 +152,9 @@ def remove(context: click.Context, cluster: str, name: str, key: Path | None, lo
         remove_process(path, config.server(name))
     stopped = stop(layout, name)
     output.line(f"{name} is removed" + (", and stopped" if stopped else ""))
-    if lost:
+    if before is not None:
+        _warn_of_missing(output, before, name)
+    else:
         output.line("`fusefs fsck` tells whether it had the only copies of any files, and which")
         members_only = msgspec.structs.replace(config, servers=())
         for line in too_few_servers(trio.run(ask_all, members_only, client_keys(config, path, key))):
@@ -208,6 +214,13 @@ def _print(output: Output, reply: HealingReply, rows: list[dict[str, Any]]) -> N
 
 def _ask(config: ClusterConfig, path: Path, key: Path | None, request: msgspec.Struct) -> Any:
     return ask_leader(config, client_keys(config, path, key), request, CALL_TIMEOUT_S)
+
+
+def _warn_of_missing(output: Output, reply: HealingReply, name: str) -> None:
+    """Drained says nothing of a store that was away meanwhile, nor of a disk that is not mounted below an empty one."""
+    if reply.under_replicated_blocks:
+        doubt = f"copies of blocks are missing, which {name} may have if it was away or its disk is not mounted"
+        output.warning(f"{doubt}: {KEEP_DISK}")
 
 
 def _serve_again(config: ClusterConfig, path: Path, key: Path | None, name: str, *, new: bool = False) -> None:

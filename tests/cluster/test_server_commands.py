@@ -153,6 +153,9 @@ def test_one_that_is_away_with_the_only_good_copies_is_not_called_empty(cluster:
         rot(segment, part)
     assert cluster.command("scrub", cluster.config).returncode == 3
     assert "only good copies" in refused("server", "drain", cluster.config, "storage-1", code=3)
+    assert "storage-1 is out and was not asked" in cluster.command("fsck", cluster.config).stderr
+    assert "keep its disk" in run(FUSEFS, "server", "remove", cluster.config, "storage-1").stderr
+    run(FUSEFS, "server", "add", cluster.config, "storage-1")
     cluster.start("storage-1")
     cluster.audit(60)
 
