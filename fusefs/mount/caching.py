@@ -372,7 +372,7 @@ class KernelCache:
             any(one.at_s > now_s - ARRIVAL_S for one in told.values())  # the reply that names it may be on its way
             or coming
             or any(ino in self._open for ino in inos)
-            or self._mapped.among(inos)
+            or self._mapped.changeable(inos)
             or any(self.names.told(parent, name, now_s) for parent, name in names)
         )
 
@@ -406,7 +406,7 @@ class KernelCache:
 
     async def bring(self, ino: int) -> None:
         """Return when the kernel has written back what programs have changed in mapped pages of an inode."""
-        await self.pages.drop(self._mapped.filled(self._mapped.among((ino,))), CHANGED)
+        await self.pages.drop(self._mapped.filled(self._mapped.changeable((ino,))), CHANGED)
 
     async def forget(self, inos: Collection[int]) -> None:
         """Return when nothing of these inodes is believed any more."""
@@ -418,7 +418,7 @@ class KernelCache:
         if len(told) >= BULK_MIN:
             self.names.outrun()
         # Where there are none nothing is told: that would make answers void for nothing
-        await self._drop(self._mapped.filled(self._mapped.among(inos)), CHANGED)
+        await self._drop(self._mapped.filled(self._mapped.changeable(inos)), CHANGED)
         await self._forget_attrs(told)
         await self._forget_read(inos, told)
         if self._open:

@@ -115,16 +115,13 @@ class KernelNames:
         told next had better be over by then."""
         self._short_s = self._clock_s() + SHORT_S
 
-    def name_s(self, parent: int, name: bytes, ino: int) -> float:
-        """How long it may believe that a name means this. Only for replies that arrive under the directory's lock."""
-        return self.tell_s(parent, name, ino, self._leased.name_left_s(parent, name, ino), None)
-
-    def name_again_s(self, parent: int, name: bytes, ino: int, thread: int) -> float:
-        """The same for a reply to a look-up of ``thread`` that may only revalidate what the kernel has."""
+    def name_s(self, parent: int, name: bytes, ino: int, thread: int | None = None) -> float:
+        """Return the time-out for a name that is sent now, and record it as cached. Pass the asking ``thread`` if the
+        look-up may be a revalidation: that reply does not arrive under the directory's lock, so it is tracked."""
         return self.tell_s(parent, name, ino, self._leased.name_left_s(parent, name, ino), thread)
 
     def tell_s(self, parent: int, name: bytes, ino: int, leased_s: float, thread: int | None) -> float:
-        """Either of them, for a name that is known to stay true for so long; without a ``thread`` the first."""
+        """``name_s`` for a caller that knows already how long the name's lease lasts."""
         left_s = self.granted_s(parent, leased_s)
         if left_s:
             now_s = self._clock_s()

@@ -53,18 +53,16 @@ class Complaints:
         log.warning("operation failed", operation=operation, error=str(error), repeated=swallowed)
 
 
-class HasComplaints(Protocol):
+class Serving(Protocol):
+    """What the wrappers use of ``handlers.base.Handlers``."""
+
     askers: Askers
+    busy: Busy
     complaints: Complaints
     profile: Profile
 
 
-class HasBusy(HasComplaints, Protocol):
-    busy: Busy
-
-
-S = TypeVar("S", bound=HasComplaints)
-B = TypeVar("B", bound=HasBusy)
+S = TypeVar("S", bound=Serving)
 
 
 def handler(
@@ -82,7 +80,8 @@ def handler(
     @functools.wraps(function)
     async def wrapped(self: S, /, *args: P.args, **kwargs: P.kwargs) -> R:
         row, began_ns = self.profile.operations[name], perf_counter_ns()
-        self.askers.serves(args[-1].pid if has_context else 0)  # type: ignore[attr-defined]
+        thread = args[-1].pid if has_context else 0  # type: ignore[attr-defined]
+        self.askers.serves(thread)
         try:
             if sign:
                 self.complaints.endured.again(sign * cast(int, args[0]))
@@ -91,7 +90,7 @@ def handler(
             row.errors += 1
             if sign:
                 self.complaints.endured.note(sign * cast(int, args[0]), (perf_counter_ns() - began_ns) / 1e9, error)
-            if args and (thread := getattr(args[-1], "pid", None)) is not None:
+            if has_context:
                 self.complaints.gaps.failed(thread, error)
             raise _answer(self.complaints, name, error) from None
         finally:
@@ -101,14 +100,14 @@ def handler(
 
 
 def locked(
-    function: Callable[Concatenate[B, int, P], Coroutine[Any, Any, R]],
-) -> Callable[Concatenate[B, int, P], Coroutine[Any, Any, R]]:
+    function: Callable[Concatenate[S, int, P], Coroutine[Any, Any, R]],
+) -> Callable[Concatenate[S, int, P], Coroutine[Any, Any, R]]:
     """Wrap a handler during which the kernel holds the lock of the directory that is its first argument. The last one
     is the context."""
     name = function.__name__
 
     @functools.wraps(function)
-    async def wrapped(self: B, parent: int, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def wrapped(self: S, parent: int, /, *args: P.args, **kwargs: P.kwargs) -> R:
         row, began_ns = self.profile.operations[name], perf_counter_ns()
         queues, thread = self.complaints.queues, args[-1].pid  # type: ignore[attr-defined]
         came_s = queues.now_s()

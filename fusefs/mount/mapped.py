@@ -149,10 +149,6 @@ class Mappable:
         """Those of these open inodes of which it may have some."""
         return list(filter(self.keeps, inos))
 
-    def among(self, inos: Collection[int]) -> list[int]:
-        """Those of these inodes whose pages programs may have changed."""
-        return [ino for ino in inos if ino in self._open] if self._open else []
-
     def stored_to(self, ino: int) -> bool:
         """Whether programs may have mapped it for writing, where that takes a handle which is not for appending."""
         return ino in self._open and any([one.flags & os.O_RDWR and not one.append for one in self._readable[ino]])
@@ -182,9 +178,11 @@ class Mappable:
         """Whether programs may be reading pages of it by read(2)."""
         return ino in self._filled and not all([handle.direct for handle in self._readable[ino]])
 
-    def changeable(self) -> list[int]:
-        """All inodes whose pages programs may have changed."""
-        return list(self._open)
+    def changeable(self, inos: Optional[Collection[int]] = None) -> list[int]:
+        """Those of these inodes, or of all, whose pages programs may have changed through a mapping."""
+        if inos is None or not self._open:
+            return list(self._open)
+        return [ino for ino in inos if ino in self._open]
 
     def read_only(self, inos: Optional[Collection[int]] = None) -> list[int]:
         """Those of these inodes, or of all, that may be mapped for reading, and whose pages no program can have

@@ -21,6 +21,7 @@ import trio
 
 from fusefs.client.space import KEEP_SIZE
 from fusefs.mount.errors import Complaints
+from fusefs.mount.handles import HandleTable
 from fusefs.mount.profile import Profile
 from fusefs.mount.syncing import FLUSH, SYNC
 from node.host.identity import is_killed
@@ -37,12 +38,6 @@ log = get_logger(__name__)
 END = (1 << 63) - 1
 COPY_BYTES_MAX = (1 << 32) - (1 << 20)  # the answer has 32 bits
 LOOK_KILLED_S = 0.1
-
-
-class Files(Protocol):
-    """Open files by the numbers that the kernel knows them by."""
-
-    def __getitem__(self, number: int) -> Handle: ...
 
 
 class Kernel(Protocol):
@@ -84,7 +79,7 @@ class KernelRequests:
     def __init__(
         self,
         volume: Volume,
-        files: Files,
+        files: HandleTable[Handle],
         complaints: Complaints,
         nursery: trio.Nursery,
         profile: Profile,

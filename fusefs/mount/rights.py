@@ -37,7 +37,7 @@ async def check_access(volume: Volume, ino: int, wanted: int, ctx: pyfuse3.Reque
     """Raise ACCESS where it is certain that who asks may not do that with a file as it is now."""
     if not ctx.uid:
         return
-    attr, member = await volume.getattr(ino), partial(_is_of, ctx)
+    attr, member = await volume.getattr(ino), partial(in_group, ctx)
     if ctx.uid == attr.uid:
         allowed = permitted(attr, wanted, ctx.uid, set())
     elif entries := await _list_of(volume, attr):
@@ -48,7 +48,8 @@ async def check_access(volume: Volume, ino: int, wanted: int, ctx: pyfuse3.Reque
         raise FsError(Code.ACCESS, f"inode {ino} is not for user {ctx.uid} any more")
 
 
-def _is_of(ctx: pyfuse3.RequestContext, gid: int) -> bool:
+def in_group(ctx: pyfuse3.RequestContext, gid: int) -> bool:
+    """Whether the caller is a member of this group; True where its thread cannot be seen."""
     return gid == ctx.gid or is_member(ctx.pid, gid)
 
 

@@ -14,8 +14,8 @@ from fusefs.client.fileio import CAPABILITY, is_setid
 from fusefs.mount.attributes import entry_of, permitted, storable_time
 from fusefs.mount.errors import handler
 from fusefs.mount.groups import may_override
-from fusefs.mount.handlers.base import Handlers, belongs
-from fusefs.mount.rights import check_access
+from fusefs.mount.handlers.base import Handlers
+from fusefs.mount.rights import check_access, in_group
 from fusefs.mount.xattrs import ACLS, TRUSTED, check_xattr
 from metadata import acl
 from metadata.api import TIME_NOW
@@ -156,7 +156,7 @@ class AttributeHandlers(Handlers):
 
     async def _check_group(self, inode: int, gid: int, ctx: pyfuse3.RequestContext) -> None:
         """The kernel lets an owner name the group that it was told last, which another mount may have changed since."""
-        if ctx.uid and not belongs(ctx, gid):
+        if ctx.uid and not in_group(ctx, gid):
             attr = await self.volume.getattr(inode)
             if attr.gid != gid and not may_override(ctx.pid, attr.uid, attr.gid):
                 raise FsError(Code.PERMISSION, f"group {gid} is not that of inode {inode}, nor of who asks")
@@ -165,7 +165,7 @@ class AttributeHandlers(Handlers):
         """What becomes of a mode that is asked for. The kernel leaves setgid by the group that it was told last."""
         if mode & stat.S_ISGID and ctx.uid:
             attr = await self.volume.getattr(inode)
-            if not belongs(ctx, attr.gid) and not may_override(ctx.pid, attr.uid, attr.gid):
+            if not in_group(ctx, attr.gid) and not may_override(ctx.pid, attr.uid, attr.gid):
                 return mode & ~stat.S_ISGID
         return mode
 

@@ -31,6 +31,7 @@ from fusefs.mount.misled import Misled
 from fusefs.mount.names import Busy
 from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
+from fusefs.mount.rights import in_group
 from fusefs.mount.rollback import Rollbacks
 from fusefs.mount.whereabouts import Whereabouts
 from metadata.api import Attr, Settled
@@ -45,11 +46,6 @@ if TYPE_CHECKING:
     from fusefs.client.directories import DirHandle
     from fusefs.client.handles import Handle
     from fusefs.client.volume import Volume
-
-
-def belongs(ctx: pyfuse3.RequestContext, gid: int) -> bool:
-    """Whether who asks is of this group."""
-    return gid == ctx.gid or is_member(ctx.pid, gid)
 
 
 class Handlers(pyfuse3.Operations):
@@ -133,7 +129,7 @@ class Handlers(pyfuse3.Operations):
         """Return when nothing that programs have stored in mapped pages of this inode is known to the kernel only."""
         if self.cache is not None:
             await self.cache.bring(ino)
-        elif self.mappable.filled(self.mappable.among((ino,))):
+        elif self.mappable.filled(self.mappable.changeable((ino,))):
             await self._dropper.drop_now(ino)
 
     async def bring_all(self) -> None:
@@ -295,8 +291,7 @@ class Handlers(pyfuse3.Operations):
         """Whether a file loses setgid when this user changes who may what: as with chmod(2), unless it is of the
         file's group."""
         attr = await self.volume.getattr(inode) if ctx.uid else None
-        gid = attr.gid if attr is not None and attr.mode & stat.S_ISGID else ctx.gid
-        return not belongs(ctx, gid)
+        return attr is not None and bool(attr.mode & stat.S_ISGID) and not in_group(ctx, attr.gid)
 
     async def strip(self, handle: Handle, uid: int, thread: int, *, before: bool = False) -> None:
         """This user has changed the file: who executes it becomes nobody else by that. The kernel leaves it to us, or

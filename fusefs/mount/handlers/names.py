@@ -60,14 +60,9 @@ class NameHandlers(Handlers):
         if cache is None:
             return entry_of(attr)
         attr_s = cache.attr_s(attr, ctx.pid)
-        if not attr_s:
-            return entry_of(attr)
-        if known and self.kernel.access_lags(attr):
+        if not attr_s or (known and self.kernel.access_lags(attr)):
             return entry_of(attr, attr_s)
-        if known:
-            name_s = cache.names.name_again_s(parent_inode, name, attr.ino, ctx.pid)
-        else:
-            name_s = cache.names.name_s(parent_inode, name, attr.ino)
+        name_s = cache.names.name_s(parent_inode, name, attr.ino, ctx.pid if known else None)
         if self.statahead is not None:
             self.statahead.looked_up(parent_inode, name_s)
         return entry_of(attr, attr_s, name_s)
@@ -169,11 +164,10 @@ class NameHandlers(Handlers):
         if flags & ~known or (whiteout and wanted & RENAME_EXCHANGE):
             raise FsError(Code.INVALID, f"rename flags {flags:#x}")
         self._creating(parent_inode_new, name_new)
-        cache = self.cache
-        moved = () if cache is None else cache.names.renaming(parent_inode_old, name_old, parent_inode_new, name_new)
+        cache, old, new = self.cache, (parent_inode_old, name_old), (parent_inode_new, name_new)
+        moved = () if cache is None else cache.names.renaming(*old, *new)
         self.busy.enter(parent_inode_new)
         try:
-            old, new = (parent_inode_old, name_old), (parent_inode_new, name_new)
             with self.whereabouts.removing(new, ctx.pid) as meant:  # with flags nothing is to be replaced
                 change = partial(self.volume.rename, *old, *new, wanted, whiteout, meant=0 if wanted else meant)
                 await self._as_user(ctx, change, old, new)
@@ -182,12 +176,12 @@ class NameHandlers(Handlers):
             self.overtake(ctx.pid, *moved)
         except (FsError, Killed):
             if moved and cache is not None:
-                cache.names.stay((parent_inode_old, name_old), (parent_inode_new, name_new), moved)
+                cache.names.stay(old, new, moved)
             raise
         finally:
             self.busy.leave(parent_inode_new)
             if cache is not None:
-                cache.names.renamed(parent_inode_old, name_old, parent_inode_new, name_new)
+                cache.names.renamed(*old, *new)
 
     @handler
     async def link(

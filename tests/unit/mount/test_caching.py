@@ -509,7 +509,7 @@ async def test_a_recall_waits_for_names_that_another_task_has_in_hand(
 ) -> None:
     """The service knows nothing of that one: what was in doubt, or carried over by a rename."""
     cache, _ = made(leased, 3)
-    cache.names.name_again_s(1, b"n", 5, threading.get_native_id())  # holds it up
+    cache.names.name_s(1, b"n", 5, threading.get_native_id())  # holds it up
     leased.unleased = 1
     cache.names.renamed(1, b"old", 1, b"new")
 
@@ -523,7 +523,7 @@ async def test_a_recall_waits_for_names_that_another_task_has_in_hand(
             cache.names.proven(threading.get_native_id())
             with kernel.lock:
                 await trio.sleep(0.01)
-                cache.names.name_again_s(1, b"n", 5, threading.get_native_id())
+                cache.names.name_s(1, b"n", 5, threading.get_native_id())
         await until(lambda: not cache.names.told(1, b"n", 0.0))
         await cache.forget([2])
         nursery.start_soon(recall)
@@ -625,7 +625,7 @@ async def test_a_rename_that_fails_carries_nothing_over(leased: Leased, kernel: 
 
 async def test_a_revalidation_is_given_time_to_arrive(leased: Leased, kernel: Kernel) -> None:
     cache, _ = made(leased, 3)
-    cache.names.name_again_s(1, b"n", 5, threading.get_native_id())  # which runs whenever it looks
+    cache.names.name_s(1, b"n", 5, threading.get_native_id())  # which runs whenever it looks
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cache.forget, [1])
         await trio.sleep(0.01)
@@ -643,7 +643,7 @@ async def test_nobody_waits_for_a_thread_that_has_gone_on(leased: Leased, kernel
     if gone:
         end.set()
         thread.join()
-    cache.names.name_again_s(1, b"n", 5, thread.native_id or 0)
+    cache.names.name_s(1, b"n", 5, thread.native_id or 0)
     with trio.fail_after(5):  # the clock of leases stands still
         await cache.forget([1])
     end.set()
