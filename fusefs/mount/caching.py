@@ -180,9 +180,9 @@ class KernelCache:
             return False
         return lag
 
-    def _tidy(self, now_s: float, come: int = 1) -> None:
+    def _tidy(self, now_s: float, added: int = 1) -> None:
         """Let go of the oldest of what was told, as far as it is over; the newest is not."""
-        for _ in range(TIDIED_MAX + come):
+        for _ in range(TIDIED_MAX + added):
             ino, told = next(iter(self._attrs.items()))
             if told.until_s > now_s or told.at_s + ARRIVAL_S > now_s:
                 self._tidy_at_s = now_s + ARRIVAL_S

@@ -100,7 +100,7 @@ class KernelNames:
         if left_s <= 0 or not self._notifier.names_too or self._wanted(parent, now_s):
             return 0.0
         weight = self._told.weight(now_s)
-        if weight >= self._bytes_max or not self._cooling.hot(parent, now_s):
+        if weight >= self._bytes_max or not self._cooling.allows(parent, now_s):
             return 0.0
         if self._brief:
             return min(left_s, BRIEF_S)

@@ -78,7 +78,7 @@ class Mappable:
 
     def __init__(self) -> None:
         self.device = ""  # of the mount, as in a process's list of mappings; "": not known
-        self._open: dict[int, int] = {}  # inode -> handles for reading and writing
+        self._read_write: dict[int, int] = {}  # inode -> how many handles are open with O_RDWR
         self._handed: dict[int, int] = {}  # of those: requests that have brought mapped pages
         self._readable: dict[int, dict[Handle, int]] = {}  # inode -> handles for reading, and who has opened them
         self._written: dict[int, dict[Handle, int]] = {}  # inode -> handles for writing, and who has used them last
@@ -100,7 +100,7 @@ class Mappable:
         if mode != os.O_RDONLY:
             self._written.setdefault(handle.ino, {})[handle] = thread
         if mode == os.O_RDWR:
-            self._open[handle.ino] = self._open.get(handle.ino, 0) + 1
+            self._read_write[handle.ino] = self._read_write.get(handle.ino, 0) + 1
 
     def released(self, handle: Handle) -> None:
         mode = handle.flags & os.O_ACCMODE
@@ -114,9 +114,9 @@ class Mappable:
                 del self._written[handle.ino]
                 self._refilled.pop(handle.ino, None)
         if mode == os.O_RDWR:
-            self._open[handle.ino] -= 1
-            if not self._open[handle.ino]:
-                del self._open[handle.ino]
+            self._read_write[handle.ino] -= 1
+            if not self._read_write[handle.ino]:
+                del self._read_write[handle.ino]
                 self._handed.pop(handle.ino, None)
         if handle.ino not in self._readable:
             self._filled.discard(handle.ino)  # what is kept of it is told at the next opening
@@ -133,7 +133,7 @@ class Mappable:
 
     def hands_over(self, ino: int) -> None:
         """It writes back what was stored to some of them."""
-        if ino in self._open:
+        if ino in self._read_write:
             self._handed[ino] = self._handed.get(ino, 0) + 1
 
     def handed_over(self, ino: int) -> int:
@@ -151,7 +151,7 @@ class Mappable:
 
     def stored_to(self, ino: int) -> bool:
         """Whether programs may have mapped it for writing, where that takes a handle which is not for appending."""
-        return ino in self._open and any([one.flags & os.O_RDWR and not one.append for one in self._readable[ino]])
+        return ino in self._read_write and any([h.flags & os.O_RDWR and not h.append for h in self._readable[ino]])
 
     def readable(self, ino: int) -> bool:
         """Whether programs have it open for reading."""
@@ -180,9 +180,9 @@ class Mappable:
 
     def changeable(self, inos: Optional[Collection[int]] = None) -> list[int]:
         """Those of these inodes, or of all, whose pages programs may have changed through a mapping."""
-        if inos is None or not self._open:
-            return list(self._open)
-        return [ino for ino in inos if ino in self._open]
+        if inos is None or not self._read_write:
+            return list(self._read_write)
+        return [ino for ino in inos if ino in self._read_write]
 
     def read_only(self, inos: Optional[Collection[int]] = None) -> list[int]:
         """Those of these inodes, or of all, that may be mapped for reading, and whose pages no program can have
@@ -190,12 +190,12 @@ class Mappable:
         return [ino for ino in (self._readable if inos is None else inos) if self._reads(ino)]
 
     def _reads(self, ino: int) -> bool:
-        return ino in self._readable and ino not in self._open
+        return ino in self._readable and ino not in self._read_write
 
     async def still_mapped(self) -> bool:
         """Whether a program is seen to have pages mapped that it may have changed. To be open is not enough: the
         kernel does not tell of the last closes before an unmount."""
-        if openers := self._openers(self._open):
+        if openers := self._openers(self._read_write):
             with trio.move_on_after(LAST_MAPS_S):
                 look = partial(mapped, openers, self.device, if_unseen=False)
                 return bool(await in_thread(look, abandon_on_cancel=True))

@@ -157,7 +157,7 @@ class Cooling:
         if len(self._until_s) > COOL_MAX:
             del self._until_s[next(iter(self._until_s))]
 
-    def hot(self, parent: int, now_s: float) -> bool:
+    def allows(self, parent: int, now_s: float) -> bool:
         """Whether names of this directory may be told."""
         known = self._until_s.get(parent)
         return known is None or now_s >= known[0]

@@ -84,7 +84,7 @@ class AttributeHandlers(Handlers):
         if fields.update_mtime and not fields.update_size:  # while it truncates, the kernel holds back writes of pages
             await self.bring(inode)  # else what was stored before would set the time again
         drop_setid = await self._drops_setid(inode, fields, ctx.uid)
-        hands_over = not fields.update_mode and (drop_setid or fields.update_uid or fields.update_gid)
+        may_lose_setgid = not fields.update_mode and (drop_setid or fields.update_uid or fields.update_gid)
         handle = self.files[fh] if fields.update_size and fh is not None else None
         mode = await self._mode(inode, attr.st_mode & 0o7777, ctx) if fields.update_mode else None
         with self.mappable.truncating(inode, fields.update_size):
@@ -105,7 +105,7 @@ class AttributeHandlers(Handlers):
                 # chown(2) to nobody else comes without any field, and is a change all the same.
                 ctime_ns=storable_time(attr.st_ctime_ns) if fields.update_ctime else TIME_NOW,
                 drop_setid=drop_setid,
-                drop_setgid=bool(hands_over) and await self._loses_setgid(inode, ctx),
+                drop_setgid=bool(may_lose_setgid) and await self._loses_setgid(inode, ctx),
                 handle=handle,
             )
             if fields.update_uid or fields.update_gid:
@@ -114,10 +114,10 @@ class AttributeHandlers(Handlers):
                 changed = await (change() if mode is None else self._as_owner(inode, ctx, change, mode))
             if fields.update_size:
                 await self.uncover(inode, changed.size)
-            unseen = self.kernel.told(changed, compared=False)
+            drops = self.kernel.told(changed, compared=False)
             if fields.update_size:
                 await self._cut(inode, changed.size, ctx.pid)
-            if unseen:
+            if drops:
                 self._drop_soon(changed)  # while it truncates, the kernel holds back writes of pages
             if handle is not None:
                 await self.strip(handle, ctx.uid, ctx.pid)

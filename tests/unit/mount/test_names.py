@@ -72,16 +72,16 @@ def test_names_end_by_themselves_and_short_lived_ones_first() -> None:
 
 def test_a_directory_cools_for_longer_each_time() -> None:
     cooling = Cooling()
-    assert cooling.hot(1, 0.0)
+    assert cooling.allows(1, 0.0)
     now_s, span_s = 0.0, COOL_S_MIN
     for _ in range(10):
         cooling.cool(1, now_s)
-        assert not cooling.hot(1, now_s + span_s - 0.1)
+        assert not cooling.allows(1, now_s + span_s - 0.1)
         now_s += span_s
-        assert cooling.hot(1, now_s)
+        assert cooling.allows(1, now_s)
         span_s = min(2 * span_s, COOL_S_MAX)
     cooling.cool(1, now_s + 3 * COOL_S_MAX)
-    assert cooling.hot(1, now_s + 3 * COOL_S_MAX + COOL_S_MIN), "long ago does not count"
+    assert cooling.allows(1, now_s + 3 * COOL_S_MAX + COOL_S_MIN), "long ago does not count"
 
 
 def test_busy_counts() -> None:
