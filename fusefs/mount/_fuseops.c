@@ -369,7 +369,7 @@ static PyMethodDef module_methods[] = {
     GATHER_METHODS
     LAZY_METHODS
     PLAIN_METHODS
-    {"hand_over", hand_over, METH_NOARGS, "Writes that were taken, and what was opened lazily; and take no more."},
+    {"hand_over", hand_over, METH_NOARGS, "Pass gathered writes and lazy opens to Python, and stop gathering."},
     {"take_flusher", take_flusher, METH_NOARGS, "The lock owner of the flush whose handler begins now; then 0."},
     ORIGIN_METHODS
     {"quiet", quiet_counts, METH_NOARGS,
@@ -380,12 +380,12 @@ static PyMethodDef module_methods[] = {
     {"show", (PyCFunction)(void (*)(void))show, METH_FASTCALL,
      "The kernel is told these attributes when it asks, for so many seconds, and of names that are not among these "
      "that they are missing; None: not all are known."},
-    {"hide", hide, METH_O, "Not any more, of an inode. How many seconds ago it was told last, None: not lately."},
+    {"hide", hide, METH_O, "End show() for an inode. Return the seconds since it was last answered; None: not lately."},
     {"take_told", take_told, METH_O, "The thread that was told of an inode since the last call; 0: none, -1: several."},
-    {"hide_all", hide_all, METH_NOARGS, "Of none."},
+    {"hide_all", hide_all, METH_NOARGS, "End show() for all inodes."},
     {"keep_listing", keep_listing, METH_O, "The kernel keeps the listing of what is opened next; True: as it has it."},
     {"listing_room", listing_room, METH_NOARGS, "How many entries fit at most into the listing that begins now."},
-    {"none_incapable", none_incapable, METH_NOARGS, "Of no inode that is known any more."},
+    {"none_incapable", none_incapable, METH_NOARGS, "Undo set_incapable() for all inodes."},
     {NULL, NULL, 0, NULL},
 };
 

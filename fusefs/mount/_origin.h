@@ -15,7 +15,7 @@ __attribute__((visibility("hidden"))) void origin_before(struct fuse_lowlevel_op
 /* Note whose a request is that does not pass through them. */
 __attribute__((visibility("hidden"))) void origin_thread(fuse_req_t req);
 
-/* Said once, to the handler that begins now. */
+/* For the handler that begins now, before it awaits anything. The first two reset what they return. */
 __attribute__((visibility("hidden"))) PyObject *take_paged(PyObject *module, PyObject *nothing);
 __attribute__((visibility("hidden"))) PyObject *take_by_handle(PyObject *module, PyObject *nothing);
 __attribute__((visibility("hidden"))) PyObject *take_writer(PyObject *module, PyObject *nothing);

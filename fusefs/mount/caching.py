@@ -82,7 +82,7 @@ Page = Sequence[Entry]
 
 
 class Leased(LeasedNames, Protocol):
-    """The same of everything, and what is known."""
+    """How long names, attributes and listings stay true: ``fusefs.client.leased.Leased``."""
 
     def directory(self, ino: int) -> tuple[Attr | None, dict[bytes, int] | None]: ...
 
@@ -222,7 +222,7 @@ class KernelCache:
         shown.show(attr, IO_BYTES, older.until_s - MARGIN_S - now_s, names)
 
     def changed(self, inos: Iterable[int]) -> None:
-        """These were changed from here: they are told anew."""
+        """These were changed from here: the extension stops answering for them (``show``)."""
         if self._shown is not None:
             for ino in inos:
                 self._shown.hide(ino)
@@ -249,7 +249,7 @@ class KernelCache:
         return attr_s, self.names.name_s(parent, name, attr.ino) if leased else 0.0
 
     def entries_s(self, parent: int, page: Iterable[Entry], *, bare: bool) -> Iterator[tuple[float, float] | None]:
-        """The same for the entries of a listing, each as it goes into a reply; nothing may be awaited between them.
+        """Yield the time-outs of attributes and name for each entry as it goes into a reply; await nothing in between.
 
         None: its attributes would save no question. So it is where the kernel may not believe the name, for it then
         asks before anybody looks at the file. And, where entries can go ``bare``, if it believes both already, as when
@@ -281,7 +281,7 @@ class KernelCache:
         return attr_s, name_s
 
     def plain_entries(self, parent: int, page: Page) -> tuple[dict[bytes, Attr], float, float]:
-        """Those of a listing that are such, and worth telling; and how long their attributes and names may be believed.
+        """The entries of a page that are ``KernelView.plain`` and worth telling; time-outs of attributes and names.
         They need no ``entries_s``: ``told_plainly`` is due for those that have gone, before anything is awaited."""
         leased_s, holds = self._leased.listing(parent)
         name_s, now_s = self.names.granted_s(parent, leased_s), self._clock_s()
@@ -295,7 +295,7 @@ class KernelCache:
         return plain, leased_s - MARGIN_S, name_s
 
     def told_plainly(self, parent: int, entries: Mapping[bytes, Attr], attr_s: float, name_s: float) -> None:
-        """These have gone, one at least."""
+        """Record those of ``plain_entries`` that went into the reply. ``entries`` must not be empty."""
         now_s, attrs = self._clock_s(), self._attrs
         told = _Told(now_s, now_s + attr_s + MARGIN_S)  # when the leases end, and so all that was told before
         for attr in entries.values():
@@ -310,7 +310,7 @@ class KernelCache:
         if at_s < self._listings.get(ino, at_s):
             self._listings[ino] = at_s
 
-    # --- our own changes ----------------------------------------------------------------------------------------
+    # --- listings -----------------------------------------------------------------------------------------------
 
     def lists(self, ino: int) -> bool:
         """Whether the kernel may keep a listing for who opens a directory now. Only one does at a time: who has read a
@@ -341,21 +341,21 @@ class KernelCache:
         return self.lists(ino) and self._clock_s() < self._listings.get(ino, 0.0)
 
     def opened_listing(self, ino: int) -> None:
-        """A directory was opened for which that held."""
+        """A directory was opened while ``has_listing`` was true."""
         self._open.add(ino)
 
     def closed_listing(self, ino: int) -> None:
-        """A directory that was opened so is closed."""
+        """The handle for which the kernel keeps this listing is closed."""
         self._open.discard(ino)
 
+    # --- forgetting ---------------------------------------------------------------------------------------------
+
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Invalidate names that renames have carried over without a lease, until cancelled."""
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
             await self.names.forget_renamed()
-
-    # --- forgetting ---------------------------------------------------------------------------------------------
 
     def expire(self, inos: Collection[int], names: Collection[tuple[int, bytes]] = ()) -> bool:
         """These are about to be changed from here: have their attributes asked for again. Does not wait. Return

@@ -48,7 +48,7 @@ class Crossings:
         self._calling: dict[int, int] = {}  # thread of ours -> inode that it invalidates at any moment
         self._refused: OrderedDict[tuple[int, int], tuple[int, float]] = OrderedDict()  # inode, start -> end, when
         self._awaited: dict[int, float] = {}  # inode -> when a read was refused, after which none was answered short
-        self._short: dict[tuple[int, int], float] = {}  # inode, thread -> when it was given a short answer
+        self._short: dict[tuple[int, int], float] = {}  # inode, thread -> when an answer was given that ``protects``
         self._count = 0
 
     def now_s(self) -> float:

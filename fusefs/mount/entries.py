@@ -48,7 +48,7 @@ LOCK_S = 0.1  # a lock that we know nothing of is waited for so long
 
 
 class LeasedNames(Protocol):
-    """How long names stay true: fusefs.client.volume.Volume."""
+    """How long names stay true: ``fusefs.client.leased.Leased``."""
 
     def name_left_s(self, parent: int, name: bytes, ino: int) -> float: ...
 
@@ -183,12 +183,12 @@ class KernelNames:
         return ()
 
     def stay(self, old: tuple[int, bytes], new: tuple[int, bytes], meant: tuple[int, ...]) -> None:
-        """That has failed, so the kernel carries nothing over: both mean what ``renaming`` has returned."""
+        """Undo ``renaming`` after a rename has failed: both names mean what it has returned."""
         for (parent, name), ino in zip((old, new), meant):
             self._told.tell(parent, ((name, ino),), self._clock_s(), SESSION_LEASE_S)
 
     def renamed(self, parent: int, name: bytes, new_parent: int, new_name: bytes) -> None:
-        """It has been answered. Where there is no lease on what it carried over, that would never be recalled."""
+        """A rename is over. Queue each name that has no lease for ``forget_renamed``: it would never be recalled."""
         for directory, changed in ((parent, name), (new_parent, new_name)):
             if not self._leased.name_known(directory, changed):
                 self._renamed.setdefault(directory, {})[changed] = None

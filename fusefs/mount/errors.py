@@ -30,7 +30,8 @@ R = TypeVar("R")
 
 
 class Complaints:
-    """Keep one broken server from filling the log: a complaint that was just made is counted instead."""
+    """Keep one broken server from filling the log: a complaint that was just made is counted instead. Also holds
+    the records by which an earlier failure fails a later request: ``endured``, ``queues`` and ``gaps``."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock

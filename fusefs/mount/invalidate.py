@@ -42,7 +42,7 @@ class PageDropper:
         self._dropped += 1
 
     async def in_thread(self, call: Callable[[], None]) -> None:
-        """Make another call of the kernel that may wait for pages, for the same handlers."""
+        """Make any call of the kernel that may wait for locked pages. A cancelled caller leaves the thread running."""
         await in_thread(call, abandon_on_cancel=True, limiter=self._threads)
 
     async def run(self) -> None:

@@ -67,8 +67,8 @@ class KernelView:
     """Lookup counts and page-cache versions of one mount.
 
     Invariants: an inode is here, with a count above 0, from the reply that names it until the FORGET that takes the
-    last reference (the root: from its first use). ``pages`` is not 0 only while no reply told the kernel of another
-    data version: then pages that were read under it are still right.
+    last reference (the root only if a reply names it). ``pages`` is not 0 only while no reply told the kernel of
+    another data version: then pages that were read under it are still right.
     """
 
     def __init__(self, crossings: Crossings | None = None) -> None:
@@ -122,7 +122,7 @@ class KernelView:
             known.listed, known.listed_s = attr.version, until_s
 
     def listed(self, attr: Attr, until_s: float) -> None:
-        """That reply is a listing, and name and attributes may be believed until then."""
+        """The reply of ``looked_up`` was a listing, whose name and attributes may be believed until then."""
         known = self._inodes[attr.ino]
         known.listed, known.listed_s = attr.version, until_s
 
@@ -133,7 +133,7 @@ class KernelView:
             known.listed_s = 0.0
 
     def listed_s(self, attr: Attr) -> float:
-        """Until when, if it was told these very attributes so, and has neither read nor forgotten it; else 0."""
+        """The time given to ``listed`` for these very attributes; 0 if the kernel has read or forgotten it since."""
         known = self._inodes.get(attr.ino)
         return known.listed_s if known is not None and known.listed == attr.version else 0.0
 
@@ -237,7 +237,7 @@ class KernelView:
                 known.lags = True
 
     def outdate(self, inos: Iterable[int]) -> None:
-        """Nobody has these open, and their pages may be old: they go when the kernel opens them next."""
+        """Nobody has these open for reading, and their pages may be old: they go when the kernel opens them next."""
         for ino in inos:
             known = self._inodes.get(ino)
             if known is not None:
@@ -250,7 +250,7 @@ class KernelView:
             known.doubted = False
 
     def stale(self, ino: int) -> int:
-        """What to say to ``dropped`` of pages that begin to be dropped now."""
+        """The number under which the pages were last found stale, 0: they are not. Pass it to ``dropped``."""
         known = self._inodes.get(ino)
         return 0 if known is None else known.stale
 
@@ -321,7 +321,7 @@ class KernelView:
             known.stale = next(self._findings)
 
     def unlinked(self, ino: int, over: bool) -> None:
-        """A program here removes a name of this, and is answered now where that is ``over``."""
+        """A local program begins to remove a name of this inode; or, with ``over``, is answered now."""
         known = self._inodes.get(ino)
         if known is not None:
             known.unlinked_s = self._crossings.now_s() if over else math.inf
@@ -353,7 +353,7 @@ class KernelView:
             known.acls = _acls(attr)
 
     def acls_lag(self, attr: Attr) -> bool:
-        """Whether it may have."""
+        """Whether the kernel may have access control lists that are older than these attributes."""
         known = self._inodes.get(attr.ino)
         return known is not None and known.acls != _acls(attr)
 

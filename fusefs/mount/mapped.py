@@ -137,7 +137,7 @@ class Mappable:
             self._handed[ino] = self._handed.get(ino, 0) + 1
 
     def handed_over(self, ino: int) -> int:
-        """How often it has."""
+        """How many such write-backs there have been since it was opened for reading and writing."""
         return self._handed.get(ino, 0)
 
     @property
@@ -166,7 +166,7 @@ class Mappable:
         return {one for handle, thread in self._written.get(ino, {}).items() for one in (handle.thread, thread) if one}
 
     def writable(self) -> list[int]:
-        """All that they have."""
+        """All inodes that are open for writing."""
         return list(self._written)
 
     def keeps(self, ino: int) -> bool:
@@ -223,7 +223,7 @@ class Mappable:
             yield
 
     def cutting(self, ino: int) -> bool:
-        """Whether such a one is under way."""
+        """Whether a request is within ``truncating``."""
         return self._truncating.any_of((ino,))
 
     @contextmanager
@@ -237,11 +237,11 @@ class Mappable:
                 self._resized.pop(ino).set()
 
     def resizes(self, ino: int) -> bool:
-        """Whether such a one is under way."""
+        """Whether a request is within ``resizing``."""
         return self._resizing.any_of((ino,))
 
     async def resized(self, ino: int) -> None:
-        """Return when it is answered; the kernel makes one at a time."""
+        """Return when the request within ``resizing`` is answered; the kernel makes one at a time."""
         await self._resized.setdefault(ino, trio.Event()).wait()
 
     def holds(self, ino: int, start: int, end: int, *, fills: bool) -> Held:
@@ -252,7 +252,7 @@ class Mappable:
         return held
 
     def gives(self, ino: int, held: Held) -> None:
-        """It is answered."""
+        """The request of ``holds`` is answered."""
         all_held = self._held[ino]
         all_held.remove(held)
         if not all_held:

@@ -62,7 +62,7 @@ class Notifier:
         return self._fd is not None and not self._events()
 
     def forget_attributes(self, inos: Iterable[int]) -> list[int]:
-        """Return those that the kernel does not know."""
+        """Invalidate the attributes of inodes, without blocking. Return those that the kernel does not know."""
         unknown: list[int] = []
         if not self._calls.begin():
             return unknown

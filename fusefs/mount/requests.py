@@ -1,4 +1,4 @@
-"""Requests of the kernel that pyfuse3 has no handler for, over a Volume: translation only, as in ``operations``.
+"""Requests of the kernel that pyfuse3 has no handler for, over a Volume: locks, ranges of files, syncs.
 
 Each runs in a task of its own, because a lock may be waited for without end; so none of them keeps a worker of
 pyfuse3's loop busy. Whatever a task raises becomes an errno, and a task that is cancelled has answered. But
@@ -50,7 +50,7 @@ class Kernel(Protocol):
         """The same for all files; raises where some are not taken."""
 
     async def strip(self, handle: Handle, uid: int, thread: int, /, *, before: bool = False) -> None:
-        """Take privileges from a file that a user has changed, or ``before`` he does."""
+        """Take privileges from a file that a user has changed, or is about to (``before``)."""
 
     def doubt(self, ino: int, /) -> None:
         """A file is changed past its pages."""

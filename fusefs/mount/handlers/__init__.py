@@ -1,6 +1,6 @@
-"""pyfuse3's request handlers over a Volume, by what they are about: translation only.
+"""pyfuse3's request handlers over a Volume, by what they are about.
 
-What a method here may do is turn numbers into handles, Attr into EntryAttributes and count what the kernel looked up.
-Semantics live in ``fusefs.client``. Every handler is wrapped by ``handler`` or ``locked``: no exception reaches
-pyfuse3's loop, which would end the mount.
+They translate between FUSE and ``fusefs.client``, where the semantics live; keep the kernel's caches coherent; and
+repeat permission checks that the kernel may have made with old attributes. All but ``forget`` are wrapped by
+``handler`` or ``locked``: an exception that reached pyfuse3's loop would end the mount.
 """

@@ -138,7 +138,7 @@ class AttributeHandlers(Handlers):
     async def _as_owner(
         self, inode: int, ctx: pyfuse3.RequestContext, change: Callable[..., Awaitable[R]], mode: int | None = None
     ) -> R:
-        """Make a change that only the owner may ask for. The kernel goes by the one that it was told last, and another
+        """Make a change that only the owner may ask for. The kernel goes by the owner that it has cached, and another
         mount may have given the file away since. ``mode``: the change sets this, and no owners."""
         if not ctx.uid:
             return await change()

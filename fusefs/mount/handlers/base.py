@@ -56,7 +56,8 @@ class Handlers(pyfuse3.Operations):
     enable_acl = True  # the kernel asks for access control lists, and obeys them
 
     def __init__(self, volume: Volume, dropper: Dropper, crossings: Crossings | None = None) -> None:
-        """Until ``cache`` is set the kernel is allowed to believe nothing."""
+        """Until ``cache`` is set the kernel is allowed to believe nothing. ``run`` also sets the hooks that follow it;
+        their defaults serve a mount without the extension (``int`` returns 0, ``bool`` False)."""
         super().__init__()
         self.volume = volume
         self.askers = Askers(is_killed)
@@ -86,7 +87,7 @@ class Handlers(pyfuse3.Operations):
         self.quiet = 0  # marks the numbers of files whose closing we need not hear of
         self.quiet_answers: Callable[[], tuple[int, ...]] = lambda: ()
         self.store: Callable[[int, Buffer], bool] | None = None  # puts a file into pages of the kernel, which has none
-        self._copier: int | None = None  # a thread that copies what it opens, and so has no use for that
+        self._copier: int | None = None  # the thread that last used copy_file_range(2): ``store`` is not worth it
         self._unsettled: tuple[int, Settled | None] = 0, None  # the thread that has written last, and its commit
         self.extend: Extend | None = None  # ``Notifier.extend``
         self.forget_pages: ForgetPages | None = None  # ``Notifier.forget_pages``
@@ -121,7 +122,7 @@ class Handlers(pyfuse3.Operations):
         return entry_of(attr, *cache.made_s(parent, name, attr, thread, new=new))
 
     def doubt(self, ino: int) -> None:
-        """This may be changed, and no recall takes its pages away before. Matters where programs read them."""
+        """Put the pages of a file in doubt if programs read them: it may change without a recall that drops them."""
         if self.mappable.shows(ino):
             self.kernel.doubt((ino,))
 
@@ -133,7 +134,7 @@ class Handlers(pyfuse3.Operations):
             await self._dropper.drop_now(ino)
 
     async def bring_all(self) -> None:
-        """The same for all inodes; raises as ``Handover.everything``."""
+        """``bring`` for all inodes; raises as ``Handover.everything``."""
         await self._handover.everything(self.timeout_s)
 
     async def _drop(self, attr: Attr) -> None:
@@ -246,12 +247,12 @@ class Handlers(pyfuse3.Operations):
                 self._clearings.told(ino, attr.size, thread)
 
     def _drop_soon(self, attr: Attr) -> None:
-        """The same where the reply cannot wait."""
+        """Like ``_drop``, for a reply that cannot wait: the pages are dropped in the background."""
         self.kernel.sends(attr)
         self._dropper.drop(attr.ino)
 
     async def _cut(self, ino: int, size: int, thread: int) -> None:
-        """A file was made so long for a thread here. Return when nothing can make it longer that was meant before."""
+        """Record a truncation by a local thread, once no notification of an older, larger size can take effect."""
         sizes = self.kernel.sizes(ino)
         if sizes.shorter(size):
             await self._crossings.effected(ino)
@@ -264,7 +265,7 @@ class Handlers(pyfuse3.Operations):
                 self.cache.show(ino, thread)
 
     def overtake(self, thread: int, *inos: int) -> None:
-        """A thread has changed these in a way by which the kernel makes no answer void."""
+        """A thread has changed these inodes: void older replies, as the kernel does not for this kind of change."""
         if self.cache is not None:
             for ino in inos:
                 self.cache.overtake(ino, thread)
@@ -275,7 +276,7 @@ class Handlers(pyfuse3.Operations):
             self.cache.names.proven(ctx.pid)
 
     def _changes(self, ctx: pyfuse3.RequestContext, ino: int) -> None:
-        """The same where it asks for a change of an inode, or of a name in it. IO: it relies on what is lost."""
+        """``_heard`` for a change of an inode or of a name in it. IO: the caller's locks or last change were lost."""
         self._heard(ctx)
         self.misled.changes(ctx.pid)
         self.complaints.gaps.changes(ctx.pid, ino)
@@ -288,22 +289,21 @@ class Handlers(pyfuse3.Operations):
             self.cache.names.creating(parent, name)
 
     async def _loses_setgid(self, inode: int, ctx: pyfuse3.RequestContext) -> bool:
-        """Whether a file loses setgid when this user changes who may what: as with chmod(2), unless it is of the
-        file's group."""
+        """Whether the file has setgid and the caller may not keep it, being neither root nor in its group."""
         attr = await self.volume.getattr(inode) if ctx.uid else None
         return attr is not None and bool(attr.mode & stat.S_ISGID) and not in_group(ctx, attr.gid)
 
     async def strip(self, handle: Handle, uid: int, thread: int, *, before: bool = False) -> None:
-        """This user has changed the file: who executes it becomes nobody else by that. The kernel leaves it to us, or
-        does not know yet what another mount has made of the file. ``before``: he is about to. What is known
-        goes then, or another mount could run his bytes with it; of the rest we hear by the change."""
+        """Clear setuid, setgid and capabilities of a file that ``uid`` writes to. The kernel leaves that to us, or may
+        not know that another mount has set them. Call it ``before`` the change, or another mount could run the new
+        bytes with privileges; and after it, for those that only the change has revealed."""
         if self.volume.privileged(handle, uid, before):
             with nullcontext() if before else self._behind_change(handle.ino):
                 await self.volume.strip(handle, uid, partial(is_member, thread))
 
     @contextmanager
     def _behind_change(self, ino: int) -> Iterator[None]:
-        """A file's bytes are changed, and its request goes on. Where that fails the kernel keeps what was before."""
+        """Around what a request does after it has changed data: if that fails, drop the pages, which are old now."""
         try:
             yield
         except (FsError, Killed):

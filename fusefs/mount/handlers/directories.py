@@ -52,7 +52,7 @@ class DirectoryHandlers(Handlers):
         return handle if handle.unchanged else None
 
     def take_directories(self, still_open: Sequence[tuple[int, int, int, int, int, DirHandle]], closed: int) -> None:
-        """These were opened so; so many others were, too, and are closed."""
+        """Register directories that were opened by ``may_opendir``; ``closed`` counts those that are closed already."""
         assert self.cache is not None
         for fh, ino, *_, handle in still_open:
             handle.kept = True

@@ -128,7 +128,7 @@ class FileHandlers(Handlers):
         return self._keeps(ino, thread, reads=True)
 
     def take_files(self, still_open: Sequence[tuple[int, int, int, int, int, bool]], closed: int) -> None:
-        """These were opened so and get their handles; so many others were, too, and are closed."""
+        """Give handles to files that were opened by ``may_open``; ``closed`` counts those that are closed already."""
         for fh, ino, flags, uid, thread, kept in still_open:
             handle = self.volume.opened(ino, flags)
             handle.uid, handle.thread = uid, thread
@@ -324,7 +324,7 @@ class FileHandlers(Handlers):
             self._void(ino)  # as its answer does: what was asked meanwhile cannot make the file shorter
 
     def grown(self, ino: int, end: int, thread: int) -> None:
-        """Such a one is answered now, and lets the kernel believe that the file reaches up to here at least."""
+        """A request that may have extended a file is answered now: the kernel takes its size for at least ``end``."""
         self.kernel.grown(ino, end)
         if (sizes := self.kernel.sizes(ino)).lags:
             sizes.crosses(thread, self._crossings.now_s())
@@ -344,7 +344,7 @@ class FileHandlers(Handlers):
         return copied
 
     def take(self, fh: int, pieces: Sequence[tuple[int, bytes]], count: int) -> None:
-        """So many writes have followed the last one to this file, and were answered."""
+        """Apply ``count`` writes that the extension has gathered and acknowledged, as (offset, data) ``pieces``."""
         handle = self.files[fh]
         self.volume.take(handle, pieces)
         if not handle.direct:
