@@ -69,15 +69,13 @@ class LeaseTable:
     """Leases, recalls and those who wait for them, of one leadership after another."""
 
     def __init__(
-        self, lease_s: float, margin_s: float, per_session_max: int, *, fencing: bool = False, cool_s: float = 1.0,
-        contend_s: float = 0.3,
+        self, lease_s: float, margin_s: float, per_session_max: int, *, cool_s: float = 1.0, contend_s: float = 0.3
     ) -> None:
-        """``fencing``: the owner has sessions fenced (``unfenced``), so leases may be exclusive. ``contend_s``: two who
-        change names in one directory within this time do it in turns."""
+        """The owner has to have sessions fenced (``unfenced``). ``contend_s``: two who change names in one directory
+        within this time do it in turns."""
         self._lease_s = lease_s
         self._margin_s = margin_s
         self._max = per_session_max
-        self._fencing = fencing
         self._cool_s = cool_s
         self._contend_s = contend_s
         self.term = 0  # of this leadership, 0: none
@@ -202,7 +200,6 @@ class LeaseTable:
 
     def own(self, session: int, inos: Iterable[int], now_s: float) -> tuple[int, ...]:
         """Make leases exclusive that were just granted; return those that cannot be."""
-        assert self._fencing
         shared = []
         for ino in inos:
             if self._exclusive.get(ino) == session:
@@ -505,15 +502,12 @@ class LeaseTable:
     # --- ends -------------------------------------------------------------------------------------------------
 
     def lapse(self, now_s: float) -> list[int]:
-        """Break the leases that have ended, and end grace when it is over. Returns the sessions that owed something.
+        """Break the leases that have ended, and note when grace is overdue. Returns the sessions that owed something.
         Where many have ended at once some are left for the next time: later is always safe."""
         self._turns.forget(now_s, self._contend_s)
         self.precedence.lapse(now_s)
         if self._doubtful and now_s >= self._grace_s:
             self._late = True
-            if not self._fencing:
-                self._doubtful.clear()
-                self._end_grace()
         broken, work = [], 0
         for session in list(self._until_s):
             # Looked up each time: dropping one session answers others, and a grant in that answer counts.

@@ -46,7 +46,7 @@ class Leasing:
     """Leases of the sessions that this leader serves."""
 
     def __init__(self, node: Node, machine: Machine, notify: Notify) -> None:
-        self.table = LeaseTable(SESSION_LEASE_S, LEASE_MARGIN_S, LEASES_PER_SESSION_MAX, fencing=True)
+        self.table = LeaseTable(SESSION_LEASE_S, LEASE_MARGIN_S, LEASES_PER_SESSION_MAX)
         self._fence: Callable[[int], None] = lambda session: None
         self.expires: Callable[[int], bool] = lambda session: False  # its end is on its way into the log
         self._awaited = Awaited()

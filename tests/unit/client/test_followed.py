@@ -98,7 +98,7 @@ def test_only_the_last_changes_are_remembered() -> None:
 
 
 def test_what_two_want_to_change_stays_nobodys_for_as_long() -> None:
-    table = LeaseTable(10.0, 0.5, 100, fencing=True)
+    table = LeaseTable(10.0, 0.5, 100)
     table.begin(1, (), 0.0)
     assert table.grant(A, [INO], 0.0) and not table.own(A, [INO], 0.0)
     ((session, number, _),) = table.seize([INO], B, 0.0)

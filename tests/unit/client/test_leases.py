@@ -864,7 +864,7 @@ def test_what_was_recalled_is_known_of_older_answers_also_after_many_others(leas
 
 def test_nor_does_the_recall_of_more_leases_than_a_session_may_hold(leases: Leases) -> None:
     """Who makes many files holds too many all the time, and must not forget the directory that they are in for that."""
-    table = LeaseTable(SESSION_LEASE_S, 0.5, LEASES_PER_SESSION_MAX, fencing=True)
+    table = LeaseTable(SESSION_LEASE_S, 0.5, LEASES_PER_SESSION_MAX)
     table.begin(1, (), 0.0)
     recalls = 0
     for first in range(2, LEASES_PER_SESSION_MAX + 30_000, 1000):

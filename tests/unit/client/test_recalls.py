@@ -291,7 +291,7 @@ async def test_a_recall_of_a_member_that_was_removed_meanwhile_is_no_matter() ->
 
 @pytest.fixture
 def table() -> LeaseTable:
-    made = LeaseTable(10.0, 0.5, 100, fencing=True)
+    made = LeaseTable(10.0, 0.5, 100)
     made.begin(1, [], 0.0)
     made.grant(A, [INO], 0.0)
     return made

@@ -16,7 +16,7 @@ from .world import world
 
 
 def _leased(sessions: int, inos: range) -> LeaseTable:
-    table = LeaseTable(10.0, 0.5, 100_000, fencing=True)
+    table = LeaseTable(10.0, 0.5, 100_000)
     table.begin(1, (), 0.0)
     for session in range(1, sessions + 1):
         assert table.grant(session, inos, 0.0)

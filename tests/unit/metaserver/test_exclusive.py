@@ -18,7 +18,7 @@ INO = 7
 
 @pytest.fixture
 def table() -> LeaseTable:
-    made = LeaseTable(10.0, 0.5, 100, fencing=True, cool_s=1.0, contend_s=0.3)
+    made = LeaseTable(10.0, 0.5, 100, cool_s=1.0, contend_s=0.3)
     made.begin(1, [], 0.0)
     return made
 

@@ -15,7 +15,7 @@ COOL_S, CONTEND_S = 1.0, 0.3
 
 @pytest.fixture
 def table() -> LeaseTable:
-    made = LeaseTable(10.0, 0.5, 100, fencing=True, cool_s=COOL_S, contend_s=CONTEND_S)
+    made = LeaseTable(10.0, 0.5, 100, cool_s=COOL_S, contend_s=CONTEND_S)
     made.begin(1, [], 0.0)
     return made
 
