@@ -110,7 +110,7 @@ class Holds:
             file.needless = True
         if not held:
             self._gone(ino, last)
-        elif file is not None and file.handles:
+        elif file is not None and self._files.opened(ino):
             file.removed = True
         else:
             self._release(ino, last)

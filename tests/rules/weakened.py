@@ -90,9 +90,9 @@ def offset_of_the_kernel() -> None:
 def open_files_are_let_go() -> None:
     """Rule 14: what is open is let go when it is removed elsewhere."""
     import fusefs.mount.interpose  # noqa: F401
-    from fusefs.client.holds import Holds
+    from fusefs.client.files import Files
 
-    Holds.held = lambda self, ino: False  # type: ignore[method-assign]
+    Files.opened = lambda self, ino: False  # type: ignore[method-assign]
 
 
 def gone_means_missing() -> None:
