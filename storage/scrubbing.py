@@ -160,7 +160,7 @@ class Scrubber:
             _log.error("segment %s has lost its header", segment_name(number))
             offset = 0
         except (FileNotFoundError, KeyError):
-            if number not in self._segments.lengths():
+            if number in self._journal.at.removing or number not in self._segments.lengths():
                 return self._next(state)  # compacted meanwhile
             _log.error("segment %s is missing", segment_name(number))
             offset = 0
