@@ -368,9 +368,11 @@ def _returned(record: ServerRecord, volume: Volume, fleet: Fleet) -> bool:
 
 
 def _succeeded(record: ServerRecord, volume: Volume, fleet: Fleet) -> bool:
-    """Whether another store answers by this one's name, as on a new host. Commands can mean only one of them."""
-    others = [other.server for other in volume.servers if other.name == record.name and other.server != record.server]
-    return any(map(fleet.alive, others))
+    """Whether another store serves by this one's name, as on a new host. Commands can mean only one of them, the newest
+    (``named``): so one that was drained before the other came is in nobody's way, and stays drained."""
+    namesakes = [one.server for one in volume.servers if one.name == record.name and one.state != OUT]
+    rivals = [one for one in namesakes if one < record.server or (one > record.server and record.note != "drained")]
+    return any(map(fleet.alive, rivals))
 
 
 def _change(volume: Volume, changed: Mapping[int, Group]) -> SetTable:

@@ -106,12 +106,12 @@ class World:
         self.healing = Healing(self.term, self.now_s, noout_s=NOOUT_S)
         self.beat()
 
-    def add(self, address: str = "", capacity_bytes: int = GIB) -> int:
+    def add(self, address: str = "", capacity_bytes: int = GIB, name: str = "") -> int:
         number = len(self.machine.servers()) + 1
         address = address or f"mem:{number}"
         state = "joining" if self.machine.table else "serving"
         uuid = bytes([number]) * 16
-        body = RegisterServer(uuid, f"s{number}", address, *self.place(number), 1.0, capacity_bytes, state)
+        body = RegisterServer(uuid, name or f"s{number}", address, *self.place(number), 1.0, capacity_bytes, state)
         assert self.apply(CommandKind.REGISTER_SERVER, body).server == number
         self.servers[number] = FakeServer(address)
         self.beat()
@@ -289,6 +289,20 @@ def test_a_silent_server_is_suspect_and_comes_back_without_a_refill() -> None:
     world.settle()
     assert world.state(2) == "serving" and world.table == before
     world.check()
+
+
+@pytest.mark.parametrize("silent", [4, 5])
+def test_a_host_that_was_drained_has_no_claim_to_its_name(silent: int) -> None:
+    """Nor is it given up, after which it would take data again when it is switched on."""
+    world = World(4, 3)
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(4, "draining"))
+    world.settle()
+    world.add(name="s4")
+    world.settle()
+    world.servers[silent].up = False
+    for _ in range(20):
+        world.step()
+    assert [record.note for record in world.machine.servers()[3:]] == ["drained", ""]
 
 
 def test_a_drain_ends_although_two_others_do_not_reach_each_other() -> None:
