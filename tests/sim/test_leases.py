@@ -264,7 +264,8 @@ class Session:
             return self.world.at(delay_s, partial(self.got, ino, floor, sent_s, changes, value, term))
         self.expire()
         self.world.check(ino, value, floor)
-        if term != self.term:
+        ended = sent_s + LEASE_S <= self.world.now_s and self.world.without != "clock ignored"
+        if term != self.term or ended:  # as ``Leases.granted``: a later grant does not revive a lease that has run out
             return
         fresh = changes == self.changes[ino] or self.world.without == "late grant cached"
         self.until_s = max(self.until_s, sent_s + LEASE_S)
