@@ -13,13 +13,13 @@ to end and start from what really is on disk.
 
 from __future__ import annotations
 
-import errno
 import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Protocol
 
+from node.host.disk import FULL
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.types import Buffer
 
@@ -100,11 +100,8 @@ class Disk(Protocol):
         ...
 
 
-_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
-
-
 def _write_error(error: OSError, path: str) -> Exception:
-    if error.errno in _FULL:
+    if error.errno in FULL:
         return FsError(Code.NO_SPACE, f"{path}: {error.strerror}")
     return FatalDiskError(f"{path}: {error.strerror}")
 
