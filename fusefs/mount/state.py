@@ -49,8 +49,11 @@ def runtime_directories() -> list[Path]:
     exist yet."""
     if os.geteuid() == 0:
         return [Path("/run/fusefs")]
-    base = login_directory()
-    return [*([base / "fusefs"] if base else []), Path(f"/tmp/fusefs-{os.geteuid()}")]
+    return _directories_of(os.geteuid(), login_directory())
+
+
+def _directories_of(user: int, login: Path | None) -> list[Path]:
+    return [*([login / "fusefs"] if login else []), Path(f"/tmp/fusefs-{user}")]
 
 
 def state_directories(cluster_path: Path, owner: int = 0) -> list[Path]:
@@ -58,7 +61,7 @@ def state_directories(cluster_path: Path, owner: int = 0) -> list[Path]:
     mostly has it too: that mount would not let root ask it to sync."""
     directories = [cluster_path.parent / "run", *filter(is_ours, runtime_directories())]
     if owner and os.geteuid() == 0:
-        for directory in (Path(f"/run/user/{owner}/fusefs"), Path(f"/tmp/fusefs-{owner}")):
+        for directory in _directories_of(owner, Path(f"/run/user/{owner}")):
             with contextlib.suppress(OSError):
                 if directory.lstat().st_uid == owner and not directory.is_symlink():
                     directories.append(directory)
