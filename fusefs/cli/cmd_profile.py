@@ -18,6 +18,7 @@ from fusefs.cli.output import Failure
 from fusefs.mount import table
 from fusefs.mount.profile import READ_S, MountProfile, OperationProfile
 from fusefs.mount.state import find_state
+from node.host.streams import harmless
 from node.host.units import format_size
 from node.wire.errors import Code, FsError
 
@@ -140,7 +141,7 @@ def _follow(path: Path) -> None:
 
     before = read_profile(path)
     try:
-        with Live(console=Console(), auto_refresh=False) as live:
+        with Live(console=Console(markup=False, emoji=False), auto_refresh=False) as live:
             while True:
                 time.sleep(PAUSE_S)
                 now = read_profile(path)
@@ -155,9 +156,9 @@ def _panel(now: MountProfile, before: MountProfile) -> Table:
 
     nothing = OperationProfile()
     added = {name: row.since(before.operations.get(name, nothing)) for name, row in now.operations.items()}
-    panel = Table(title=now.mount)
+    panel = Table(title=harmless(now.mount))
     for number, heading in enumerate(HEADINGS):
         panel.add_column(heading, justify="right" if number else "left")
     for row in rows_of(added, now.elapsed_s - before.elapsed_s):
-        panel.add_row(*row)
+        panel.add_row(*map(harmless, row))
     return panel

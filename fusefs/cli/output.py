@@ -60,7 +60,7 @@ class Output:
 
         table = Table(*heads, box=None, pad_edge=False)
         for row in rows:
-            table.add_row(*["-" if cell is None else str(cell) for cell in row])
+            table.add_row(*["-" if cell is None else harmless(str(cell)) for cell in row])
         console = Console(highlight=False, markup=False, emoji=False)  # [fd00::1] is no style, :ab: no picture
         console.width = max(console.width, WIDTH_MIN)
         console.print(table)

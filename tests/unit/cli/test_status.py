@@ -207,6 +207,11 @@ def test_an_address_of_ipv6_is_printed_as_it_is(capsys: pytest.CaptureFixture[st
     assert "tcp://[fd00:ab:cd::1]:7000" in capsys.readouterr().out
 
 
+def test_a_table_gives_a_terminal_no_orders(capsys: pytest.CaptureFixture[str]) -> None:
+    Output().table(["ADDRESS"], [["\x1b[2J"]])
+    assert r"\x1b[2J" in capsys.readouterr().out
+
+
 async def test_a_slow_name_server_is_waited_for_and_an_unknown_name_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     def look_up(_name: str) -> tuple[str, ...]:
         time.sleep(0.3)

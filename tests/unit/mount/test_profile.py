@@ -6,6 +6,7 @@ import resource
 import socket
 import stat
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -13,7 +14,7 @@ import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fusefs.cli.cmd_profile import document_of, lines_of, read_profile
+from fusefs.cli.cmd_profile import _follow, document_of, lines_of, read_profile
 from fusefs.mount.metrics import mount_metrics
 from fusefs.mount.observe import serve_profile
 from fusefs.mount.profile import BUCKETS, MountProfile, OperationProfile, Profile, bucket_of, end_ns, flat
@@ -133,3 +134,11 @@ async def test_no_mode_is_changed_by_the_name_of_the_socket(tmp_path: Path, monk
             await until(path.is_symlink)
         nursery.cancel_scope.cancel()
     assert stat.S_IMODE(precious.stat().st_mode) == 0o644
+
+
+def test_the_panel_spells_out_any_name(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    seen = MountProfile("/[/x]\x1b[2J", 1.0, {}, {})
+    monkeypatch.setattr("fusefs.cli.cmd_profile.read_profile", Mock(side_effect=[seen, seen, KeyboardInterrupt]))
+    monkeypatch.setattr("fusefs.cli.cmd_profile.PAUSE_S", 0)
+    _follow(Path())
+    assert r"/[/x]\x1b[2J" in capsys.readouterr().out
