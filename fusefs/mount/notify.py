@@ -223,3 +223,12 @@ def fuse_descriptor() -> int | None:
         except OSError:
             continue
     return found[0] if len(found) == 1 else None
+
+
+def connected() -> bool:
+    """Whether the kernel is known to have our filesystem still. If not, it may have given its numbers to another."""
+    if (descriptor := fuse_descriptor()) is None:
+        return False
+    poll = select.poll()
+    poll.register(descriptor, select.POLLERR)
+    return not poll.poll(0)

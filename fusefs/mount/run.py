@@ -39,7 +39,7 @@ from fusefs.mount.invalidate import PageDropper
 from fusefs.mount.launch import Announcer
 from fusefs.mount.loop import Loop
 from fusefs.mount.mappings import device_of
-from fusefs.mount.notify import Notifier, fuse_descriptor
+from fusefs.mount.notify import Notifier, connected, fuse_descriptor
 from fusefs.mount.observe import serve_profile
 from fusefs.mount.operations import Operations
 from fusefs.mount.options import MountOptions, kernel_options
@@ -217,7 +217,7 @@ class _Kernel:
         volume.on_unlinked(self._operations.kernel.unlinked)
         self._notifier: Notifier | None = None
         self._pruner: Pruner | None = None
-        self._device = ""
+        self._device = self._number = ""  # as the mount table shows them
         self.warning = ""  # for who mounts
         self.lost = ""  # what the kernel could not hand over at the end
         self._brought = False  # it has handed over all
@@ -259,8 +259,8 @@ class _Kernel:
             # After the loop nobody answers the kernel, so what is still mounted must go, then its descriptor.
             if self._guard is not None:
                 self._guard.end()  # or threads of ours, and the unmount beside a sync(2), wait for who waits for us
-            if self._is_ours() and not stays:
-                table.unmount(self._plan.mount, lazy=True)
+            if not stays and (path := self._place()):
+                table.unmount(path, lazy=True)
             utab.forget(self._plan.mount)  # now: while this one flushes, another mount may be made there
             if self._calls.close():
                 pyfuse3.close(unmount=False)
@@ -296,8 +296,8 @@ class _Kernel:
         if self._loop_of_ours is not None and descriptor is not None:
             os.set_blocking(descriptor, False)  # a request goes away when who asks is killed
         mount = table.mounted_at(self._plan.mount)
-        self._device = mount.device if mount is not None else ""
-        if self._device:
+        if mount is not None:
+            self._device, self._number = mount.device, mount.number
             self._guard = Guard(self._device)
             self._operations.mappable.device = device_of(self._device)
 
@@ -467,8 +467,7 @@ class _Kernel:
 
     def _leave(self) -> bool:
         """Unmount, in a thread while the loop serves. True when users remain that will get errors."""
-        path = self._plan.mount
-        if not self._is_ours():
+        if not (path := self._place()):
             return True
         try:
             table.unmount(path)
@@ -480,15 +479,18 @@ class _Kernel:
         except (OSError, FsError) as error:
             log.warning("flushing before the lazy unmount failed", mount=path, error=str(error))
         try:
-            if self._is_ours():  # somebody may have been faster, and what lies below is not ours to take away
+            if self._place() == path:  # somebody may have been faster, and what lies below is not ours to take away
                 table.unmount(path, lazy=True)
         except OSError as error:  # mapped pages are still to be fetched
             log.warning("the lazy unmount failed", mount=path, error=str(error))
         return True
 
-    def _is_ours(self) -> bool:
-        mount = table.mounted_at(self._plan.mount)
-        return mount is not None and mount.device == self._device
+    def _place(self) -> str:
+        """The path that leads to our mount now: it may have been moved, or a directory above it. Empty: none does."""
+        found = [mount.path for mount in table.read_table() if mount.number == self._number]
+        path = found[0] if found and connected() else self._plan.mount
+        top = table.mounted_at(path)
+        return path if top is not None and top.device == self._device else ""
 
 
 def check_fuse() -> None:

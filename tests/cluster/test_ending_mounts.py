@@ -207,3 +207,13 @@ def test_a_run_directory_that_is_read_only_fails_no_unmount(cluster: Cluster, mo
     finally:
         table.unmount(str(directory), lazy=True)
     assert (cluster.mount(mount) / "photograph").read_bytes() == only_copy
+
+
+def test_a_mount_that_is_told_to_stop_leaves_the_place_it_was_moved_to(running: Cluster, tmp_path: Path) -> None:
+    need_fuse()
+    process = running.mount_pid(running.mount(tmp_path / "before" / "mnt"))
+    running.mounts[-1] = place = (tmp_path / "before").rename(tmp_path / "now") / "mnt"
+    os.kill(process, signal.SIGTERM)
+    wait_for(lambda: not alive(process), SOON_S, "the mount to end")
+    assert table.mounted_at(str(place)) is None
+    running.mounts.remove(place)
