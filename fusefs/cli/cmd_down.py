@@ -58,8 +58,8 @@ def bring_down(layout: Layout, output: Output) -> dict[str, list[str]]:
             needed = needed or mount.traced
     if needed:
         raise Failure("; ".join([*failures, "the servers are left running for what is still mounted"]))
-    for label, failure in take_failures(layout.run):
-        output.warning(f"{label} had ended before, and not everything was flushed: {failure}")
+    for path, failure in take_failures(layout.config_path):
+        output.warning(f"{path} had ended before, and not everything was flushed: {failure}")
     stopped = _stop_servers(layout, failures)
     if failures:
         raise Failure("; ".join(failures))

@@ -186,11 +186,11 @@ def _wait_flushed(mount: LocalMount, process: Ending) -> None:
         raise Failure(f"{mount.path}: its process ({process.pid}) has not ended within {WAIT_S:g}s; it may be flushing")
     if mount.state is None:
         return
-    if not mount.traced:  # else these are the files of the next one
-        mount.state.clear()  # what a killed process could not
     if warning := mount.state.take_warning():
         Output().warning(f"{mount.path}: {warning}")
     failure = mount.state.take_failure()
+    if not mount.traced:  # else these are the files of the next one
+        mount.state.clear()  # what a killed or failed process has left
     if not failure and mount.receipt is not None and not mount.receipt.signed:
         failure = "its process was killed, or has failed; see its log"
     if failure:

@@ -196,8 +196,10 @@ class MountState:
         return _take(self.warning_path) or ""
 
     def clear(self) -> None:
-        """Remove what told about the mount. The lock file stays: removing it would let two processes hold it."""
-        for path in (self.pid_path, self.info_path, self.socket_path, self.receipt_path):
+        """Remove what told about the mount, but not whose a failure is that nobody has taken. The lock file stays:
+        removing it would let two processes hold it."""
+        info = [] if os.path.exists(self.failure_path) else [self.info_path]
+        for path in (self.pid_path, *info, self.socket_path, self.receipt_path):
             with contextlib.suppress(OSError):  # the directory may not be written any more, which loses nothing
                 path.unlink()
 
@@ -249,9 +251,9 @@ def states_of(cluster_path: Path) -> Iterator[tuple[MountState, MountInfo]]:
                 yield state, info
 
 
-def take_failures(directory: Path) -> Iterator[tuple[str, str]]:
-    """Yield label and last word of the mounts that have failed while nobody waited for them, once."""
-    for path in sorted(directory.glob("mount-*.failed")):
-        state = MountState(directory, path.stem)
+def take_failures(cluster_path: Path) -> Iterator[tuple[str, str]]:
+    """Yield mount point and last word of the mounts that have failed while nobody waited for them, once."""
+    for state, info in states_of(cluster_path):
         if state.holder() is None and (failure := state.take_failure()):
-            yield state.label, failure
+            state.clear()
+            yield info.mount, failure

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fusefs.mount import table
-from fusefs.mount.state import MountState, claim, find_state, label_of, states_of
+from fusefs.mount.state import MountState, claim, find_state, label_of, states_of, take_failures
 from node.wire.errors import Code, FsError
 
 TEXT = r"""22 1 254:0 / / rw,relatime - ext4 /dev/vda rw
@@ -239,6 +239,19 @@ def test_the_last_word_of_a_mount_is_told_once(tmp_path: Path) -> None:
     assert state.take_failure() is None
     state.failure_path.touch()  # all that a disk without room takes
     assert state.take_failure(), "not everything was flushed, also where nobody could write down why"
+
+
+def test_a_failure_in_a_runtime_directory_is_told_for_its_own_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fusefs.mount.state.runtime_directories", lambda: [tmp_path / "runtime"])
+    state, lock = claim(cluster := tmp_path / "cluster.toml", "/mnt/x", "")
+    state.leave_failure("lost")
+    state.clear()
+    lock.release()
+    assert list(take_failures(tmp_path / "other.toml")) == []
+    assert list(take_failures(cluster)) == [("/mnt/x", "lost")]
+    assert list(state.directory.iterdir()) == [state.lock_path]
 
 
 def test_what_any_user_may_mount_or_leave_behind_does_no_harm(tmp_path: Path) -> None:
