@@ -97,6 +97,12 @@ class Closing:
             file.since = self._journal.newest
         file.written = unsealed + count
 
+    def stamp(self, file: File) -> None:
+        """A file was written just now."""
+        file.mtime_ns = self._now_ns()
+        if file.exclusive:
+            self._session.leases.facts.stamp(file.ino, file.mtime_ns)
+
     def ahead(self, file: File) -> bool:
         """Whether a file is written faster than the journal brings it."""
         return file.journaled > 1 and self._journal.lags

@@ -128,9 +128,7 @@ class Volume:
         turns = Turns(options.request_timeout_s)
         self._closing = closing = Closing(self._session, self._files, self._local, unwritten, turns, now_ns)
         flushing = Flushing(self._files, committer, unwritten, nursery, options.request_timeout_s, closing.erasing)
-        self._writeback = WriteBack(
-            self._files, committer, unwritten, flushing, closing, turns, nursery, options, now_ns
-        )
+        self._writeback = WriteBack(self._files, committer, unwritten, flushing, closing, turns, nursery, options)
         parcels = Parcels(committer, nursery, flushing.step)
         self._claims = Claims(self._session, self._neighbours.place)
         self._namespace = Namespace(

@@ -44,7 +44,7 @@ class WriteBack:
 
     def __init__(
         self, files: Files, committer: Committer, unwritten: Unwritten, flushing: Flushing, closing: Closing,
-        turns: Turns, nursery: trio.Nursery, options: ClientOptions, now_ns: Callable[[], int],
+        turns: Turns, nursery: trio.Nursery, options: ClientOptions,
     ) -> None:
         self._files = files
         self._committer = committer
@@ -55,7 +55,6 @@ class WriteBack:
         self._turns = turns
         self._nursery = nursery
         self._options = options
-        self._now_ns = now_ns
         self._waits = 0
 
     # --- writing ------------------------------------------------------------------------------------------------
@@ -159,7 +158,7 @@ class WriteBack:
             file.dirty.write(offset, data)
             file.behind = file.behind or offset < file.position
         file.exclusive = self.stays(file, paged)
-        file.mtime_ns = self._now_ns()
+        self._closing.stamp(file)
         file.ledger.heard = False  # who writes on may have been given a short count instead
         self._unwritten.account(file)
 

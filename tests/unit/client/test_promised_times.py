@@ -47,3 +47,20 @@ def test_no_change_is_shown_that_no_program_has_made(lose: Callable[[Truth, Volu
         assert (after.size, after.mtime_ns, after.ctime_ns) == (size, before.mtime_ns, before.ctime_ns)
 
     with_two_mounts(scene)
+
+
+def test_a_write_shows_in_a_ctime_that_lay_in_the_future() -> None:
+    """Another host's clock is ahead, or the service's was once. Backup tools that go by ctime would skip the file."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        for name in (b"inodes", b"numbers", b"f"):
+            handle, attr = await first.create(ROOT_INO, name, 0o644, os.O_RDWR, 0, 0)
+        truth.world.now_ns += 10**12
+        before = await first.setattr(attr.ino, mode=0o600)
+        await first.syncfs()
+        truth.world.now_ns -= 10**12
+        await first.write(handle, 0, b"new")
+        shown = await first.getattr(attr.ino)
+        assert before.ctime_ns != shown.ctime_ns == (await second.lookup(ROOT_INO, b"f")).ctime_ns
+
+    with_two_mounts(scene)
