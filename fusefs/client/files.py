@@ -249,5 +249,5 @@ class Files:
         size = max(attr.size, file.dirty.end)
         stored = max(attr.stored, min(attr.stored + file.dirty.bytes, size))  # as if it were new, which it mostly is
         mtime_ns = max(attr.mtime_ns + 1, file.mtime_ns)
-        ctime_ns = max(attr.ctime_ns, mtime_ns)
+        ctime_ns = max(attr.ctime_ns, file.mtime_ns)
         return replace(attr, size=size, stored=stored, mtime_ns=mtime_ns, ctime_ns=ctime_ns)

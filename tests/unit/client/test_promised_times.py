@@ -64,3 +64,15 @@ def test_a_write_shows_in_a_ctime_that_lay_in_the_future() -> None:
         assert before.ctime_ns != shown.ctime_ns == (await second.lookup(ROOT_INO, b"f")).ctime_ns
 
     with_two_mounts(scene)
+
+
+def test_an_mtime_in_the_future_does_not_become_the_ctime() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        for name in (b"inodes", b"numbers", b"f"):
+            handle, attr = await first.create(ROOT_INO, name, 0o644, os.O_RDWR, 0, 0)
+        await first.setattr(attr.ino, mtime_ns=1 << 62)
+        await first.write(handle, 0, b"new")
+        shown = await first.getattr(attr.ino)
+        assert shown.ctime_ns == (await second.lookup(ROOT_INO, b"f")).ctime_ns <= truth.world.now_ns
+
+    with_two_mounts(scene)
