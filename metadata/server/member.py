@@ -12,7 +12,7 @@ import os
 import random
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Optional
@@ -24,7 +24,6 @@ from metadata.api import (
     Elected,
     GetStatus,
     LocksGranted,
-    MemberAddress,
     MemberStatus,
     Recall,
     ServerRecord,
@@ -112,22 +111,8 @@ class MetadataMember:
         alone: bool = False,
     ) -> None:
         self.place = place
-        self.node: Optional[Node] = None
-        self.service: Optional[Service] = None
-        self.leader: Optional[Leader] = None
-        self.receiver: Optional[Receiver] = None
-        self.leasing: Optional[Leasing] = None
-        self.reporter: Optional[Reporter] = None
-        self.membership: Optional[Membership] = None
-        self.audits: Optional[Audits] = None
-        self.backups: Optional[Backups] = None
-        self.chunk_servers: Optional[ChunkServers] = None
-        self.collector: Optional[Collector] = None
-        self.mover: Optional[Mover] = None
-        self.healer: Optional[Healer] = None
-        self.members = {member.id: member for member in place.config.members}
+        self.parts: Optional[Parts] = None  # until it has a log
         self._guests: dict[bool, Guests] = {}  # of the two servers, by whether it is for members only
-        self._introduced: tuple[Introduced, ...] = ()
         self._transport = transport
         self._disk = disk
         self._report = report
@@ -181,6 +166,14 @@ class MetadataMember:
             security=security,
         )
 
+    def _connect_server(self, record: ServerRecord) -> Connection:
+        place = self.place
+        keys = process_keys(place.config, place.path, place.own.name)
+        public_keys = {server.address: server.public_key for server in place.config.servers}
+        security = client_security(place.config, keys, record.public_key or public_keys.get(record.address, ""))
+        cluster_id = place.config.cluster_id_bytes
+        return Connection(self._transport, record.address, STORAGE, cluster_id=cluster_id, security=security)
+
     # --- life ------------------------------------------------------------------------------------------------
 
     async def run(
@@ -197,30 +190,30 @@ class MetadataMember:
                 for server in (self.peer_server, self.server):
                     await nursery.start(server.run)
                 await nursery.start(self.peers.run)
-                if self.node is None:
+                if (parts := self.parts) is None:
                     nursery.start_soon(self._stop_forming, stopping, nursery.cancel_scope)
                     await self._form(task_status.started)
-                    opened.enter_context(self._opened())
+                    parts = opened.enter_context(self._opened())
                 else:
                     task_status.started()
-                assert self.node is not None and self.leader is not None and self.receiver is not None
-                await nursery.start(self.receiver.run)
-                await nursery.start(self.node.run)
-                await nursery.start(self.leader.run)
-                assert self.leasing is not None
-                nursery.start_soon(self.leasing.run)
-                assert self.chunk_servers is not None and self.collector is not None and self.healer is not None
-                assert self.mover is not None and self.backups is not None
-                await nursery.start(self.backups.run)
-                await nursery.start(self.chunk_servers.run)
+                await nursery.start(parts.receiver.run)
+                await nursery.start(parts.node.run)
+                await nursery.start(parts.leader.run)
+                nursery.start_soon(parts.leasing.run)
+                await nursery.start(parts.backups.run)
+                await nursery.start(parts.chunk_servers.run)
                 age_path = f"{self._data}/{EPOCH_AGE}"
-                await nursery.start(self.collector.run, opened.enter_context(kept_in(self._disk, age_path)))
-                await nursery.start(self.mover.run)
-                await nursery.start(self.healer.run)
+                await nursery.start(parts.collector.run, opened.enter_context(kept_in(self._disk, age_path)))
+                await nursery.start(parts.mover.run)
+                await nursery.start(parts.healer.run)
                 with self._serving:
                     await stopping.wait()
-                await self._finish()
+                await parts.finish()
                 nursery.cancel_scope.cancel()
+
+    @property
+    def node(self) -> Optional[Node]:
+        return None if self.parts is None else self.parts.node
 
     @property
     def is_to_be_alone(self) -> bool:
@@ -276,11 +269,11 @@ class MetadataMember:
     async def _stop_forming(self, stopping: trio.Event, scope: trio.CancelScope) -> None:
         await self._formable.wait()
         await stopping.wait()
-        if self.node is None:
+        if self.parts is None:
             scope.cancel()
 
     @contextmanager
-    def _opened(self) -> Iterator[None]:
+    def _opened(self) -> Iterator[Parts]:
         """Open directory, log and state, and build on them; close them durably at the end."""
         config = self.place.config
         with layout.open_member(self._disk, self._data, cluster_id=config.cluster_id_bytes) as directory:
@@ -290,227 +283,31 @@ class MetadataMember:
                     f"{self._data} is the data of member {directory.identity.member}, not of {self.place.own.name} "
                     f"(member {self.place.own.id}): give each member its own --data, and a new one an empty one",
                 )
-            stable, self.backups = Recovery(self._disk, directory, config, alone=self._alone).open(self._trailing)
-            receiver = None
-            try:
+            stable, backups = Recovery(self._disk, directory, config, alone=self._alone).open(self._trailing)
+            with closing(stable):
                 if self._alone:
                     go_on_alone(stable, self.place.own.id, self._wall_ns())
-                receiver = self._build(stable, directory)
-                yield
-                stable.commit()
-            finally:
-                if receiver is not None:
-                    receiver.close()
-                stable.close()
-
-    def _build(self, stable: Stable, directory: MemberDirectory) -> Receiver:
-        config = self.place.config
-        machine = Machine(stable.engine)
-        if machine.formatted and machine.cluster != config.cluster_id_bytes:
-            raise FsError(Code.FOREIGN_CLUSTER, f"{self._data}: holds the volume of cluster {machine.cluster.hex()}")
-        core = RawNode(
-            Config(
-                self.place.own.id,
-                applied=stable.applied,
-                async_storage=True,
-                forward_proposals=False,
-                read_rounds=READ_ROUNDS_MAX,
-            ),
-            stable.store,
-            random.SystemRandom().randrange,
-        )
-        self.receiver = receiver = Receiver(
-            self._disk,
-            directory.spool_path,
-            wants=lambda meta: wanted(core.log, meta),
-            load=stable.engine.load,
-        )
-        hooks = Hooks(
-            send=self.peers.send,
-            tick=self._on_tick,
-            role=self._on_role,
-            loaded=receiver.take,
-            installed=receiver.discard,
-        )
-        self.node = node = Node(core, stable, machine, hooks)
-        self.audits = audits = Audits(node, machine, self.peers.send_digest)
-        self.leader = leader = Leader(
-            node,
-            machine,
-            config,
-            wall_ns=self._wall_ns,
-            owner=volume_owner(),
-            audits=audits,
-            members=self._roster,
-            gone=certainly_gone,
-        )
-        self.leasing = leasing = Leasing(node, machine, self._push)
-        leasing.fences(leader.fence)
-        leasing.expires = leader.expires
-        hooks.lead = self._lead
-        notices = LockNotices(leasing.push)
-
-        def applied(outcome: Outcome) -> None:
-            leasing.applied(outcome)
-            notices.applied(outcome)
-
-        hooks.applied = applied
-        self.reporter = reporter = Reporter(node, machine, leader, leasing, self.place.own, lambda: self.members)
-        configured = max(member.id for member in config.members)
-        alone = self._serving.cancel
-        self.membership = membership = Membership(node, self.peers, lambda: self.members, configured, alone)
-        collector, healer = self._make_duties(node, machine, leader)
-        leader.reported, leader.orders_for = healer.reported, healer.orders_for
-        reporter.under_replicated, reporter.uncompared = healer.under_replicated, healer.uncompared
-        self.service = Service(
-            node,
-            machine,
-            leader,
-            reporter,
-            leasing,
-            wall_ns=self._wall_ns,
-            change_members=membership.change,
-            collect_garbage=collector.handle,
-            healing=healer.handle,
-        )
-        self.peers.on_digest = audits.heard
-        self.peers.refounded = lambda: len(machine.foundings) > 1
-        hooks.audited = audits.applied
-        hooks.members = self._take_members
-        self._take_members()
-        self.peers.attach(
-            node,
-            stable.store.first_conf,
-            later=lambda member: came_later(member, stable.directory, stable.conf),
-            standing=lambda: wire.Standing(stable.applied, stable.conf) if stable.conf.voters else None,
-            source=stable.view,
-            receiver=receiver,
-            lost=stable.store.damaged,
-        )
-        return receiver
-
-    def _make_duties(self, node: Node, machine: Machine, leader: Leader) -> tuple[Collector, Healer]:
-        """Make all that calls chunk servers while this member leads; return those that take requests too."""
-        options = self.place.config.metadata
-        group = NodeGroup(node, lambda kind, body: encode_command(kind, self._wall_ns(), body))
-        self.chunk_servers = ChunkServers(self._connect_server)
-        common = group, machine, lambda: leader.fleet, self.chunk_servers.call
-        self.collector = Collector(*common, interval_s=options.gc_interval)
-        self.mover = Mover(*common)
-        self.healer = Healer(
-            *common,
-            now_s=lambda: node.running_s,
-            noout_s=options.noout,
-            ask_s=options.compare,
-            unused=lambda: leader.unused,
-        )
-        return self.collector, self.healer
-
-    def _connect_server(self, record: ServerRecord) -> Connection:
-        place = self.place
-        keys = process_keys(place.config, place.path, place.own.name)
-        public_keys = {server.address: server.public_key for server in place.config.servers}
-        security = client_security(place.config, keys, record.public_key or public_keys.get(record.address, ""))
-        cluster_id = place.config.cluster_id_bytes
-        return Connection(self._transport, record.address, STORAGE, cluster_id=cluster_id, security=security)
-
-    def _roster(self) -> tuple[MemberAddress, ...]:
-        return self.reporter.roster() if self.reporter is not None else ()
-
-    def _take_members(self) -> None:
-        """The log has told who the members are: know them, let them in, remember which life of each may vote."""
-        assert self.node is not None
-        stable = self.node.stable
-        self.members = roster(self.place.config.members, stable.directory, stable.conf)
-        for record in stable.directory.members:
-            known = self.peers.pins.get(record.member)
-            if record.incarnation and record.member != self.place.own.id and known != record.incarnation:
-                known = self._pin(record.member, record.incarnation)
-            if known and record.incarnation and known != record.incarnation:
-                log.error("a member's data is not what the log says", member=record.member, name=record.name)
-        self._let_in()
-        if stable.directory.highest:
-            self.peers.update(self.members, stable.directory.highest)
-
-    def _pin(self, member: int, incarnation: bytes) -> bytes:
-        """As ``Pins.pin``; where the disk is full the next greeting does it, and the two do not talk before."""
-        try:
-            return self.peers.pins.pin(member, incarnation)
-        except FsError as error:
-            if error.code is not Code.NO_SPACE:
-                raise
-            log.error("disk full: a new member is not known here yet", member=member, reason=error.detail)
-            return b""
-
-    def _let_in(self) -> None:
-        """The log has told of members or chunk servers that came after cluster.toml, or that are gone again."""
-        assert self.node is not None
-        self._introduced = self.node.machine.introduced
-        for members_only, guests in self._guests.items():
-            servers = () if members_only else self._introduced
-            guests.name([*(one.public_key for one in self.members.values()), *(one.public_key for one in servers)])
+                self.parts = parts = Parts(
+                    self.place, self._disk, directory, stable, backups, self.peers, self.server, guests=self._guests,
+                    connect=self._connect_server, report=self._report, tick=self._tick, wall_ns=self._wall_ns,
+                    alone=self._serving.cancel,
+                )  # fmt: skip
+                with closing(parts.receiver):
+                    yield parts
+                    stable.commit()
 
     # --- serving ---------------------------------------------------------------------------------------------
 
     def _handle(self, call: Call) -> None:
         """Take any request for the service. Until there is one, only GetStatus is answered."""
-        if self.service is not None:
-            if not call.known or admit(call, self.service.node, self.service.machine):
-                self.service.handle(call)
+        if (parts := self.parts) is not None:
+            if not call.known or admit(call, parts.node, parts.node.machine):
+                parts.service.handle(call)
         elif isinstance(call.request, GetStatus):
             own = self.place.own
             call.reply(StatusReply(MemberStatus(own.id, own.name, own.address, "candidate", 0, 0, 0, 0, 0)))
         else:
             raise FsError(Code.NOT_LEADER, f"member {self.place.own.id} waits for the others")
-
-    def _push(self, peer: bytes, message: Recall | LocksGranted) -> bool:
-        return self.server.notify(peer, message, CATALOGUE)
-
-    def _lead(self) -> None:
-        assert self.leader is not None and self.leasing is not None
-        self.leasing.begin()
-        self.leader.begin()
-        self.server.announce(Elected(self.leasing.table.term), CATALOGUE)
-
-    def _on_role(self) -> None:
-        node = self.node
-        assert node is not None and self.leasing is not None
-        if node.role is not Role.LEADER:
-            self.leasing.end()
-            if self.chunk_servers is not None:
-                self.chunk_servers.forget()
-        self._report(f"{role_of(node)}, term {node.core.term}")
-
-    def _on_tick(self) -> None:
-        self._tick()
-        self.peers.watch()
-        if self.node is not None and self.node.machine.introduced is not self._introduced:
-            self._let_in()
-        if self.node is not None and self.receiver is not None:
-            try:
-                if self.node.core.log.snapshot is None and self.receiver.discard_abandoned(self.node.running_s):
-                    self.node.stable.engine.unload()
-            except OSError as error:  # as for want of a descriptor; the next load or start removes what is left
-                log.warning("an abandoned snapshot stays", reason=str(error))
-        if self.leasing is not None:
-            self.leasing.look_after()
-        if self.membership is not None:
-            self.membership.look_after()
-
-    async def _finish(self) -> None:
-        """Hand over, answer what runs."""
-        node = self.node
-        assert node is not None
-        self.server.drain()
-        heir = self.membership.heir() if self.membership is not None else 0
-        if heir:
-            log.info("handing leadership over", to=heir)
-            node.core.transfer_leader(heir)
-            node.wake()
-        for _ in range(int(LAST_ANSWERS_S / _LOOK_S)):
-            if not (heir and node.role is Role.LEADER) and not self.server.in_flight:
-                break
-            await trio.sleep(_LOOK_S)
 
     def unready(self) -> Optional[str]:
         """Why this member cannot take part in its work, None when it can."""
@@ -522,12 +319,201 @@ class MetadataMember:
 
     def statistics(self) -> dict[str, float]:
         """Counters and gauges of all parts."""
-        found: dict[str, float] = dict(self.peers.statistics())
+        return {**self.peers.statistics(), **(self.parts.statistics() if self.parts is not None else {})}
+
+
+class Parts:
+    """All that a member builds on its log and state, and what these parts tell each other. Its member runs them."""
+
+    def __init__(
+        self, place: Place, disk: Disk, directory: MemberDirectory, stable: Stable, backups: Backups, peers: Peers,
+        server: Server, *, guests: dict[bool, Guests], connect: Callable[[ServerRecord], Connection],
+        report: Callable[[str], None], tick: Callable[[], None], wall_ns: Callable[[], int], alone: Callable[[], None],
+    ) -> None:
+        config = place.config
+        self.backups = backups
+        self._place, self._peers, self._server, self._guests = place, peers, server, guests
+        self._report, self._tick = report, tick
+        self._members = {member.id: member for member in config.members}
+        self._introduced: tuple[Introduced, ...] = ()
+        machine = Machine(stable.engine)
+        if machine.formatted and machine.cluster != config.cluster_id_bytes:
+            raise FsError(Code.FOREIGN_CLUSTER, f"{place.data}: holds the volume of cluster {machine.cluster.hex()}")
+        core = RawNode(
+            Config(
+                place.own.id,
+                applied=stable.applied,
+                async_storage=True,
+                forward_proposals=False,
+                read_rounds=READ_ROUNDS_MAX,
+            ),
+            stable.store,
+            random.SystemRandom().randrange,
+        )
+        self.receiver = receiver = Receiver(
+            disk,
+            directory.spool_path,
+            wants=lambda meta: wanted(core.log, meta),
+            load=stable.engine.load,
+        )
+        hooks = Hooks(
+            send=peers.send,
+            tick=self._on_tick,
+            role=self._on_role,
+            lead=self._lead,
+            loaded=receiver.take,
+            installed=receiver.discard,
+            members=self._take_members,
+        )
+        self.node = node = Node(core, stable, machine, hooks)
+        self.audits = audits = Audits(node, machine, peers.send_digest)
+        self.leader = leader = Leader(
+            node,
+            machine,
+            config,
+            wall_ns=wall_ns,
+            owner=volume_owner(),
+            audits=audits,
+            members=lambda: reporter.roster(),
+            gone=certainly_gone,
+        )
+        self.leasing = leasing = Leasing(node, machine, self._push)
+        leasing.fences(leader.fence)
+        leasing.expires = leader.expires
+        notices = LockNotices(leasing.push)
+
+        def applied(outcome: Outcome) -> None:
+            leasing.applied(outcome)
+            notices.applied(outcome)
+
+        hooks.applied = applied
+        reporter: Reporter = Reporter(node, machine, leader, leasing, place.own, lambda: self._members)
+        configured = max(member.id for member in config.members)
+        self.membership = membership = Membership(node, peers, lambda: self._members, configured, alone)
+        self._make_duties(connect, wall_ns)
+        healer = self.healer
+        leader.reported, leader.orders_for = healer.reported, healer.orders_for
+        reporter.under_replicated, reporter.uncompared = healer.under_replicated, healer.uncompared
+        self.service = Service(
+            node,
+            machine,
+            leader,
+            reporter,
+            leasing,
+            wall_ns=wall_ns,
+            change_members=membership.change,
+            collect_garbage=self.collector.handle,
+            healing=healer.handle,
+        )
+        peers.on_digest = audits.heard
+        peers.refounded = lambda: len(machine.foundings) > 1
+        hooks.audited = audits.applied
+        self._take_members()
+        peers.attach(
+            node,
+            stable.store.first_conf,
+            later=lambda member: came_later(member, stable.directory, stable.conf),
+            standing=lambda: wire.Standing(stable.applied, stable.conf) if stable.conf.voters else None,
+            source=stable.view,
+            receiver=receiver,
+            lost=stable.store.damaged,
+        )
+
+    def _make_duties(self, connect: Callable[[ServerRecord], Connection], wall_ns: Callable[[], int]) -> None:
+        """Make all that calls chunk servers while this member leads."""
+        node, leader, options = self.node, self.leader, self._place.config.metadata
+        group = NodeGroup(node, lambda kind, body: encode_command(kind, wall_ns(), body))
+        self.chunk_servers = ChunkServers(connect)
+        common = group, node.machine, lambda: leader.fleet, self.chunk_servers.call
+        self.collector = Collector(*common, interval_s=options.gc_interval)
+        self.mover = Mover(*common)
+        self.healer = Healer(
+            *common,
+            now_s=lambda: node.running_s,
+            noout_s=options.noout,
+            ask_s=options.compare,
+            unused=lambda: leader.unused,
+        )
+
+    def _take_members(self) -> None:
+        """The log has told who the members are: know them, let them in, remember which life of each may vote."""
+        stable = self.node.stable
+        self._members = roster(self._place.config.members, stable.directory, stable.conf)
+        for record in stable.directory.members:
+            known = self._peers.pins.get(record.member)
+            if record.incarnation and record.member != self._place.own.id and known != record.incarnation:
+                known = self._pin(record.member, record.incarnation)
+            if known and record.incarnation and known != record.incarnation:
+                log.error("a member's data is not what the log says", member=record.member, name=record.name)
+        self._let_in()
+        if stable.directory.highest:
+            self._peers.update(self._members, stable.directory.highest)
+
+    def _pin(self, member: int, incarnation: bytes) -> bytes:
+        """As ``Pins.pin``; where the disk is full the next greeting does it, and the two do not talk before."""
+        try:
+            return self._peers.pins.pin(member, incarnation)
+        except FsError as error:
+            if error.code is not Code.NO_SPACE:
+                raise
+            log.error("disk full: a new member is not known here yet", member=member, reason=error.detail)
+            return b""
+
+    def _let_in(self) -> None:
+        """The log has told of members or chunk servers that came after cluster.toml, or that are gone again."""
+        self._introduced = self.node.machine.introduced
+        for members_only, guests in self._guests.items():
+            servers = () if members_only else self._introduced
+            guests.name([*(one.public_key for one in self._members.values()), *(one.public_key for one in servers)])
+
+    def _push(self, peer: bytes, message: Recall | LocksGranted) -> bool:
+        return self._server.notify(peer, message, CATALOGUE)
+
+    def _lead(self) -> None:
+        self.leasing.begin()
+        self.leader.begin()
+        self._server.announce(Elected(self.leasing.table.term), CATALOGUE)
+
+    def _on_role(self) -> None:
+        node = self.node
+        if node.role is not Role.LEADER:
+            self.leasing.end()
+            self.chunk_servers.forget()
+        self._report(f"{role_of(node)}, term {node.core.term}")
+
+    def _on_tick(self) -> None:
+        self._tick()
+        self._peers.watch()
+        if self.node.machine.introduced is not self._introduced:
+            self._let_in()
+        try:
+            if self.node.core.log.snapshot is None and self.receiver.discard_abandoned(self.node.running_s):
+                self.node.stable.engine.unload()
+        except OSError as error:  # as for want of a descriptor; the next load or start removes what is left
+            log.warning("an abandoned snapshot stays", reason=str(error))
+        self.leasing.look_after()
+        self.membership.look_after()
+
+    async def finish(self) -> None:
+        """Hand over, answer what runs."""
+        node = self.node
+        self._server.drain()
+        heir = self.membership.heir()
+        if heir:
+            log.info("handing leadership over", to=heir)
+            node.core.transfer_leader(heir)
+            node.wake()
+        for _ in range(int(LAST_ANSWERS_S / _LOOK_S)):
+            if not (heir and node.role is Role.LEADER) and not self._server.in_flight:
+                break
+            await trio.sleep(_LOOK_S)
+
+    def statistics(self) -> dict[str, float]:
+        found: dict[str, float] = {}
         parts = self.node, self.service, self.leader, self.collector, self.mover, self.healer, self.audits, self.backups
         for part in parts:
-            if part is not None:
-                found |= part.statistics()
-        if self.healer is not None and self.node is not None and self.node.settled:  # others do not know
+            found |= part.statistics()
+        if self.node.settled:  # others do not know
             found["under_replicated_blocks"] = self.healer.under_replicated()
         return found
 

@@ -133,8 +133,7 @@ async def test_a_whole_member_counts_on_after_a_crash(tmp_path: Path, autojump_c
         made.config = msgspec.structs.replace(made.config, metadata=MetadataOptions(gc_interval=6))
         await made.start(1)
         await Session.open(made)
-        collector = made[1].collector
-        assert collector is not None
+        collector = made.parts(1).collector
         await collector._group.propose(CommandKind.ADOPT_BLOCKS, AdoptBlocks((bytes(32),)))
         for life in count():
             node = made[1].node

@@ -178,7 +178,7 @@ async def test_closing_a_session_frees_its_orphans(tmp_path: Path) -> None:
         renewed = await made.ask(api.RenewSession(holder.ident))
         assert renewed.orphans == (made_file.attr.ino,)
         await made.ask(api.CloseSession(holder.ident))
-        machine = made[1].leader is not None and made[1].node is not None and made[1].node.machine
+        machine = made[1].node is not None and made[1].node.machine
         assert machine
         await made.until(lambda: not machine.reclaim_pending())
         assert machine.files == 1
@@ -210,9 +210,9 @@ async def test_a_full_disk_does_not_end_a_member_that_hears_of_a_new_one(
 
         with monkeypatch.context() as patched:
             patched.setattr(disk, "open", full)
-            made[1]._take_members()
+            made.parts(1)._take_members()
         assert pins.get(9) == b""
-        made[1]._take_members()
+        made.parts(1)._take_members()
         assert pins.get(9) == b"i" * 16
 
 

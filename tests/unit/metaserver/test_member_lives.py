@@ -276,8 +276,8 @@ class Life:
         """The only voter loses its state, at any time after it has come to have a backup, or a whole log."""
         await self.settle()
         first = self.world.config.members[0]
-        node, backups = self.node(first.id), self.world[first.id].backups
-        assert node is not None and backups is not None
+        node, backups = self.node(first.id), self.world.parts(first.id).backups
+        assert node is not None
         if node.stable.conf.has_only(first.id):
             await self.world.until(lambda: backups.protected and not node.full, SETTLE_S)
             for step in self.rng.choices((self.write, self.wait), k=self.rng.randrange(5)):

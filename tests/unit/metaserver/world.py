@@ -13,7 +13,7 @@ import trio
 
 from metadata import api
 from metadata.raft.core import Role
-from metadata.server.member import MetadataMember, Place
+from metadata.server.member import MetadataMember, Parts, Place
 from metadata.store.disk import Disk, RealDisk
 from node.host.cluster import ChunkServer, ClusterConfig, Member
 from node.rpc.client import Connection, Reply
@@ -135,6 +135,11 @@ class World:
 
     def __getitem__(self, number: int) -> MetadataMember:
         return self.running[number].member
+
+    def parts(self, number: int) -> Parts:
+        parts = self[number].parts
+        assert parts is not None
+        return parts
 
     async def leader(self, *among: int) -> int:
         """Wait for a settled leader, and return it."""

@@ -102,7 +102,7 @@ async def test_damage_that_nobody_meets_does_not_get_into_the_next_backup(
     async with world(tmp_path, 1, trailing=5) as made:
         session = await at_rest(made, 1)
         rot(state_of(made), NAME)
-        with mock.patch.object(made[1].backups, "_renew_s", 0), trio.fail_after(30):
+        with mock.patch.object(made.parts(1).backups, "_renew_s", 0), trio.fail_after(30):
             await made.running[1].ended.wait()
         assert "copy: a row at" in repr(made.running[1].disk_error)
         await made.start(1)
