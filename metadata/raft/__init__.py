@@ -87,7 +87,8 @@ Rules for the driver
 
 Invariants (asserted, also in production)
 -----------------------------------------
-- term and commit never fall; vote changes at most once in a term, and is durable before anyone hears of it
+- term and commit never fall; vote changes at most once in a term, and is durable before it counts
+- a member leads only in a term that is durable here, so at most once in it
 - applied <= applying <= committed <= last; entries at or below committed are never removed or replaced
 - an entry is removed only when an append of the current leader proves another one at its index
 - a leader commits by counting only entries of its own term, and counts itself only when its own disk has them

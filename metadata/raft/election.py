@@ -161,7 +161,7 @@ def handle_vote_reply(core: Core, message: Message) -> None:
     if result == VoteResult.WON:
         if core.role == Role.PRECANDIDATE:
             run(core, Campaign.ELECTION)
-        else:
+        elif core.id in core.votes:  # the term is durable: after a crash this member cannot lead in it again
             become_leader(core)
     elif result == VoteResult.LOST:
         core.become_follower(core.term, NONE)

@@ -560,6 +560,20 @@ def test_a_term_found_in_the_log_only_is_taken_over_without_a_vote() -> None:
     assert member(1, 3, hard=HardState(3, 2, 1)).node.ready().hard_state is None
 
 
+def test_nobody_leads_before_its_own_vote_is_durable() -> None:
+    """After a crash it would be elected in the same term again, and make other entries of the same index and term."""
+    group = Group(3, index=1, async_storage=True, pre_vote=False)
+    one = group.members[1]
+    one.node.campaign()
+    group.send(one.ready())
+    group.deliver()
+    group.send(group.members[2].settle() + group.members[3].settle())
+    group.deliver()
+    assert one.node.votes == {2: True, 3: True} and not group.leader()
+    one.append_one()
+    assert group.leader() == 1
+
+
 def test_malformed_messages_are_refused_without_effect() -> None:
     one = member(1)
     before = one.node.snapshot_key()
