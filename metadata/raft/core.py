@@ -417,10 +417,6 @@ def _on_vote_request(node: RawNode, message: Message) -> None:
     election.handle_vote_request(node, message)
 
 
-def _on_read_reply(node: RawNode, message: Message) -> None:
-    reads.handle_reply(node, message)
-
-
 _FOLLOWER: dict[int, Callable[[Core, Message], None]] = {
     Kind.APPEND: replication.handle_append,
     Kind.HEARTBEAT: replication.handle_heartbeat,
@@ -438,7 +434,7 @@ _HANDLERS: dict[int, Callable[[RawNode, Message], None]] = {
     Kind.SNAPSHOT: RawNode._on_from_leader,
     Kind.TIMEOUT_NOW: RawNode._on_timeout_now,
     Kind.READ_INDEX: RawNode._on_read_index,
-    Kind.READ_INDEX_REPLY: _on_read_reply,
+    Kind.READ_INDEX_REPLY: reads.handle_reply,
     Kind.FORWARD_PROPOSAL: RawNode._on_proposal,
     Kind.TRANSFER_LEADER: RawNode._on_transfer,
     Kind.APPEND_DONE: RawNode._on_append_done,

@@ -114,7 +114,7 @@ class RaftLog:
         while index > 0:
             try:
                 own = self.term(index)
-            except (Compacted, Unavailable):
+            except Compacted:
                 return index, 0
             if own <= term:
                 return index, own
@@ -167,7 +167,7 @@ class RaftLog:
                 self.append(entries)
             else:
                 for position, entry in enumerate(entries):
-                    if entry.index > self.last or not self.matches(entry.index, entry.term):
+                    if not self.matches(entry.index, entry.term):
                         self.append(entries[position:])
                         break
         self.commit_to(min(commit, proved))

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection
+
 import msgspec
 
 from metadata.raft.quorum import INFINITY, joint_index
@@ -30,14 +31,13 @@ class Round(msgspec.Struct, frozen=True, gc=False):
 class ReadIndex:
     """Reads waiting for a round, and rounds waiting for a quorum. Lives as long as one leadership."""
 
-    __slots__ = ("waiting", "rounds", "number", "confirmed", "confirmed_tick", "_acks", "_own")
+    __slots__ = ("waiting", "rounds", "number", "confirmed_tick", "_acks", "_own")
 
     def __init__(self, own: int) -> None:
         self.waiting: list[ReadRequest] = []
         self.rounds: deque[Round] = deque()
         self.number = 0  # of the last round begun
-        self.confirmed = 0  # of the last round confirmed
-        self.confirmed_tick = -INFINITY  # when that one began: nobody else led at that tick
+        self.confirmed_tick = -INFINITY  # when the last confirmed round began: nobody else led at that tick
         self._acks: dict[int, int] = {own: INFINITY}
         self._own = own
 
@@ -64,7 +64,6 @@ class ReadIndex:
         while self.rounds and self.rounds[0].number <= reached:
             done.append(self.rounds.popleft())
         if done:
-            self.confirmed = done[-1].number
             self.confirmed_tick = max(self.confirmed_tick, done[-1].tick)
         return done
 
@@ -77,7 +76,6 @@ class ReadIndex:
         other.waiting = self.waiting.copy()
         other.rounds = self.rounds.copy()
         other.number = self.number
-        other.confirmed = self.confirmed
         other.confirmed_tick = self.confirmed_tick
         other._acks = self._acks.copy()
         return other

@@ -60,7 +60,7 @@ def lease_valid(core: Core) -> bool:
     stickiness, even long after it was given up.
     """
     config = core.config
-    if config.read_mode != ReadMode.LEASE or not config.check_quorum or core.transferred:
+    if config.read_mode != ReadMode.LEASE or core.transferred:
         return False
     return core.ticks - core.reads.confirmed_tick < config.election_ticks - LEASE_MARGIN_TICKS
 

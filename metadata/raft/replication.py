@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import msgspec
 
 from metadata.raft import membership, reads
-from metadata.raft.log import RaftLog
 from metadata.raft.messages import ConfChange, Entry, EntryKind, Kind, Message
 from metadata.raft.progress import Progress, State
-from metadata.raft.quorum import joint_index, majority_index
+from metadata.raft.quorum import joint_index
 from metadata.raft.state import NONE, ConfChangeRefused, Core, MalformedMessage, ProposalDropped, Role
 from metadata.raft.storage import ENTRY_OVERHEAD_BYTES, Compacted, SnapshotTemporarilyUnavailable
 
@@ -133,9 +130,8 @@ def flush_broadcast(core: Core) -> None:
     if core.role != Role.LEADER:
         return
     for member, progress in core.progress.items():
-        if member == core.id:
-            continue
-        send_due(core, member, progress)
+        if member != core.id:
+            send_due(core, member, progress)
 
 
 def send_due(core: Core, to: int, progress: Progress) -> None:
@@ -152,7 +148,7 @@ def send_append(core: Core, to: int, progress: Progress, even_if_empty: bool, *,
     they may be on their way still, and go only where they are little."""
     if progress.is_paused():
         return False
-    log: RaftLog = core.log
+    log = core.log
     following = progress.next
     last = log.last
     entries: list[Entry] = []
@@ -201,12 +197,8 @@ def send_snapshot(core: Core, to: int, progress: Progress) -> bool:
 def maybe_commit(core: Core) -> bool:
     """Commit what a quorum holds. Only an entry of this leader's own term is committed by counting (section 5.4.2);
     those before it follow."""
-    conf = core.conf
     matched = {member: progress.match for member, progress in core.progress.items()}
-    if conf.outgoing:
-        index = joint_index(conf.voters, conf.outgoing, matched)
-    else:
-        index = majority_index(conf.voters, matched)
+    index = joint_index(core.conf.voters, core.conf.outgoing, matched)
     log = core.log
     if index <= log.committed or index > log.last or log.term(index) != core.term:
         return False
@@ -250,11 +242,8 @@ def handle_append_reply(core: Core, message: Message) -> None:
         return
     if progress.state == State.REPLICATE:
         progress.inflights.free_to(index)
-    elif progress.state == State.PROBE:
-        progress.become_replicate()
-    elif progress.match + 1 >= core.log.first_index():
-        # Whatever snapshot it got, the log can take over from there.
-        progress.become_replicate()
+    elif progress.state == State.PROBE or progress.match + 1 >= core.log.first_index():
+        progress.become_replicate()  # whatever snapshot it got, the log can take over from there
     commit_and_spread(core)
     if sender == core.id:
         return
@@ -305,12 +294,11 @@ def handle_append(core: Core, message: Message) -> None:
         # Old news. What is committed here matches the leader's log by itself.
         _reply(core, leader, log.committed, session)
         return
-    entries: Sequence[Entry] = message.entries
-    proved = log.try_append(message.index, message.log_term, message.commit, entries)
+    proved = log.try_append(message.index, message.log_term, message.commit, message.entries)
     if proved >= 0:
         _reply(core, leader, proved, session)
         return
-    hint, hint_term = log.find_by_term(min(message.index, log.last), message.log_term)
+    hint, hint_term = log.find_by_term(message.index, message.log_term)
     core.after_append.append(
         Message(
             Kind.APPEND_REPLY, leader, core.id, core.term, index=message.index, reject=True, hint_index=hint,
@@ -339,16 +327,13 @@ def handle_snapshot(core: Core, message: Message) -> None:
     snapshot = message.snapshot
     assert snapshot is not None  # checked when the message came in
     log = core.log
-    index = log.committed
     if snapshot.index > log.committed:
         conf = membership.restore(snapshot.conf)
         if core.id in conf.members():
             if log.matches(snapshot.index, snapshot.term):
                 log.commit_to(snapshot.index)  # we have these entries: no need to throw the log away
-                index = log.committed
             else:
                 log.restore(snapshot)
                 core.conf = conf
                 core.progress = {member: core.new_progress(log.last + 1) for member in sorted(conf.members())}
-                index = log.last
-    _reply(core, message.sender, index, message.session)
+    _reply(core, message.sender, log.committed, message.session)
