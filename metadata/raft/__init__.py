@@ -7,9 +7,8 @@ for concurrent use: one task owns it.
 Where to read
 -------------
 ``core`` the interface; ``ready`` its output; ``state`` the fields, Config; ``election``, ``replication``, ``reads``
-the protocol;
-``log`` the log with what is not yet durable; ``progress`` a leader's view of one member; ``quorum``, ``membership``,
-``readindex`` pure rules; ``storage`` what the core asks of the stable log; ``messages`` what travels.
+the protocol; ``log`` the log with what is not yet durable; ``progress`` a leader's view of one member; ``quorum``,
+``membership``, ``readindex`` pure rules; ``storage`` what the core asks of the stable log; ``messages`` what travels.
 
 The loop, synchronous
 ---------------------
@@ -29,9 +28,9 @@ The simplest driver, ``Config(async_storage=False)``::
             answer the reads of ready.read_states whose index is applied
             node.advance()                             # exactly once, before the next ready()
 
-The loop, asynchronous (production)
------------------------------------
-``Config(async_storage=True)``: the loop never waits for the disk or the state machine. Two workers take work in
+The loop, asynchronous
+----------------------
+``Config(async_storage=True)``: the loop need not wait for the disk or the state machine. Two workers take work in
 order, one at a time each, and deliver what is attached to it without understanding it::
 
     ready = node.ready()
@@ -47,7 +46,9 @@ order, one at a time each, and deliver what is attached to it without understand
 The log worker may merge any number of waiting StorageAppends into one write and one sync (group commit), as long
 as it writes them in order and delivers all their responses in order afterwards. A StorageAppend with nothing to
 write still waits for those before it. The apply worker applies a CONF entry by calling ``apply_conf`` in the loop's
-task, before the responses of that work are delivered.
+task, before the responses of that work are delivered, and before a SNAPSHOT message that came later is stepped.
+
+The member process (``metadata.server.node``) uses this form, and does the work of both in the loop's own task.
 
 Rules for the driver
 --------------------

@@ -28,7 +28,7 @@ __all__ = [
     "Role", "SoftState", "Status", "StorageAppend", "StorageApply",
 ]  # fmt: skip
 
-_LOCAL_TERM = frozenset((Kind.READ_INDEX, Kind.FORWARD_PROPOSAL, Kind.TRANSFER_LEADER, Kind.APPLY_DONE))
+_TERMLESS = frozenset((Kind.READ_INDEX, Kind.FORWARD_PROPOSAL, Kind.TRANSFER_LEADER, Kind.APPLY_DONE))
 _FROM_LEADER = frozenset((Kind.APPEND, Kind.HEARTBEAT, Kind.SNAPSHOT))
 VOTE_REQUESTS = frozenset((Kind.VOTE, Kind.PRE_VOTE))
 _FROM_WORKERS = frozenset((Kind.APPEND_DONE, Kind.APPLY_DONE))
@@ -145,7 +145,7 @@ class RawNode(Core):
                 raise MalformedMessage("an append whose entries do not follow on")
         elif kind == Kind.SNAPSHOT and message.snapshot is None:
             raise MalformedMessage("a snapshot message without a snapshot")
-        if term != self.term and kind not in _LOCAL_TERM:
+        if term != self.term and kind not in _TERMLESS:
             if term < self.term:
                 self._step_lower_term(message)
                 return
@@ -223,7 +223,7 @@ class RawNode(Core):
 
     def _on_timeout_now(self, message: Message) -> None:
         if self.role == Role.FOLLOWER:
-            election.hup(self, election.Campaign.TRANSFER)
+            election.run_if_fit(self, election.Campaign.TRANSFER)
 
     def _on_transfer(self, message: Message) -> None:
         self.transfer_leader(message.context)
@@ -271,7 +271,7 @@ class RawNode(Core):
         if not replication.commit_and_spread(self):
             for member, progress in self.progress.items():
                 if member != self.id:
-                    replication.send_append(self, member, progress, False)
+                    replication.send_append(self, member, progress, even_if_empty=False)
         reads.settle(self)
         if self.transferee != NONE and self.transferee not in conf.deciders():
             self.transferee = NONE

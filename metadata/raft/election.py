@@ -61,10 +61,10 @@ def check_quorum(core: Core) -> None:
 
 def campaign(core: Core) -> None:
     """Time is up, or the driver asks."""
-    hup(core, Campaign.PRE if core.config.pre_vote else Campaign.ELECTION)
+    run_if_fit(core, Campaign.PRE if core.config.pre_vote else Campaign.ELECTION)
 
 
-def hup(core: Core, kind: Campaign) -> None:
+def run_if_fit(core: Core, kind: Campaign) -> None:
     if core.role == Role.LEADER or not core.promotable() or core.log.has_unapplied_conf():
         # With a committed change of membership not applied, this member would count with a configuration that the
         # group may have left two changes ago.
@@ -180,4 +180,4 @@ def transfer(core: Core, to: int) -> None:
     if progress.match == core.log.last:
         replication.send_timeout_now(core, to)
     else:
-        replication.send_append(core, to, progress, True)
+        replication.send_append(core, to, progress, even_if_empty=True)

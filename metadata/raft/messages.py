@@ -117,6 +117,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, omit_defaults=False)
     hint_index: int = 0  # a rejection's hint
     hint_term: int = 0
     session: int = 0  # replication session: replies of an earlier one cannot move progress
-    context: int = 0  # position of a read-index round, chosen by the leader, monotone
+    # HEARTBEAT and its reply: number of a round of reads; READ_INDEX and its reply: the follower's number for the read
+    context: int = 0
     force: bool = False  # VOTE: a transfer of leadership, overrides stickiness; APPEND_REPLY: only a snapshot helps
     snapshot: Optional[SnapshotMeta] = None

@@ -18,7 +18,7 @@ class State(enum.IntEnum):
 
 
 class Inflights:
-    """Appends sent and not acknowledged, bounded in messages and in bytes of data."""
+    """Appends sent and not acknowledged, bounded in messages and in bytes (``entry_bytes``)."""
 
     __slots__ = ("_queue", "bytes", "messages_max", "bytes_max")
 
@@ -77,7 +77,7 @@ class Progress:
         self.recent_active = False  # heard from since the last check of the quorum
         self.paused = False  # a probe is under way, or the in-flight window is full
         self.inflights = inflights
-        self.sent_commit = 0  # highest commit index sent that the member cannot have missed for lack of entries
+        self.sent_commit = 0  # last commit index sent that the member cannot have missed for lack of entries
         self.session = session
 
     def _reset(self, state: State) -> None:

@@ -121,7 +121,7 @@ def broadcast(core: Core) -> None:
         return
     for member, progress in core.progress.items():
         if member != core.id:
-            send_append(core, member, progress, True)
+            send_append(core, member, progress, even_if_empty=True)
 
 
 def flush_broadcast(core: Core) -> None:
@@ -138,12 +138,12 @@ def send_due(core: Core, to: int, progress: Progress) -> None:
     """Send all that the member lacks, as far as the window allows; nothing where it lacks nothing."""
     log = core.log
     if progress.can_bump_commit(log.committed):
-        send_append(core, to, progress, True)
-    while progress.next <= log.last and send_append(core, to, progress, False):
+        send_append(core, to, progress, even_if_empty=True)
+    while progress.next <= log.last and send_append(core, to, progress, even_if_empty=False):
         pass
 
 
-def send_append(core: Core, to: int, progress: Progress, even_if_empty: bool, *, again: bool = False) -> bool:
+def send_append(core: Core, to: int, progress: Progress, *, even_if_empty: bool, again: bool = False) -> bool:
     """Send the next entries, or a snapshot where the log no longer has them. False when nothing was sent. ``again``:
     they may be on their way still, and go only where they are little."""
     if progress.is_paused():
@@ -233,7 +233,7 @@ def handle_append_reply(core: Core, message: Message) -> None:
         if progress.decrease(message.index, hint):
             if progress.state == State.REPLICATE:
                 progress.become_probe()
-            send_append(core, sender, progress, True)
+            send_append(core, sender, progress, even_if_empty=True)
         return
     index = message.index
     if index > core.log.last:
@@ -272,7 +272,7 @@ def handle_heartbeat_reply(core: Core, message: Message) -> None:
         # It has what the snapshot was for, and the reply that said so was lost.
         progress.become_probe()
     if progress.match < core.log.last or progress.state == State.PROBE:
-        send_append(core, message.sender, progress, True, again=probing)
+        send_append(core, message.sender, progress, even_if_empty=True, again=probing)
         progress.paused |= probing and progress.state == State.PROBE
     reads.handle_ack(core, message.sender, message.context)
 

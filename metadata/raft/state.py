@@ -62,7 +62,10 @@ class ReadState(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(slots=True)
 class Config:
-    """How one member behaves. Ticks are whatever period the driver calls ``tick`` at."""
+    """How one member behaves. Ticks are whatever period the driver calls ``tick`` at.
+
+    The member process sets ``applied``, ``read_rounds`` and ``async_storage``, and turns ``forward_proposals`` off. The
+    other switches are turned only by tests, scenarios and the simulator."""
 
     id: int
     election_ticks: int = limits.RAFT_ELECTION_TICKS
@@ -147,12 +150,12 @@ class Core:
         self.election_elapsed = 0
         self.heartbeat_elapsed = 0
         self.ticks = 0
-        self.may_campaign = True  # the driver's word
-        self.patience = 0  # and so is this: ticks more for which a leader and its followers wait for each other
+        self.may_campaign = True  # set by the driver
+        self.patience = 0  # set by the driver: ticks more for which a leader and its followers wait for each other
         # Before the restart this member may have supported a lease that another member still relies on.
         self.sticky_until = config.election_ticks if config.read_mode == ReadMode.LEASE and hard.term > 0 else 0
         self.transferee = NONE
-        self.transferred = False  # a transfer was begun in this leadership: no lease any more
+        self.transferred = False  # a TIMEOUT_NOW was sent in this leadership: no lease any more
         self.pending_conf_index = 0  # no other change of membership before this one is applied
         self.uncommitted_bytes = 0
         self.reads = ReadIndex(self.id)
