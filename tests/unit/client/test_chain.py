@@ -21,11 +21,6 @@ MIB = BLOCK_BYTES_MAX
 RDWR = os.O_RDWR
 
 
-@pytest.fixture(autouse=True)
-def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fusefs.client.codec.THREAD_BYTES_MIN", 1 << 40)  # the clock would overtake them
-
-
 def copies(world: World, block: bytes) -> int:
     return sum(block in store.blocks for store in world.stores.values())
 

@@ -23,13 +23,6 @@ from .world import Gate, World, contents, once, own_directory
 CALL_S = 0.0003  # of a program
 
 
-@pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch, autojump_clock: object) -> object:
-    """Time passes only by sleeping, so nothing may be left to a thread."""
-    monkeypatch.setattr("fusefs.client.codec.THREAD_BYTES_MIN", 1 << 40)
-    return autojump_clock
-
-
 class Work:
     """Some files, each opened anew for each change."""
 
@@ -122,7 +115,9 @@ async def working(files: int = 1, *, answer_s: float = 0.002, log_data: bool = F
 @pytest.mark.parametrize("files", [1, 5])
 @pytest.mark.parametrize("appends", [True, False])
 @pytest.mark.parametrize("mishap", [False, True])
-async def test_the_journal_keeps_up_with_a_loop(clock: object, files: int, appends: bool, mishap: bool) -> None:
+async def test_the_journal_keeps_up_with_a_loop(
+    autojump_clock: object, files: int, appends: bool, mishap: bool
+) -> None:
     rng, calls = Random(1), 2000
     async with working(files) as work:
         if mishap:  # the first put fails for good, and its files are written back by their own tasks
@@ -135,14 +130,14 @@ async def test_the_journal_keeps_up_with_a_loop(clock: object, files: int, appen
         assert trio.current_time() - began_s < calls * CALL_S + 0.25
 
 
-async def test_who_writes_faster_than_the_journal_brings_it_is_slowed_down(clock: object) -> None:
+async def test_who_writes_faster_than_the_journal_brings_it_is_slowed_down(autojump_clock: object) -> None:
     async with working(answer_s=0.02) as work:
         for call in range(10_000):
             await work.append(work.inos[0], b"%d" % call)
         assert await work.sync() < 1
 
 
-async def test_writers_do_not_wait_long_for_a_journal_that_stands_still(clock: object) -> None:
+async def test_writers_do_not_wait_long_for_a_journal_that_stands_still(autojump_clock: object) -> None:
     async with working() as work:
         gate, began_s = Gate(lambda request: isinstance(request, api.Submit)), trio.current_time()
         work.world.member.before.append(gate)
@@ -154,7 +149,7 @@ async def test_writers_do_not_wait_long_for_a_journal_that_stands_still(clock: o
 
 
 @pytest.mark.parametrize("punches", [False, True])
-async def test_what_was_erased_does_not_come_back_with_a_rewritten_chunk(clock: object, punches: bool) -> None:
+async def test_what_was_erased_does_not_come_back_with_a_rewritten_chunk(autojump_clock: object, punches: bool) -> None:
     async with working() as work:
         (ino,) = work.inos
         await work.write(ino, (0, b"old " * 1000))
@@ -164,7 +159,7 @@ async def test_what_was_erased_does_not_come_back_with_a_rewritten_chunk(clock: 
         await trio.sleep(1)
 
 
-async def test_a_cut_comes_in_one_step_with_the_chunk_that_is_rewritten_before_it(clock: object) -> None:
+async def test_a_cut_comes_in_one_step_with_the_chunk_that_is_rewritten_before_it(autojump_clock: object) -> None:
     """What was written beyond the cut is left out, so the chunk alone would be of no moment."""
     async with working() as work:
         (ino,), volume = work.inos, work.volume
@@ -181,7 +176,7 @@ async def test_a_cut_comes_in_one_step_with_the_chunk_that_is_rewritten_before_i
         assert seen - {b"old " * 1000} == {bytes(work.files[ino])}
 
 
-async def test_a_chunk_in_many_pieces_comes_in_one_step_with_those_beside_it(clock: object) -> None:
+async def test_a_chunk_in_many_pieces_comes_in_one_step_with_those_beside_it(autojump_clock: object) -> None:
     async with working() as work:
         (ino,), volume = work.inos, work.volume
         seen = work.watch(ino)
@@ -196,7 +191,9 @@ async def test_a_chunk_in_many_pieces_comes_in_one_step_with_those_beside_it(clo
         assert seen - {b""} == {bytes(work.files[ino])}
 
 
-async def test_what_is_overwritten_while_a_close_waits_comes_with_what_was_written_before_it(clock: object) -> None:
+async def test_what_is_overwritten_while_a_close_waits_comes_with_what_was_written_before_it(
+    autojump_clock: object
+) -> None:
     async with working() as work:
         (ino,), volume = work.inos, work.volume
         seen = work.watch(ino)
@@ -210,7 +207,7 @@ async def test_what_is_overwritten_while_a_close_waits_comes_with_what_was_writt
         assert seen - {b""} == {b"c\0b"}
 
 
-async def test_a_chunk_in_very_many_pieces_is_put_as_one_block(clock: object) -> None:
+async def test_a_chunk_in_very_many_pieces_is_put_as_one_block(autojump_clock: object) -> None:
     async with working() as work:
         (ino,) = work.inos
         await work.write(ino, (0, b"old " * MIB))
@@ -223,7 +220,7 @@ async def test_a_chunk_in_very_many_pieces_is_put_as_one_block(clock: object) ->
 
 
 @pytest.mark.parametrize("seed", range(200 if LONG else 3))
-async def test_the_service_always_has_what_there_was_at_some_moment(clock: object, seed: int) -> None:
+async def test_the_service_always_has_what_there_was_at_some_moment(autojump_clock: object, seed: int) -> None:
     rng, logs = Random(seed), seed % 3 == 2
     async with working(rng.choice([1, 3]), answer_s=rng.choice([0.0002, 0.002, 0.02]), log_data=logs) as work:
         seen: set[int] = set()

@@ -61,10 +61,7 @@ def commits(world: World) -> list[api.Commit]:
 
 @pytest.mark.parametrize("size", [1000, BLOCK_BYTES_MAX])
 @pytest.mark.parametrize("chain", [False, True])
-async def test_a_refused_put_goes_to_the_new_replicas_at_once(
-    size: int, chain: bool, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
-) -> None:
-    monkeypatch.setattr("fusefs.client.codec.THREAD_BYTES_MIN", 1 << 40)
+async def test_a_refused_put_goes_to_the_new_replicas_at_once(size: int, chain: bool, autojump_clock: object) -> None:
     world = World(servers=6, replicas=3)
     move(world, (1, 2, 3))
     tell(world, (1, 2, 3, 4, 5, 6))

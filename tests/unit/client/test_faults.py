@@ -1109,10 +1109,7 @@ async def test_no_size_is_committed_above_bytes_that_were_written_before_it() ->
         await volume.release(handle)
 
 
-async def test_a_stream_may_last_longer_than_a_request(
-    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("fusefs.client.codec.THREAD_BYTES_MIN", 1 << 40)  # the clock would overtake threads
+async def test_a_stream_may_last_longer_than_a_request(autojump_clock: object) -> None:
     world = World()
     async with world.mount(request_timeout_s=3.0) as volume:
         handle, attr = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import random
 
-import pytest
 import trio
 import trio.testing
 from hypothesis import given
@@ -121,10 +120,7 @@ async def test_nobody_is_asked_twice_when_all_are_slow(autojump_clock: object) -
         await volume.release(handle)
 
 
-async def test_batches_ahead_of_a_reader_are_paid_from_the_budget_too(
-    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("fusefs.client.codec.THREAD_BYTES_MIN", 1 << 40)  # the clock would overtake threads
+async def test_batches_ahead_of_a_reader_are_paid_from_the_budget_too(autojump_clock: object) -> None:
     blocks = 60
     world = World(servers=3, replicas=3)
     async with world.mount(cache_bytes_max=20 << 20) as volume:
