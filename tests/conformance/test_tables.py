@@ -16,7 +16,6 @@ from metadata.store.disk import RealDisk
 from metadata.store.engine_lmdb import LmdbEngine
 from metadata.store.engine_memory import MemoryEngine
 
-Maker = Callable[[], Engine]
 KINDS = ["lmdb", "memory"]
 
 keys = st.binary(min_size=1, max_size=3) | st.sampled_from([b"a" * KEY_BYTES_MAX, b"\xff" * KEY_BYTES_MAX, b"\0"])

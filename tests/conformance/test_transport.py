@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import itertools
 import math
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -136,9 +135,6 @@ class Rig:
 
     def answer(self, value: int) -> None:
         self.held.pop(value).reply(EchoReply(value))
-
-
-_numbers = itertools.count()
 
 
 @pytest.fixture(params=["memory", "ipc", "tcp", "curve"])

@@ -172,7 +172,6 @@ class Store(Faults):
         self.known = KnownTable()  # nothing, unless a test tells
         self.known.server = ident
         self.full = False
-        self.put_bytes = 0
 
     def close(self) -> None:
         pass
@@ -224,7 +223,6 @@ class Store(Faults):
                 codes.append(int(Code.STALE_EPOCH))
                 continue
             verify_block(frame, info.block, info.length)
-            self.put_bytes += info.length
             if self.full and info.block not in self.blocks:
                 codes.append(int(Code.NO_SPACE))
                 continue
@@ -510,6 +508,3 @@ def _reply_of(codec: Codec, request: Any, body: Any) -> Any:
     reply = codec.method_of(request).reply
     assert reply is not None
     return msgspec.msgpack.decode(msgspec.msgpack.encode(body), type=reply)
-
-
-__all__ = ["Gate", "Member", "Store", "World", "always", "contents", "once", "seen", "submits"]

@@ -293,7 +293,7 @@ def test_a_log_that_is_not_taken_keeps_nobody_and_says_what_it_lacks() -> None:
         assert pipe.readline() == "again\n"
 
 
-def test_the_journal_gets_priorities(tmp_path: Path) -> None:
+def test_the_journal_gets_priorities() -> None:
     """stderr is the journal when device and inode are the ones that systemd names."""
     script = (
         "import os, runpy, sys\n"

@@ -198,7 +198,7 @@ def test_the_state_holds_only_so_much(monkeypatch: pytest.MonkeyPatch) -> None:
     world.sound()
 
 
-def test_an_append_that_lands_elsewhere_keeps_its_blocks_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_append_that_lands_elsewhere_keeps_its_blocks_whole() -> None:
     world = World()
     ino = world.make(b"f", size=(1 << 20) - 3)
     done = world.do(carried(ino, (5, b"appended"), append=True, expected_size=5))

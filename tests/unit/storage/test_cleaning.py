@@ -281,7 +281,7 @@ def test_a_compaction_that_had_no_room_begins_when_others_have_made_some() -> No
     assert store.used_bytes < 0.5 * used_bytes
 
 
-def test_compaction_keeps_epochs_and_quarantine(caplog: pytest.LogCaptureFixture) -> None:
+def test_compaction_keeps_epochs_and_quarantine() -> None:
     disk, catalog = FaultDisk(), MemoryCatalog()
     store = open_store(disk, catalog, quarantine_s=1 << 30)
     cleaner, clock = cleaner_of(store)
