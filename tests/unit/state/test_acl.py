@@ -30,11 +30,6 @@ def value(owner: int, user: int, group: int, mask: int, others: int) -> bytes:
 PLAIN = acl.encode((Entry(USER_OBJ, 6, NONE), Entry(GROUP_OBJ, 4, NONE), Entry(OTHER, 0, NONE)))
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 def set_(ino: int, what: bytes, name: bytes = acl.ACCESS, **more: bool) -> api.SetXattr:
     return api.SetXattr(ino, name, what, **more)
 

@@ -11,11 +11,6 @@ from node.wire.errors import Code
 from tests.unit.state.support import DIR, ROOT, World
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 def test_only_permission_bits_of_a_mode_count(world: World) -> None:
     ino = world.make(b"f")
     assert world.do(api.SetAttr(ino, mode=stat.S_IFDIR | 0o4711)).attr.mode == stat.S_IFREG | 0o4711

@@ -17,11 +17,6 @@ from tests.unit.state.support import DIR, ROOT, World, block, extent, small_geom
 CHUNK = BLOCK_BYTES_MAX
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 def whole(chunk: int, number: int) -> api.Extent:
     """A whole block at its chunk."""
     return api.Extent(chunk * CHUNK, CHUNK, block(number), 0, CHUNK)

@@ -22,11 +22,6 @@ BAD_NAMES = [
 ]
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 @pytest.mark.parametrize("name,code", BAD_NAMES)
 def test_names_that_no_directory_can_have(world: World, name: bytes, code: Code) -> None:
     ino = world.make(b"f")

@@ -14,11 +14,6 @@ from node.wire.limits import BODY_BYTES_MAX
 from tests.unit.state.support import DIR, LNK, ROOT, World, extent
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 def listing(world: World, ino: int, limit: int, plus: bool = True) -> list[api.DirEntry]:
     found: list[api.DirEntry] = []
     after = b""

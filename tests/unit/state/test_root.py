@@ -33,11 +33,6 @@ from node.wire.errors import Code, FsError
 from tests.unit.state.support import World
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 def register(world: World, uuid: int = 1, **more: Any) -> Any:
     fields = {"name": "n", "address": "a", "host": "h", "rack": "r", "weight": 1.0, "capacity_bytes": 10, **more}
     return world.run(CommandKind.REGISTER_SERVER, RegisterServer(bytes([uuid]) * 16, **fields))

@@ -14,11 +14,6 @@ from node.wire.limits import RESULT_WINDOW
 from tests.unit.state.support import FILE, ROOT, World
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 def send(world: World, sequence: int, *ops: api.Op, lowest: int = 1, **more: Any) -> Any:
     submit = api.Submit(1, sequence, lowest, ops or (make(b"%d" % sequence),), **more)
     return world.run(CommandKind.SUBMIT, submit)
