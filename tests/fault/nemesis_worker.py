@@ -22,6 +22,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from node.host.paths import fsync_directory
+
 NAMES = ("a", "b", "c")
 CERTAIN = {errno.ENOENT: "ENOENT", errno.EEXIST: "EEXIST"}
 OPERATIONS_PER_DIRECTORY = 30
@@ -234,11 +236,7 @@ def _discard(prepared: Path) -> None:
 
 
 def _synced(where: Path) -> str:
-    fd = os.open(where, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
+    fsync_directory(where)
     return "ok"
 
 

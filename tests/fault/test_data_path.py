@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.fault.healing_worker import read_anew
 from tests.harness import FUSEFS, Cluster, cluster, need_fuse, profile, run, seed, wait_for
 
 MIB = 1 << 20
@@ -41,13 +42,6 @@ def copy_of(made: Cluster, server: int, marker: bytes) -> tuple[Path, int] | Non
         if at >= 0:
             return path, at
     return None
-
-
-def read_anew(path: Path) -> bytes:
-    """Read a file, nothing of it from the kernel's memory."""
-    with open(path, "rb", buffering=0) as file:
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        return file.readall()
 
 
 def test_bad_and_silent_copies_are_read_elsewhere_and_told(made: Cluster, tmp_path: Path) -> None:

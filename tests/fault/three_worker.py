@@ -20,22 +20,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from node.host.paths import fsync_directory
 from tests.fault.nemesis_worker import NAMES, RECORD, Recorder
 
 STEPS = 25  # of a history, for each worker
 
 
-def sync_directory(where: Path) -> None:
-    fd = os.open(where, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-
-
 def synced(where: Path, call: Callable[..., object], *arguments: Any) -> str:
     call(*arguments)
-    sync_directory(where)
+    fsync_directory(where)
     return "ok"
 
 
@@ -103,7 +96,7 @@ class Worker:
             first = where / f"first-{next(self.serial)}"
             write(first, 0)
             os.link(first, where / "f")
-            sync_directory(where)
+            fsync_directory(where)
         except FileExistsError:
             pass
         do, obj = self.record.do, f"over/{number}"
