@@ -104,6 +104,15 @@ def run(
     return done
 
 
+def refused(*words: str | Path, code: int, timeout_s: float = 120) -> str:
+    """Run a command that must fail with ``code`` and one line; return the line without its ``fusefs:``."""
+    done = run(FUSEFS, *words, check=False, timeout_s=timeout_s)
+    assert done.returncode == code, (done.returncode, done.stdout, done.stderr)
+    assert done.stderr.count("\n") == 1, done.stderr
+    assert "Traceback" not in done.stderr
+    return done.stderr.strip().removeprefix("fusefs: ")
+
+
 def profile(mount: Path) -> dict[str, Any]:
     """What the process that serves a mount tells of itself."""
     told: dict[str, Any] = json.loads(run(FUSEFS, "profile", mount, "--json").stdout)

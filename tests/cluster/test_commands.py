@@ -24,20 +24,13 @@ from fusefs.mount import table
 from fusefs.mount.state import label_of, states_of
 from node.host.cluster import load_cluster
 from node.host.lock import lock_holder
-from tests.harness import FUSEFS, Cluster, contained, free_port, need_fuse, run, wait_for, without, write_synced
+from tests.harness import (
+    FUSEFS, Cluster, contained, free_port, need_fuse, refused, run, wait_for, without, write_synced,
+)
 
 STATUS_S_MAX = 20  # it gives up on silent processes after 5 s; the rest is for a busy machine to start Python
 MOUNT_HELPER = str(Path(FUSEFS).with_name("mount.fusefs"))
 UMOUNT_HELPER = str(Path(FUSEFS).with_name("umount.fusefs"))
-
-
-def refused(*words: str | Path, code: int, timeout_s: float = 60) -> str:
-    """Run a command that must fail with ``code`` and one line; return the line without its ``fusefs:``."""
-    done = run(FUSEFS, *words, check=False, timeout_s=timeout_s)
-    assert done.returncode == code, (done.returncode, done.stdout, done.stderr)
-    assert done.stderr.count("\n") == 1, done.stderr
-    assert "Traceback" not in done.stderr
-    return done.stderr.strip().removeprefix("fusefs: ")
 
 
 def is_mounted(path: Path) -> bool:

@@ -11,14 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from node.host.cluster import load_cluster, save_cluster
-from tests.harness import FUSEFS, Cluster, rot, run, wait_for
-
-
-def refused(*arguments: object, code: int) -> str:
-    done = run(FUSEFS, *map(str, arguments), check=False)
-    assert done.returncode == code, (done.stdout, done.stderr)
-    assert len(done.stderr.strip().splitlines()) == 1, done.stderr
-    return done.stderr
+from tests.harness import FUSEFS, Cluster, rot, refused, run, wait_for
 
 
 def test_what_cannot_be_is_refused_in_one_line(running: Cluster) -> None:

@@ -10,14 +10,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
-from tests.harness import FUSEFS, Cluster, run
-
-
-def refused(code: int, *words: str | Path) -> str:
-    done = run(FUSEFS, "clone", *words, check=False, timeout_s=120)
-    assert done.returncode == code, (done.returncode, done.stdout, done.stderr)
-    assert done.stderr.count("\n") == 1 and "Traceback" not in done.stderr, done.stderr
-    return done.stderr
+from tests.harness import FUSEFS, Cluster, refused, run
 
 
 def test_a_tree_costs_nothing_twice(volume: Cluster, work: Path) -> None:
@@ -51,7 +44,7 @@ def test_what_no_lease_would_have_brought_is_part_of_it(volume: Cluster, work: P
         pages[-3:] = b"map"
         file.write(b"new")
         run(FUSEFS, "clone", file.name, mount / work.name / "g")
-    assert "inside" in refused(1, work, mount / work.name / "h")
+    assert "inside" in refused("clone", work, mount / work.name / "h", code=1)
     volume.umount(mount)
     assert (work / "g").read_bytes() == b"new" + b"old" * 4094 + b"map"
 
@@ -59,15 +52,15 @@ def test_what_no_lease_would_have_brought_is_part_of_it(volume: Cluster, work: P
 def test_what_cannot_be_cloned(volume: Cluster, work: Path, tmp_path: Path) -> None:
     (work / "d").mkdir()
     (work / "f").write_text("data")
-    assert "exists" in refused(1, work / "f", work / "d")
-    assert "no such file" in refused(6, work / "nothing", work / "g")
-    assert "no such file" in refused(6, work / "f", work / "nowhere" / "g")
-    assert "not on a fusefs mount" in refused(1, work / "f", tmp_path / "g")
-    assert "inside" in refused(1, work / "d", work / "d" / "e")
+    assert "exists" in refused("clone", work / "f", work / "d", code=1)
+    assert "no such file" in refused("clone", work / "nothing", work / "g", code=6)
+    assert "no such file" in refused("clone", work / "f", work / "nowhere" / "g", code=6)
+    assert "not on a fusefs mount" in refused("clone", work / "f", tmp_path / "g", code=1)
+    assert "inside" in refused("clone", work / "d", work / "d" / "e", code=1)
     (work / "out").symlink_to("/dev/shm")  # whose inode has the number of our root
-    assert "not on a fusefs mount" in refused(1, work / "f", work / "out" / "g")
+    assert "not on a fusefs mount" in refused("clone", work / "f", work / "out" / "g", code=1)
     (work / "out").unlink()
-    refused(2, work / "f")
+    refused("clone", work / "f", code=2)
     assert sorted(os.listdir(work)) == ["d", "f"] and not os.listdir(work / "d")
 
 
