@@ -1,4 +1,4 @@
-"""The leader's own way to the chunk servers: a connection to each, made when it is first needed."""
+"""The leader's own way to the chunk servers: a connection to each, made when it is needed and closed when it is not."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ import trio
 from metadata.api import ServerRecord
 from node.host.tasks import Tasks
 from node.wire.types import Buffer
+
+IDLE_S = 30.0  # longer than any call; a server that is gone would be dialled for ever
 
 
 class Connection(Protocol):
@@ -29,6 +31,7 @@ class ChunkServers:
     def __init__(self, connect: Callable[[ServerRecord], Connection]) -> None:
         self._connect = connect
         self._known: dict[int, tuple[str, Connection]] = {}
+        self._used: set[int] = set()  # since the last look for idle ones
         self._starting = trio.Lock()
         self._tasks = Tasks()
 
@@ -36,13 +39,18 @@ class ChunkServers:
         """Host the connections until cancelled."""
         async with self._tasks.hosting():
             task_status.started()
-            await trio.sleep_forever()
+            while True:
+                await trio.sleep(IDLE_S)
+                for server in self._known.keys() - self._used:
+                    self._known.pop(server)[1].close()
+                self._used.clear()
 
     async def call(
         self, record: ServerRecord, request: msgspec.Struct, data: Sequence[Buffer] = (), *, timeout_s: float
     ) -> Any:
         """Ask a chunk server; return the reply's body. Raises FsError."""
         async with self._starting:
+            self._used.add(record.server)
             known = self._known.get(record.server)
             if known is None or known[0] != record.address:
                 if known is not None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from metadata.server.outbound import ChunkServers
+from metadata.server.outbound import IDLE_S, ChunkServers
 
 RECORD: Any = SimpleNamespace(server=1, address="ipc://s1")
 ORDERS = 50  # trio runs the tasks of one turn in any order
@@ -63,3 +63,15 @@ async def test_a_first_call_that_is_cancelled_leaves_no_dead_connection(nursery:
         async with trio.open_nursery() as caller:
             await ask_and_cancel(servers, caller, turns)
         assert await ask(servers)
+
+
+async def test_a_server_that_is_asked_no_more_is_dialled_no_more(nursery: trio.Nursery, autojump_clock: object) -> None:
+    made = [Connection(), Connection()]
+    unused = iter(made)
+    servers = ChunkServers(lambda record: next(unused))
+    await nursery.start(servers.run)
+    for _ in range(5):
+        assert await ask(servers) and not made[1].running
+        await trio.sleep(0.9 * IDLE_S)
+    await trio.sleep(2 * IDLE_S)
+    assert not made[0].running and await ask(servers)
