@@ -421,6 +421,7 @@ class StatusReply(msgspec.Struct, frozen=True, array_like=True):
     under_replicated_blocks: int = 0
     roster: tuple[MemberAddress, ...] = ()  # all members, as far as the answering one knows
     uncompared: tuple[int, ...] = ()  # chunk servers that have come, and may lack more than is counted
+    unreached: tuple[int, ...] = ()  # chunk servers whose heartbeats arrive, and that do not answer the leader
 
 
 class ChangeMembers(msgspec.Struct, frozen=True, array_like=True):

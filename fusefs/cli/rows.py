@@ -47,7 +47,7 @@ def troubles(answers: Answers) -> list[str]:
             found.append(f"{name} does not hear the leader")
     found += _behind(answers)
     found += [f"the host name {name} is not known here" for name in sorted(answers.unknown)]
-    return found + too_few_servers(answers) + uncompared(answers)
+    return found + too_few_servers(answers) + _unreached(answers) + uncompared(answers)
 
 
 def _behind(answers: Answers) -> list[str]:
@@ -58,6 +58,13 @@ def _behind(answers: Answers) -> list[str]:
     others = [one for one in leader.members if isinstance(answers.members.get(one.name), StatusReply)]
     return [f"{one.name} is catching up with the leader" for one in others
             if one.role == "follower" and leader.status.commit - one.commit > FOLLOWER_LAG_MAX]
+
+
+def _unreached(answers: Answers) -> list[str]:
+    """A line for each chunk server that the leader hears and cannot ask: what it lacks or has lost is not known."""
+    leader = answers.leader
+    records = [record for record in leader.servers if record.server in leader.unreached] if leader else []
+    return [f"the leader gets no answer from {record.name} at {record.address}" for record in records]
 
 
 def uncompared(answers: Answers) -> list[str]:

@@ -47,6 +47,7 @@ class Fleet:
         self.strategy = strategy
         self.expected = expected  # servers that the configuration names: the first table waits a little for them
         self.beats: dict[int, Beat] = {}
+        self.unreached: set[int] = set()  # alive, but they do not answer the leader: nothing waits for them
         self._since_s = now_s
         self._ideal: tuple[object, Table] = None, ()  # what it was planned for, and the table
 
@@ -54,6 +55,8 @@ class Fleet:
         """Note a heartbeat, maybe the ``first`` of a process; return whether the server was silent or unknown."""
         known = self.beats.get(server)
         came_s = now_s if first or known is None or not known.alive else known.came_s
+        if first:
+            self.unreached.discard(server)
         self.beats[server] = Beat(status, now_s, file_bytes=file_bytes, came_s=came_s)
         return known is None or not known.alive
 
@@ -64,6 +67,7 @@ class Fleet:
     def forget(self, server: int) -> None:
         """What was heard of a server counts no more."""
         self.beats.pop(server, None)
+        self.unreached.discard(server)
 
     def lapse(self, now_s: float) -> list[int]:
         """Return the servers that have just become silent."""
@@ -71,6 +75,7 @@ class Fleet:
         for server, beat in self.beats.items():
             if beat.alive and now_s - beat.heard_s > self.silent_after_s:
                 beat.alive = False
+                self.unreached.discard(server)
                 lapsed.append(server)
         return lapsed
 

@@ -1,14 +1,15 @@
 """The healer, a duty of the leader: keeps what ``server.healing`` decides going.
 
 Every HEAL_DUTY_S it puts due changes of servers and rows into the log, one at a time, and has the order book say what
-every chunk server is told with its next heartbeat. Every HEAL_ASK_S it asks the chunk servers what they hold. Nothing
-here waits for a server: one that does not answer was not asked.
+every chunk server is told with its next heartbeat. Every HEAL_ASK_S it asks the chunk servers what they hold. One that
+does not answer holds up that round only: it is left out of the next ones, and tried beside them until it does.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import trio
@@ -73,6 +74,7 @@ class Healer:
         """Look after things until cancelled."""
         async with self._tasks.hosting():
             self._tasks.start_soon(repeat, "looking for lost blocks", HEAL_DUTY_S, self._due, self.losses.turn)
+            self._tasks.start_soon(repeat, "trying chunk servers", HEAL_DUTY_S, self._due, self.try_unreached)
             task_status.started()
             await repeat("healing", HEAL_DUTY_S, self._due, self.turn)
 
@@ -112,7 +114,7 @@ class Healer:
         self._asked = fleet.arrivals()
         async with trio.open_nursery() as nursery:
             for record in self._machine.servers():
-                if fleet.alive(record.server):
+                if fleet.alive(record.server) and record.server not in fleet.unreached:
                     nursery.start_soon(self._ask_one, record, count)
                 else:
                     self.healing.census.outdated(record.server)
@@ -124,19 +126,40 @@ class Healer:
         self.healing.compare(volume, view, self._now_s(), {server for server, _ in come})
 
     async def _ask_one(self, record: ServerRecord, count: int) -> None:
-        digests: list[GroupDigest] = []
+        fleet = self._fleet()
         try:
-            for low in range(0, count, GROUP_DIGESTS_MAX):
-                wanted = tuple(range(low, min(low + GROUP_DIGESTS_MAX, count)))
-                question = GroupDigests(count, wanted, record.server)
-                reply: Any = await self._call(record, question, timeout_s=HEAL_CALL_S)
-                digests += reply.digests
+            digests = await self._digests(record, count)
         except FsError as error:
             log.info("a chunk server does not say what it holds", server=record.server, reason=str(error))
             self.healing.census.unanswered(record.server)
+            if fleet.alive(record.server):
+                fleet.unreached.add(record.server)
             return
         damaged = await self._damaged_on(record, [digest for digest in digests if digest.damaged])
         self.healing.census.asked(record.server, digests, self._needless(damaged, count))
+
+    async def _digests(self, record: ServerRecord, count: int) -> list[GroupDigest]:
+        digests: list[GroupDigest] = []
+        for low in range(0, count, GROUP_DIGESTS_MAX):
+            question = GroupDigests(count, tuple(range(low, min(low + GROUP_DIGESTS_MAX, count))), record.server)
+            reply: Any = await self._call(record, question, timeout_s=HEAL_CALL_S)
+            digests += reply.digests
+        return digests
+
+    async def try_unreached(self) -> None:
+        """Ask those again that have not answered. Who does now is in the next round."""
+        fleet = self._fleet()
+
+        async def try_one(record: ServerRecord) -> None:
+            with suppress(FsError):
+                await self._digests(record, len(self._machine.groups))
+                log.info("a chunk server answers again", server=record.server)
+                fleet.unreached.discard(record.server)
+
+        async with trio.open_nursery() as nursery:
+            for record in self._machine.servers():
+                if record.server in fleet.unreached:
+                    nursery.start_soon(try_one, record)
 
     async def _damaged_on(self, record: ServerRecord, digests: list[GroupDigest]) -> list[bytes]:
         """Damaged copies of a server, as far as it names them. A large store has to look for long, so it is asked only

@@ -106,6 +106,7 @@ class HealingWorld(GcWorld):
                 nursery.start_soon(self._live, place)
             nursery.start_soon(self._lead)
             nursery.start_soon(self._look_for_losses)
+            nursery.start_soon(self._try_unreached)
             task_status.started()
 
     async def _live(self, place: int) -> None:
@@ -182,6 +183,11 @@ class HealingWorld(GcWorld):
                 await self.healer.turn()
             except FsError:
                 continue
+
+    async def _try_unreached(self) -> None:
+        while True:
+            await trio.sleep(ASK_S)
+            await self.healer.try_unreached()
 
     async def _look_for_losses(self) -> None:
         """No schedule loses all copies of anything, so whatever is found is a false alarm, or on a former member."""

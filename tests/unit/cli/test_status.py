@@ -224,6 +224,7 @@ async def test_a_slow_name_server_is_waited_for_and_an_unknown_name_is_told(monk
 
 @pytest.mark.parametrize(("changes", "health"), [
     ({"uncompared": (2,)}, "degraded"),
+    ({"unreached": (2,)}, "degraded"),
     ({"members": (member(2, "follower").status,)}, "healthy"),
     ({"members": (member(2, "follower").status,), "status": replace(member(1, "leader").status, commit=5000)},
      "degraded"),

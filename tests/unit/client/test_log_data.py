@@ -415,17 +415,20 @@ async def test_the_mover_goes_round_what_it_cannot_move() -> None:
     world.check()
 
 
-@pytest.mark.parametrize("state", ["full", "serving"])
+@pytest.mark.parametrize("how", ["full", "silent", "unreached"])
 async def test_the_mover_does_no_work_for_servers_that_are_full_or_away(
-    state: str, monkeypatch: pytest.MonkeyPatch
+    how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It comes round each second, and there may be 64 MiB in small pieces."""
     world = World(log_data=True)
     fleet = Fleet(0.0, replicas=1, expected=1)
+    state = "full" if how == "full" else "serving"
     status = ServerStatus(server=1, uuid=b"", address="", used_bytes=0, capacity_bytes=1, blocks=0, state=state)
     fleet.heard(1, status, 0.0)
-    if state == "serving":
+    if how == "silent":
         fleet.lapse(1e9)
+    elif how == "unreached":
+        fleet.unreached.add(1)
     async with world.mount() as volume:
         await volume.fsync(await written(volume, b"f", b"bytes"))
         with monkeypatch.context() as patch:

@@ -27,15 +27,17 @@ class Asked:
     def __init__(self) -> None:
         world = World()
         moving: Any = Moving(world)
+        self.fleet = moving.fleet()
         self.healer = Healer(
-            moving, world.machine, moving.fleet, self.call, now_s=lambda: 0.0, noout_s=600, ask_s=0
+            moving, world.machine, lambda: self.fleet, self.call, now_s=lambda: 0.0, noout_s=600, ask_s=0
         )  # fmt: skip
         self.failing: set[type] = set()
-        self.blocks = self.listed = 0
+        self.blocks = self.listed = self.waited = 0
 
     async def call(self, record: Any, request: Any, data: Any = (), *, timeout_s: float) -> Any:
         await trio.lowlevel.checkpoint()
         if type(request) in self.failing:
+            self.waited += 1
             raise FsError(Code.TIMEOUT)
         if isinstance(request, GroupDigests):
             return GroupDigestsReply((GroupDigest(group_of(UNUSED, GROUPS), self.blocks, 0, b"", 0, 0, 1),))
@@ -70,6 +72,20 @@ async def test_an_old_answer_is_not_taken_for_the_present() -> None:
     asked.failing = {GroupDigests}
     await asked.healer.turn()
     assert not asked.healer.healing.census.current(1)
+
+
+async def test_a_server_that_does_not_answer_holds_up_one_round_and_is_tried_until_it_does() -> None:
+    asked = Asked()
+    asked.failing = {GroupDigests}
+    for _ in range(3):
+        await asked.healer.turn()
+    assert asked.waited == 1
+    await asked.healer.try_unreached()
+    assert asked.fleet.unreached == {1}
+    asked.failing = set()
+    await asked.healer.try_unreached()
+    await asked.healer.turn()
+    assert not asked.fleet.unreached and asked.healer.healing.census.current(1)
 
 
 @pytest.mark.parametrize(("action", "wanted"), [("lost", ("out", "lost")), ("drain", ("draining", ""))])
