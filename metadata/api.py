@@ -470,6 +470,7 @@ class ServerHealing(msgspec.Struct, frozen=True, array_like=True):
     scrub_damaged: int = 0
     target_bytes: float = 0.0
     damaged: int = 0  # copies that files depend on, whenever they were found
+    full: bool = False  # it refuses blocks
 
 
 class HealingReply(msgspec.Struct, frozen=True, array_like=True):

@@ -186,12 +186,13 @@ def _document(found: ServerHealing) -> dict[str, Any]:
         "id": record.server, "name": record.name, "address": record.address, "host": record.host, "rack": record.rack,
         "weight": record.weight, "state": record.state, "note": record.note, "alive": record.alive,
         "groups": found.groups, "target_groups": round(found.target, 1), "used_bytes": record.used_bytes,
-        "capacity_bytes": record.capacity_bytes, "blocks": record.blocks,
+        "capacity_bytes": record.capacity_bytes, "blocks": record.blocks, "full": found.full,
     }
 
 
 def _cells(row: dict[str, Any]) -> tuple[object, ...]:
-    state = f"{row['state']} ({row['note']})" if row["note"] else row["state"]
+    note = row["note"] or ("full" if row["full"] else "")
+    state = f"{row['state']} ({note})" if note else row["state"]
     return (
         row["id"], row["name"], state, "yes" if row["alive"] else "no", row["groups"], row["target_groups"],
         format_size(row["used_bytes"]), format_size(row["capacity_bytes"]), row["blocks"], row["address"],

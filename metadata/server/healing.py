@@ -291,7 +291,7 @@ class Healing:
         rows = slots([group.servers for group in volume.groups])
         filling = [(server, number) for number, group in enumerate(volume.groups) for server in group.filling]
         return HealingReply(
-            tuple([self._server(record, rows, shares) for record in records if record.note != "lost"]),
+            tuple([self._server(record, rows, shares, view) for record in records if record.note != "lost"]),
             self.under_replicated(volume, view),
             sum(group.changing for group in volume.groups),
             len(self.wanted_moves(volume, view, shares, len(volume.groups))),
@@ -303,11 +303,13 @@ class Healing:
             self._stuck(volume, view),
         )
 
-    def _server(self, record: ServerRecord, rows: Mapping[int, int], shares: Shares) -> ServerHealing:
+    def _server(self, record: ServerRecord, rows: Mapping[int, int], shares: Shares, view: View) -> ServerHealing:
         server, target = record.server, shares.targets.get(record.server, 0.0)
         stored_bytes, target_bytes = self.census.total_bytes(server), shares.target_bytes(server)
         groups, damaged = rows.get(server, 0), self.census.damaged(server)
-        found = ServerHealing(record, groups, target, stored_bytes, target_bytes=target_bytes, damaged=damaged)
+        found = ServerHealing(
+            record, groups, target, stored_bytes, target_bytes=target_bytes, damaged=damaged, full=server in view.full
+        )
         scrub = self.orders.scrubs.get(server)
         if scrub is None:
             return found

@@ -28,6 +28,7 @@ def test_servers_are_listed(running: Cluster) -> None:
     assert (row["name"], row["state"], row["alive"], row["groups"], row["target_groups"]) == (
         "storage-1", "serving", True, 64, 64.0,
     )  # fmt: skip
+    assert row["full"] is False
     assert "storage-1" in run(FUSEFS, "server", "list", running.config).stdout
     balanced = json.loads(run(FUSEFS, "rebalance", running.config, "--json").stdout)
     assert [found["groups"] for found in balanced["servers"]] == [64] and balanced["strategy"] == "weighted"

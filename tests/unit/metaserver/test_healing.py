@@ -749,6 +749,14 @@ def test_a_drained_server_empties_while_writes_go_on() -> None:
     assert world.state(3) == "out"
 
 
+def test_a_full_server_is_told_as_such() -> None:
+    world = World(2, 1)
+    world.servers[2].room = 0
+    world.beat()
+    told = world.healing.progress(world.volume, world.view, [], world.machine.servers())
+    assert [found.full for found in told.servers] == [False, True]
+
+
 def test_a_drain_saves_all_that_a_bad_disk_still_reads() -> None:
     world = World(2, 1)
     world.write(600)
