@@ -79,7 +79,7 @@ static PyObject *answered(PyObject *object, fuse_req_t req, int error)
     return PyBool_FromLong(req != NULL);
 }
 
-static PyObject *request_fail(PyObject *object, PyObject *argument)
+static PyObject *request_finish(PyObject *object, PyObject *argument)
 {
     long number = PyLong_AsLong(argument);
     if (number == -1 && PyErr_Occurred())
@@ -192,7 +192,7 @@ static PyObject *request_uid(PyObject *object, void *closure)
 }
 
 static PyMethodDef request_methods[] = {
-    {"fail", request_fail, METH_O, "Answer with an errno, 0: success. False where it was answered before."},
+    {"finish", request_finish, METH_O, "Answer with an errno, 0: success. False where it was answered before."},
     {"count", request_count, METH_O, "Answer with a number of bytes."},
     {"position", request_position, METH_O, "Answer with an offset."},
     {"controlled", request_controlled, METH_NOARGS, "Answer an ioctl with success."},

@@ -107,7 +107,7 @@ class KernelRequests:
         """A request has come. Does not wait."""
         handler = self._handlers.get(name)
         if handler is None:
-            request.fail(errno.ENOSYS)
+            request.finish(errno.ENOSYS)
         elif not self._at_once(name, request, arguments):
             during = ExitStack()  # from now on: other requests may be answered before the task begins
             if ino := self._resized(name, arguments):
@@ -148,17 +148,17 @@ class KernelRequests:
         try:
             with during:
                 await handler()
-            request.fail(0)  # where it has not said anything else
+            request.finish(0)  # where it has not said anything else
             failed = False
         except FsError as error:
             if error.code >= Code.IO:
                 self._complaints.make(name, error)
-            request.fail(error.errno)
+            request.finish(error.errno)
         except Exception:
             log.exception("operation failed unexpectedly", operation=name)
-            request.fail(errno.EIO)
+            request.finish(errno.EIO)
         finally:
-            request.fail(errno.EINTR)  # cancelled: the mount is going away
+            request.finish(errno.EINTR)  # cancelled: the mount is going away
             row.errors += failed
             row.add(perf_counter_ns() - began_ns)
 
@@ -176,7 +176,7 @@ class KernelRequests:
             pid=pid,
         )
         if decided:
-            request.fail(0)
+            request.finish(0)
         return decided
 
     async def _getlk(
@@ -306,7 +306,7 @@ class KernelRequests:
 
     async def _ioctl(self, request: Request, command: int) -> None:
         if command not in (FLUSH, SYNC):
-            request.fail(errno.ENOTTY)
+            request.finish(errno.ENOTTY)
             return
         await self._flush(_until_interrupted(request))
         if command == SYNC:

@@ -303,7 +303,7 @@ class _Kernel:
 
     @staticmethod
     def _too_early(name: str, request: Any, arguments: tuple[Any, ...]) -> None:
-        request.fail(errno.EAGAIN)
+        request.finish(errno.EAGAIN)
 
     def _take_requests(self, nursery: trio.Nursery) -> None:
         """Answer what pyfuse3 has no handler for too, where the extension has found its place."""

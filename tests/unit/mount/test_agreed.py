@@ -16,7 +16,7 @@ import sys
 from fusefs.mount.interpose import extension
 import pyfuse3, trio
 extension.take_syncs(sys.argv[2] == "True")
-extension.set_handler(lambda name, request, arguments: request.fail(0 if name == "syncfs" else 1))
+extension.set_handler(lambda name, request, arguments: request.finish(0 if name == "syncfs" else 1))
 pyfuse3.init(pyfuse3.Operations(), "/dev/fd/" + sys.argv[1], set())
 trio.run(pyfuse3.main)
 """

@@ -367,7 +367,7 @@ async def test_a_short_read_waits_for_what_makes_the_file_longer_here(name: str,
         await trio.sleep(0.02)
         assert (50 not in file.heard) == waits
         done.set()
-    assert 50 in file.heard and request.answer in (("fail", 0), ("count", 10))
+    assert 50 in file.heard and request.answer in (("finish", 0), ("count", 10))
 
 
 @pytest.mark.parametrize("who", ["read", "reader"])

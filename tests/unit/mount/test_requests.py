@@ -39,8 +39,8 @@ class FakeRequest:
         self.answer = answer
         return True
 
-    def fail(self, number: int) -> bool:
-        return self._answer("fail", number)
+    def finish(self, number: int) -> bool:
+        return self._answer("finish", number)
 
     def count(self, count: int) -> bool:
         return self._answer("count", count)
@@ -104,7 +104,7 @@ async def ask(volume: Any, name: str, *arguments: Any, **parts: Any) -> FakeRequ
 async def test_ranges_and_kinds_are_translated() -> None:
     volume = FakeVolume()
     for length, high in ((10, 29), (0, END)):
-        assert (await ask(volume, "setlk", 9, 5, 77, fcntl.F_WRLCK, 20, length, 1, 0)).answer == ("fail", 0)
+        assert (await ask(volume, "setlk", 9, 5, 77, fcntl.F_WRLCK, 20, length, 1, 0)).answer == ("finish", 0)
         options = volume.calls[-1][2]
         assert (options["low"], options["high"], options["exclusive"], options["wait"]) == (20, high, True, None)
     await ask(volume, "setlk", 9, 5, 77, fcntl.F_UNLCK, 0, 0, 1, 0)
@@ -121,9 +121,9 @@ async def test_a_lock_that_need_not_wait_needs_no_task() -> None:
         (fcntl.F_RDLCK, fcntl.LOCK_SH, False),
         (fcntl.F_UNLCK, fcntl.LOCK_UN, None),
     ):
-        assert (await ask(volume, "setlk", 9, 5, 77, kind, 20, 10, 1, 0)).answer == ("fail", 0)
+        assert (await ask(volume, "setlk", 9, 5, 77, kind, 20, 10, 1, 0)).answer == ("finish", 0)
         assert volume.tried == {"flock": False, "low": 20, "high": 29, "exclusive": exclusive, "pid": 1}
-        assert (await ask(volume, "flock", 9, 5, 77, operation)).answer == ("fail", 0)
+        assert (await ask(volume, "flock", 9, 5, 77, operation)).answer == ("finish", 0)
         assert volume.tried == {"flock": True, "low": 0, "high": END, "exclusive": exclusive, "pid": FakeRequest.pid}
     assert not volume.calls
 
@@ -135,7 +135,7 @@ async def test_a_copy_that_need_not_wait_needs_no_task() -> None:
     assert request.answer == ("count", 70)
     row = profile.operations["copy_file_range"]
     assert (row.count, row.bytes) == (1, 70) and not volume.calls
-    assert (await ask(volume, "copy_file_range", 5, 0, 6, 30, 99, 1, told=told)).answer == ("fail", errno.EINVAL)
+    assert (await ask(volume, "copy_file_range", 5, 0, 6, 30, 99, 1, told=told)).answer == ("finish", errno.EINVAL)
 
 
 async def test_getlk_tells_pids_of_this_host_only() -> None:
@@ -149,10 +149,10 @@ async def test_getlk_tells_pids_of_this_host_only() -> None:
 
 async def test_offsets_and_counts_come_back() -> None:
     assert (await ask(FakeVolume(12), "lseek", 9, 5, 3, os.SEEK_DATA)).answer == ("position", 12)
-    assert (await ask(FakeVolume(12), "lseek", 9, 5, 3, os.SEEK_CUR)).answer == ("fail", errno.EINVAL)
+    assert (await ask(FakeVolume(12), "lseek", 9, 5, 3, os.SEEK_CUR)).answer == ("finish", errno.EINVAL)
     assert (await ask(FakeVolume(99), "copy_file_range", 5, 0, 6, 0, 99, 0)).answer == ("count", 99)
-    assert (await ask(FakeVolume(99), "copy_file_range", 5, 0, 6, 0, 99, 1)).answer == ("fail", errno.EINVAL)
-    assert (await ask(FakeVolume(), "fallocate", 9, 5, 0, 0, 10)).answer == ("fail", 0)
+    assert (await ask(FakeVolume(99), "copy_file_range", 5, 0, 6, 0, 99, 1)).answer == ("finish", errno.EINVAL)
+    assert (await ask(FakeVolume(), "fallocate", 9, 5, 0, 0, 10)).answer == ("finish", 0)
 
 
 async def test_pages_are_brought_before_holes_are_looked_for() -> None:
@@ -179,13 +179,13 @@ async def test_pages_are_brought_before_holes_are_looked_for() -> None:
 )
 @pytest.mark.logs_exceptions
 async def test_errors_become_errnos(raised: Exception, number: int) -> None:
-    assert (await ask(FakeVolume(raised), "lseek", 9, 5, 3, os.SEEK_DATA)).answer == ("fail", number)
+    assert (await ask(FakeVolume(raised), "lseek", 9, 5, 3, os.SEEK_DATA)).answer == ("finish", number)
 
 
 @pytest.mark.logs_exceptions
 async def test_unknown_requests_and_files() -> None:
-    assert (await ask(FakeVolume(), "bmap", 1)).answer == ("fail", errno.ENOSYS)
-    assert (await ask(FakeVolume(), "lseek", 9, 999, 3, os.SEEK_DATA)).answer == ("fail", errno.EIO)
+    assert (await ask(FakeVolume(), "bmap", 1)).answer == ("finish", errno.ENOSYS)
+    assert (await ask(FakeVolume(), "lseek", 9, 999, 3, os.SEEK_DATA)).answer == ("finish", errno.EIO)
 
 
 async def test_an_interrupt_cancels_the_wait_only() -> None:
@@ -200,7 +200,7 @@ async def test_an_interrupt_cancels_the_wait_only() -> None:
         await trio.testing.wait_all_tasks_blocked()
         assert request.answer is None
         request.interrupt()
-    assert request.answer == ("fail", errno.EINTR)
+    assert request.answer == ("finish", errno.EINTR)
 
 
 async def test_who_waits_when_the_mount_ends_is_answered() -> None:
@@ -212,7 +212,7 @@ async def test_who_waits_when_the_mount_ends_is_answered() -> None:
         requests_of(FakeVolume(forever), nursery).handle("flock", request, (9, 5, 77, fcntl.LOCK_EX))
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
-    assert request.answer == ("fail", errno.EINTR)
+    assert request.answer == ("finish", errno.EINTR)
 
 
 async def test_they_are_in_the_profile_and_move_the_end_that_the_kernel_shows() -> None:
