@@ -52,6 +52,7 @@ class Cleaner:
         self._looked_at: object = None  # how things were when there was nothing to compact
         self._wanted_bytes = math.inf  # or no room for it: with so much there is
         self._stuck = False  # space is short, and the garbage there is lies behind deletions still in quarantine
+        self._ahead_since_s = math.inf  # the oldest deletion has been in the future: a clock was wrong, or is
         self._strays_since_s = math.inf  # blocks have been in quarantine that no deletion leads to
         self._strays_after = b""  # how far the catalog was searched for them
         self._moving: tuple[int, Iterator[tuple[int, Record]]] = (0, iter(()))
@@ -100,13 +101,13 @@ class Cleaner:
                 break
             entry = journal.catalog.get(record.block) if record.kind == Kind.DELETE else None
             if entry is not None and entry.state == State.QUARANTINED and entry.time_s == record.time_s:
-                if record.time_s > young_s and held_bytes <= enough_bytes:
+                if self._deleted_s(record) > young_s and held_bytes <= enough_bytes:
                     break
                 over.append((record.block, entry))
                 held_bytes -= RECORD_HEADER_BYTES + entry.stored
             place = behind
         else:
-            place = end
+            place, self._ahead_since_s = end, math.inf
             if not quarantined_bytes:
                 self._strays_since_s, self._strays_after = math.inf, b""
             elif not over:
@@ -116,6 +117,13 @@ class Cleaner:
             journal.at.purged = place
         self._totals["purged"] += purged
         return purged or int(more)
+
+    def _deleted_s(self, record: Record) -> float:
+        """When the quarantine of the oldest deletion began. One in the future would hold up all that follow, and
+        compaction with them, until space is short: it counts from when it was found so."""
+        now_s = self._clock()
+        self._ahead_since_s = min(self._ahead_since_s, now_s) if record.time_s > now_s else math.inf
+        return min(record.time_s, self._ahead_since_s)
 
     def _strays(self, young_s: float, excess_bytes: float) -> tuple[list[tuple[bytes, Entry]], bool]:
         """All deletions are passed, and blocks are left in quarantine: their records were damaged, or the disk did not

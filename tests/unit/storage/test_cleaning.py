@@ -194,6 +194,22 @@ def test_quarantine_lasts_as_long_as_there_is_room() -> None:
     assert store.block_count == 2
 
 
+def test_a_deletion_in_the_future_has_one_quarantine_and_holds_up_no_other() -> None:
+    """It is not cut short either: the clock may be wrong now, and not then."""
+    clock = Clock()
+    store = open_store(FaultDisk(), quarantine_s=3600, now_s=clock)
+    cleaner, names = Cleaner(store, clock=clock), fill(store, 100)
+    for part in (names[:50], names[50:]):
+        clock.now_s += 1e9
+        commit(store, delete(part[0], 1))
+        clock.now_s -= 1e9
+        commit(store, *[delete(name, 1) for name in part[1:]])
+        for waited_s, left in ((0, 50), (3500, 50), (200, 0)):
+            clock.now_s += waited_s
+            clean(store, cleaner)
+            assert sum([store.find(name) is not None for name in part]) == left
+
+
 def test_quarantine_yields_under_pressure_oldest_first() -> None:
     store = open_store(FaultDisk(), quarantine_s=3600, capacity_bytes=260_000, segment_bytes=20_000)
     cleaner, clock = cleaner_of(store)
