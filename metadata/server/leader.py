@@ -31,6 +31,7 @@ from metadata.state.command import (
     Reclaim,
     RegisterServer,
     SetServerState,
+    SetTime,
     encode_command,
 )
 from metadata.state.machine import Machine, Outcome
@@ -46,6 +47,7 @@ from node.wire.limits import (
     ROOM_BYTES_MAX,
     ROOM_MARGIN_BYTES,
     SESSION_EXPIRY_S,
+    TIME_AHEAD_MAX_NS,
 )
 from storage.api import Heartbeat, HeartbeatReply, Order, Report, ServerAddress, ServerStatus
 
@@ -126,6 +128,10 @@ class Leader:
         now_s = self._node.running_s
         if self._mark is not None:
             self._propose("begin", CommandKind.BEGIN, Begin(self._mark), self._begun)
+        ahead_ns = self._machine.time_ns - self._wall_ns()
+        if ahead_ns > TIME_AHEAD_MAX_NS and "time" not in self._pending:
+            log.warning("the time is set back: a clock was ahead, or this one is behind", by_s=ahead_ns // 10**9)
+            self._propose("time", CommandKind.SET_TIME, SetTime())
         self._expire_sessions(now_s)
         self._watch_servers(now_s)
         self._update_table(now_s)

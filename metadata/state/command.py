@@ -2,7 +2,7 @@
 
 Header, 16 bytes, big-endian: format version (1), machine (1), kind (1), zero (1), shard (4), time in ns (8). The
 body is a session's request, or one of the structs here. The time is what the leader's clock said; apply makes it rise
-strictly, so it is the only clock of the state.
+strictly, but for SET_TIME. It is the only clock of the state.
 
 Two machines live in one group: the root, which registers sessions, chunk servers, placement and epochs, and a shard,
 which holds inodes. The tag says whose command it is; the shard's number is 0 until slots move to other groups.
@@ -54,6 +54,7 @@ class CommandKind(enum.IntEnum):
     REFOUND = 16
     BEGIN = 17
     COUNT_LOSSES = 18
+    SET_TIME = 19
 
 
 class Format(msgspec.Struct, frozen=True, array_like=True):
@@ -79,6 +80,11 @@ class Begin(msgspec.Struct, frozen=True, array_like=True):
     the same terms and indexes (``server.lineage``). Reply: Nothing."""
 
     mark: int
+
+
+class SetTime(msgspec.Struct, frozen=True):
+    """The time of the state becomes that of this entry, also where it goes back: a clock was far ahead. Nothing is
+    ordered by times; they are for people and their programs. Reply: Nothing."""
 
 
 class CountLosses(msgspec.Struct, frozen=True, array_like=True):
@@ -272,6 +278,7 @@ BODIES: dict[int, tuple[int, type[msgspec.Struct]]] = {
     CommandKind.REFOUND: (ROOT, Refound),
     CommandKind.BEGIN: (ROOT, Begin),
     CommandKind.COUNT_LOSSES: (ROOT, CountLosses),
+    CommandKind.SET_TIME: (ROOT, SetTime),
 }
 """Whose command a kind is, and its body."""
 

@@ -22,7 +22,7 @@ from metadata.api import Query, Result, ServerRecord, Submit
 from metadata.state import keys
 from metadata.state.audit import Auditor
 from metadata.state.command import (
-    ROOT, Audit, Begin, Command, FenceSession, Format, FormatReply, Nothing, Refound, decode_command,
+    ROOT, Audit, Begin, Command, FenceSession, Format, FormatReply, Nothing, Refound, SetTime, decode_command,
 )
 from metadata.state.inventory import Inventory
 from metadata.state.query import Queries
@@ -97,7 +97,8 @@ class Machine:
             self._finish(Applied(index, term, applied.time_ns))
             return Outcome(Nothing())
         command = decode_command(data)
-        time_ns = max(min(command.time_ns, ENTRY_TIME_MAX_NS), applied.time_ns + 1)
+        least_ns = 1 if type(command.body) is SetTime else applied.time_ns + 1
+        time_ns = max(min(command.time_ns, ENTRY_TIME_MAX_NS), least_ns)
         turn = Turn(time_ns, 0, self._sessions.live, self._root.record.gc_epoch, self._root.groups)
         sequence, journal = 0, False
         settled: tuple[int, ...] = ()
@@ -111,6 +112,8 @@ class Machine:
                 reply = self._auditor.apply(command.body, index)
             elif type(command.body) is Begin:
                 self._root.begin(index, command.body.mark)
+                reply = Nothing()
+            elif type(command.body) is SetTime:
                 reply = Nothing()
             else:
                 reply = self._execute(command, turn)

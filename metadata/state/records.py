@@ -144,7 +144,7 @@ class LoggedRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Applied(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The last applied entry. ``time_ns`` strictly rises from entry to entry."""
+    """The last applied entry. ``time_ns`` strictly rises from entry to entry, but for SET_TIME."""
 
     index: int = 0
     term: int = 0

@@ -15,7 +15,7 @@ from metadata.store import layout
 from metadata.store.disk import File, RealDisk
 from node.host.identity import own_identity
 from node.wire.errors import Code, FatalDiskError, FsError
-from node.wire.limits import FIRST_HEARD_S, SESSION_EXPIRY_S, SESSION_LEASE_S
+from node.wire.limits import FIRST_HEARD_S, SESSION_EXPIRY_S, SESSION_LEASE_S, TIME_AHEAD_MAX_NS
 from node.wire.types import Buffer
 from storage.api import Heartbeat, ServerStatus
 from tests.unit.metaserver.world import Session, make, without_a_thread, world
@@ -517,3 +517,16 @@ async def test_a_session_whose_end_is_on_its_way_is_granted_nothing(
         await trio.sleep(SESSION_EXPIRY_S + 2)
         assert on_its_way and made[1].statistics()["expired"]
         assert (await made.ask(look)).lease_term == 0
+
+
+async def test_times_come_back_with_a_clock_that_was_far_ahead(tmp_path: Path) -> None:
+    async with world(tmp_path) as made:
+        session, right_ns = await Session.open(made), made.wall_ns
+        leader = made.parts(1).leader
+        for ahead_ns, kept_ns in ((TIME_AHEAD_MAX_NS // 2, TIME_AHEAD_MAX_NS // 2), (2 * 10**18, 0)):
+            made.wall_ns = right_ns + ahead_ns
+            await session.do(make(b"wrong-%d" % ahead_ns))
+            made.wall_ns = right_ns
+            leader.look_after()
+            (result,) = await session.do(make(b"right-%d" % ahead_ns))
+            assert 0 < result.attr.mtime_ns - right_ns - kept_ns < 100
