@@ -229,7 +229,8 @@ class Leasing:
     def _grant_each(self, session: int, inos: Sequence[int]) -> Grant:
         """The same for what a journal has changed, each by itself: programs and kernel believe what it has made, so
         that needs a lease even while its directory is being recalled. On what is not free the session has had a lease
-        before, which ends by a recall like any other; until then that counts as shared."""
+        before, which ends by a recall like any other; until then that counts as shared. What it has made is free:
+        nobody else can have known its number."""
         grant = self.grant(session, inos)
         if grant is not NOTHING:
             return grant
