@@ -38,7 +38,7 @@ while read -r name module; do
     cat >"usr/bin/$name" <<EOF
 #!$python -P
 import os, site, sys
-sys.path.insert(0, "/opt/checkout")
+sys.path[:0] = "/opt/checkout", "/opt/site"  # before the system's packages, among which may be an older trio
 site.addsitedir("/opt/site")
 os.environ["PYTHONPATH"] = "/opt/checkout:/opt/site"  # for what it starts
 from $module import main
