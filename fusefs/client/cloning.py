@@ -100,7 +100,10 @@ class Cloner:
             source, target = waiting.popleft()
             after, end = b"", False
             while not end:
-                page = await self._session.query(api.ReadDir(source, after, PAGE_ENTRIES, True), api.Entries)
+                (result,) = await self._read([api.ReadDir(source, after, PAGE_ENTRIES, True)])
+                if _removed(result):  # since it was met: it was empty in the end
+                    break
+                page = expect(result, api.Entries)
                 end = page.end or not page.entries
                 for entry in await self._present(source, page.entries):
                     if entry.attr.ino == self._cloned.ino:

@@ -153,6 +153,26 @@ async def test_a_name_that_is_replaced_meanwhile_is_not_left_out() -> None:
         assert await contents(volume, (await volume.lookup(cloned.ino, b"replaced")).ino) == b"new"
 
 
+async def test_a_directory_that_is_removed_before_its_turn_does_not_end_the_clone() -> None:
+    world = World()
+    async with world.mount() as volume:
+        source = (await volume.mkdir(ROOT_INO, b"d", 0o755, 0, 0)).ino
+        removed, later = [(await volume.mkdir(source, name, 0o755, 0, 0)).ino for name in (b"a", b"b")]
+        await write(volume, later, b"f", (0, b"data"))
+        listing = api.ReadDir(removed, b"", cloning.PAGE_ENTRIES, True)
+
+        async def meanwhile(request: object) -> None:
+            if isinstance(request, api.Read) and listing in request.queries:
+                await volume.rmdir(source, b"a")
+                while not isinstance(world.machine.query([api.GetAttr(removed)])[0], api.Failed):  # noqa: ASYNC110
+                    await trio.sleep(0.01)
+
+        world.member.before.append(meanwhile)
+        cloned = await volume.clone(source, ROOT_INO, b"e")
+        assert list(await tree_of(volume, cloned.ino)) == [b"", b"/a", b"/b", b"/b/f"]
+    world.check()
+
+
 async def test_a_clone_inside_its_source_ends() -> None:
     async with World().mount() as volume:
         with pytest.raises(FsError, match="inside its source"):
