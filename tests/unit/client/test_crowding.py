@@ -207,6 +207,28 @@ async def test_what_is_overwritten_while_a_close_waits_comes_with_what_was_writt
         assert seen - {b""} == {b"c\0b"}
 
 
+async def test_what_the_service_has_no_room_for_stays_in_its_place(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Room is not waited for where a batch may not end. What was overwritten since comes all the same."""
+    monkeypatch.setattr("fusefs.client.crowding.Crowding.follows", lambda self, file, group: True)
+    async with working(answer_s=0.02) as work:
+        (ino,), volume = work.inos, work.volume
+        seen, moments = work.watch(ino), {b""}
+        for turn in range(8):
+            handle = await volume.open(ino, os.O_WRONLY)
+            work.files[ino].extend(bytes(1000))
+            for offset in (0, *range(1000 * turn + 9, 1000 * turn + 1000, 10)):
+                work.files[ino][offset] = turn + 1
+                await volume.write(handle, offset, bytes([turn + 1]))
+            await volume.release(handle)
+            moments.add(bytes(work.files[ino]))
+            await trio.sleep(0.03)
+        await work.sync()
+        assert len(work.world.ops(api.Commit)) > 8, "some were refused"
+        assert seen <= moments
+
+
 async def test_a_chunk_in_very_many_pieces_is_put_as_one_block(autojump_clock: object) -> None:
     async with working() as work:
         (ino,) = work.inos

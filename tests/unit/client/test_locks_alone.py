@@ -633,6 +633,39 @@ def test_refusals_that_are_decided_here_are_not_remembered_without_end(monkeypat
     scene(play)
 
 
+@pytest.mark.parametrize("meanwhile", ["nothing", "its turn comes", "the table is handed over"])
+def test_who_is_interrupted_in_a_wait_here_has_the_lock_only_if_he_is_told_so(meanwhile: str) -> None:
+    async def got(volume: Volume, handle: Handle, wait: Optional[trio.CancelScope], told: list[bool]) -> None:
+        try:
+            await volume.locking.lock(handle, 2, flock=True, low=0, high=END, exclusive=True, pid=7, wait=wait)
+        except FsError as error:
+            assert error.code is (Code.LOCKED if wait is None else Code.INTERRUPTED)
+            told.append(False)
+        else:
+            told.append(True)
+
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await one_file(first, second)
+        await first.getattr(one.ino)
+        await flock(first, one)
+        wait = trio.CancelScope()
+        told: list[bool] = []
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(got, first, one, wait, told)
+            await trio.sleep(0.1)
+            assert first.locking.statistics()["files_here"] == 1
+            wait.cancel()
+            if meanwhile == "its turn comes":
+                assert first.locking.at_once(one, 1, flock=True, low=0, high=END, exclusive=None, pid=7)
+            elif meanwhile == "the table is handed over":
+                first.locking.hand_over()
+        await first.locking.unlock(one, 1, flock=True, low=0, high=END)
+        await got(second, two, None, told)
+        assert told == ([True, False] if meanwhile == "its turn comes" else [False, True])
+
+    scene(play)
+
+
 def test_a_conversion_that_is_refused_gives_up_the_old_lock_each_time() -> None:
     """As on Linux, for flock(2)."""
 
