@@ -70,7 +70,7 @@ from node.rpc.link import AnyTransport
 from node.rpc.security import AllowList, Guests
 from node.rpc.server import Call, Server
 from node.wire.errors import Code, FsError
-from node.wire.limits import LAST_ANSWERS_S, LOG_TRAILING_ENTRIES, READ_ROUNDS_MAX
+from node.wire.limits import LAST_ANSWERS_S, LOG_TRAILING_ENTRIES, RAFT_TICK_S, READ_ROUNDS_MAX
 from storage.api import CATALOGUE as STORAGE
 
 log = get_logger(__name__)
@@ -191,7 +191,7 @@ class MetadataMember:
                     await nursery.start(server.run)
                 await nursery.start(self.peers.run)
                 if (parts := self.parts) is None:
-                    nursery.start_soon(self._stop_forming, stopping, nursery.cancel_scope)
+                    nursery.start_soon(self._attend_forming, stopping, nursery.cancel_scope)
                     await self._form(task_status.started)
                     parts = opened.enter_context(self._opened())
                 else:
@@ -266,11 +266,14 @@ class MetadataMember:
             conf=None if self.peers.joins else self.peers.first or ConfState(tuple(sorted(members))),
         )
 
-    async def _stop_forming(self, stopping: trio.Event, scope: trio.CancelScope) -> None:
+    async def _attend_forming(self, stopping: trio.Event, scope: trio.CancelScope) -> None:
+        """Until there is a Ready loop: tick in its place, as the others may take hours, and stop when asked to."""
         await self._formable.wait()
-        await stopping.wait()
-        if self.parts is None:
-            scope.cancel()
+        while self.parts is None:
+            if stopping.is_set():
+                scope.cancel()
+            self._tick()
+            await trio.sleep(RAFT_TICK_S)
 
     @contextmanager
     def _opened(self) -> Iterator[Parts]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
@@ -10,9 +11,11 @@ import pytest
 import trio
 
 from metadata import api
+from metadata.server.main import watchdog
 from metadata.server.roster import Directory, MemberRecord
 from metadata.store import layout
 from metadata.store.disk import File, RealDisk
+from node.host import notify
 from node.host.identity import own_identity
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import FIRST_HEARD_S, SESSION_EXPIRY_S, SESSION_LEASE_S, TIME_AHEAD_MAX_NS
@@ -29,6 +32,21 @@ async def test_a_new_volume_is_formatted_and_serves(tmp_path: Path) -> None:
         found = await session.look(b"a")
         assert found.attr.ino == result.attr.ino
         assert (await session.look(b"b")).code == Code.NOT_FOUND
+
+
+async def test_a_member_that_waits_for_the_others_tells_the_watchdog(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    told: list[float] = []
+    monkeypatch.setattr(notify, "watchdog_interval_s", lambda: 2.0)
+    monkeypatch.setattr(notify, "watchdog", lambda: told.append(trio.current_time()))
+    async with world(tmp_path, 3, start=False) as made:
+        made.tick = watchdog(trio.current_time)
+        await made.start(1)
+        began_s = trio.current_time()
+        await trio.sleep(5)
+        assert made[1].unready() == "waiting for the other members"
+        assert max(b - a for a, b in pairwise([began_s, *told, trio.current_time()])) < 2.0
 
 
 @pytest.mark.parametrize("orderly", [True, False])

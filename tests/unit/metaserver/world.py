@@ -71,6 +71,7 @@ class World:
         self.disks: dict[int, Disk] = {}
         self.running: dict[int, Running] = {}
         self.nursery: trio.Nursery
+        self.tick: Callable[[], None] = lambda: None
         self.wall_ns = 1_700_000_000_000_000_000
         self.config = ClusterConfig(
             cluster_id=CLUSTER_ID,
@@ -90,6 +91,7 @@ class World:
             Place(self.config, self.path / "cluster.toml", self.config.member(number), data),
             self.transport,
             self.disks.get(number, RealDisk()),
+            tick=self.tick,
             wall_ns=lambda: self.wall_ns,
             trailing=self.trailings.get(number, self.trailing),
             alone=alone,
