@@ -16,7 +16,6 @@ class LockNotices:
 
     def __init__(self, notify: Notify) -> None:
         self._notify = notify
-        self._counts = {"locks_granted": 0, "lock_notices_lost": 0}
 
     def applied(self, outcome: Outcome) -> None:
         """An entry was applied; on the leader."""
@@ -26,9 +25,4 @@ class LockNotices:
         for session, ticket in outcome.granted:
             tickets.setdefault(session, []).append(ticket)
         for session, numbers in tickets.items():
-            self._counts["locks_granted"] += len(numbers)
-            if not self._notify(session, api.LocksGranted(session, tuple(numbers))):
-                self._counts["lock_notices_lost"] += 1
-
-    def statistics(self) -> dict[str, float]:
-        return dict(self._counts)
+            self._notify(session, api.LocksGranted(session, tuple(numbers)))
