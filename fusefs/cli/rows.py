@@ -61,9 +61,10 @@ def _behind(answers: Answers) -> list[str]:
 
 
 def _unreached(answers: Answers) -> list[str]:
-    """A line for each chunk server that the leader hears and cannot ask: what it lacks or has lost is not known."""
+    """A line for each chunk server that the leader hears and cannot ask: what it lacks or has lost is not known. One
+    that is drained or lost may be stopped, and counts as heard for some seconds more."""
     leader = answers.leader
-    records = [record for record in leader.servers if record.server in leader.unreached] if leader else []
+    records = [one for one in leader.servers if one.server in leader.unreached and not one.note] if leader else []
     return [f"the leader gets no answer from {record.name} at {record.address}" for record in records]
 
 

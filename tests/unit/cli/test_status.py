@@ -225,6 +225,8 @@ async def test_a_slow_name_server_is_waited_for_and_an_unknown_name_is_told(monk
 @pytest.mark.parametrize(("changes", "health"), [
     ({"uncompared": (2,)}, "degraded"),
     ({"unreached": (2,)}, "degraded"),
+    ({"unreached": (3,), "servers": (record(1), record(2), record(3, state="out", note="drained"))}, "healthy"),
+    ({"unreached": (3,), "servers": (record(1), record(2), record(3, state="out", note="lost"))}, "healthy"),
     ({"members": (member(2, "follower").status,)}, "healthy"),
     ({"members": (member(2, "follower").status,), "status": replace(member(1, "leader").status, commit=5000)},
      "degraded"),
