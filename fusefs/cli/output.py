@@ -18,6 +18,7 @@ from node.host.streams import harmless
 
 if TYPE_CHECKING:
     from rich.status import Status
+    from rich.text import Text
 
 PROGRESS_AFTER_S = 2.0
 WIDTH_MIN = 200  # of tables: an address that is cut off helps nobody
@@ -92,14 +93,19 @@ class Progress:
         with self._lock:
             self._text = harmless(text)
             if self._shown is not None:
-                self._shown.update(self._text)
+                self._shown.update(self._plain())
+
+    def _plain(self) -> Text:
+        from rich.text import Text
+
+        return Text(self._text)  # a path may have brackets, which in a string are styles
 
     def _show(self) -> None:
         from rich.console import Console
 
         with self._lock:
             if not self._ended:
-                self._shown = Console(stderr=True).status(self._text)
+                self._shown = Console(stderr=True).status(self._plain())
                 self._shown.start()
 
     def __enter__(self) -> Progress:

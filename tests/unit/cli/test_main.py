@@ -137,6 +137,18 @@ def test_progress_is_silent_without_a_terminal(capsys: pytest.CaptureFixture[str
     assert capsys.readouterr().err == ""
 
 
+def test_progress_shows_paths_as_they_are(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in (("FORCE_COLOR", "1"), ("TERM", "xterm")):
+        monkeypatch.setenv(name, value)
+    with Progress("mounting /a[data]") as progress:
+        progress._show()
+    with Progress("unmounting") as progress:
+        progress._show()
+        progress.update("flushing /b[/c]")
+    shown = capsys.readouterr().err
+    assert "/a[data]" in shown and "/b[/c]" in shown
+
+
 def test_count() -> None:
     assert (count(1, "member"), count(3, "member")) == ("1 member", "3 members")
 
