@@ -17,7 +17,7 @@ from fusefs.cli.options import client_keys, key_option, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.query import Answers, ask_all
 from fusefs.cli.rewriting import about_process, check_address, check_name, listeners, open_cluster, stop
-from fusefs.cli.rows import member_rows
+from fusefs.cli.rows import DOWN, member_rows
 from metadata.api import ChangeMembers
 from node.host.cluster import ClusterConfig, Member
 from node.host.editing import add_process, alone_with, remove_process
@@ -167,7 +167,8 @@ def _row(config: ClusterConfig, answers: Answers, row: dict[str, Any]) -> dict[s
 def _print(output: Output, rows: list[dict[str, Any]]) -> None:
     keys = "id", "name", "role", "state", "match", "applied", "lag", "address"
     heads = "ID", "MEMBER", "ROLE", "STATE", "MATCH", "APPLIED", "LAG", "ADDRESS"
-    output.table(heads, [[row[key] for key in keys] for row in rows])
+    shown = [row | {"applied": None} if row["role"] == DOWN else row for row in rows]  # 0 would read as all lost
+    output.table(heads, [[row[key] for key in keys] for row in shown])
 
 
 # --- inside -----------------------------------------------------------------------------------------------------------
