@@ -59,6 +59,24 @@ async def test_who_looks_again_finds_a_file_that_stays(monkeypatch: pytest.Monke
     world.check()
 
 
+async def test_what_is_replaced_before_it_is_kept_is_looked_up_once_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World(alone=True).mount() as volume:
+        operations = Operations(volume, FakeDropper())
+        await replace(volume, b"first")
+
+        async def late(ino: int, flags: int) -> object:
+            monkeypatch.undo()
+            await replace(volume, b"second")
+            return await volume.open(ino, flags)
+
+        monkeypatch.setattr(volume, "open", late)
+        operations.reopening.stale(CTX.pid)
+        found = await operations.lookup(ROOT_INO, b"f", CTX)
+        info = await operations.open(found.st_ino, os.O_RDONLY, CTX)
+        assert bytes(await operations.read(info.fh, 0, 9)) == b"second"
+        await operations.release(info.fh)
+
+
 class Files:
     """Giving a file back may take a while."""
 
