@@ -19,8 +19,9 @@ import os
 import re
 import struct
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import islice
+from mmap import PAGESIZE
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -71,6 +72,7 @@ class _Environment:
         self.path = path
         self.views = 0
         self.retired = False
+        _make_lock(disk, path)
         try:
             self.lmdb = lmdb.open(
                 path, map_size=map_bytes, subdir=False, max_dbs=0, sync=sync, metasync=sync, mode=0o600, meminit=False
@@ -110,6 +112,13 @@ class _Environment:
 
 def _name(number: int) -> str:
     return f"state-{number:08d}.mdb"
+
+
+def _make_lock(disk: Disk, path: str) -> None:
+    """LMDB writes the first page of its lock file through a map: on a full disk that is SIGBUS, this NO_SPACE."""
+    with closing(disk.open(f"{path}-lock", create=True)) as file:
+        if not file.size():
+            file.allocate(PAGESIZE)
 
 
 def note_damage(disk: Disk, path: str, found: str) -> None:
