@@ -83,9 +83,6 @@ class _Request:
         """It was sent, or never will be. A timer may keep this for long, and must not keep its payload."""
         self.body, self.data = b"", ()
 
-    def __lt__(self, other: _Request) -> bool:
-        return self.number < other.number
-
 
 class Connection:
     """One connection to one peer for one class of traffic; made again for ever while ``run`` runs.
