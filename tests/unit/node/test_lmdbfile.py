@@ -47,6 +47,33 @@ def test_a_short_file_is_whole_where_only_free_pages_are_missing(tmp_path: Path,
         assert is_cut_off(path)
 
 
+def test_a_list_of_free_pages_that_is_a_tree_with_large_rows(tmp_path: Path) -> None:
+    """A reader keeps what is freed from being used again: so it gets that long."""
+    path = tmp_path / "data.mdb"
+    with lmdb.open(str(path), subdir=False, map_size=1 << 30, sync=False) as environment:
+        page_bytes = environment.stat()["psize"]
+
+        def put(key: bytes, pages: int) -> None:
+            with environment.begin(write=True) as transaction:
+                transaction.put(key, bytes(pages * page_bytes))
+
+        for pages in (100, 0, 0, 0):  # free pages at the beginning, for all that is written last
+            put(b"low", pages)
+        with environment.begin():
+            for _ in range(300):
+                put(b"other", 0)
+            length = path.stat().st_size
+            put(b"last", 2000)
+        for _ in range(3):
+            put(b"other", 0)
+        put(b"last", 0)
+        put(b"other", 0)
+    os.truncate(path, length + 100 * page_bytes)
+    assert not is_cut_off(path)
+    os.truncate(path, 50 * page_bytes)
+    assert is_cut_off(path)
+
+
 def test_a_python_of_32_bits_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     check_machine()
     monkeypatch.setattr(sys, "maxsize", (1 << 31) - 1)

@@ -109,6 +109,24 @@ def test_what_is_not_there(ring: Ring, file: SystemFile, tmp_path: Path) -> None
     assert wait(ring, 1)[token].result == -errno.EBADF
 
 
+@pytest.mark.parametrize("taken", [0, 1])
+def test_what_the_kernel_refuses_is_never_read(
+    ring: Ring, file: SystemFile, monkeypatch: pytest.MonkeyPatch, taken: int
+) -> None:
+    """Its memory is given back: a read that began later would write to what is another's by then."""
+
+    def short_of_memory(number: int, fd: int, count: int, *rest: int) -> int:
+        if count > 3 - taken:
+            return Ring._call(number, fd, 1, *rest)
+        raise OSError(errno.EAGAIN, "")
+
+    with monkeypatch.context() as patched, pytest.raises(BlockingIOError):
+        patched.setattr(ring, "_call", short_of_memory)
+        ring.begin(file, [(5, 0), (5, 10), (5, 20)])
+    (token,) = ring.begin(file, [(7, 100)])
+    assert wait(ring, 1 + taken)[token].data == DATA[100:107] and ring.under_way == 0
+
+
 def test_the_number_of_reads_is_bounded(ring: Ring, file: SystemFile, pipe: Pipe) -> None:
     for _ in range(READS_MAX - 1):
         ring.begin(pipe, [(1, 0)])  # type: ignore[arg-type]

@@ -53,6 +53,16 @@ def test_the_map_grows_between_commits_without_loss(tmp_path: Path) -> None:
     engine.close()
 
 
+def test_the_map_grows_while_a_state_is_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("metadata.store.engine_lmdb.STATE_LOAD_ITEMS", 200)
+    engine = LmdbEngine(RealDisk(), f"{tmp_path}/state", map_bytes=1 * MIB)
+    engine.replace((b"%08d" % index, b"x" * 1000) for index in range(4000))
+    fill(engine, 4000, 2000)
+    engine.commit()
+    assert engine.statistics()["keys"] == 6000
+    engine.close()
+
+
 def begun_with_pages_of(page_bytes: int, path: Path) -> str:
     """An empty state as another machine would have begun it: LMDB goes by the file."""
     path.mkdir()
