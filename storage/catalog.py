@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import errno
 import heapq
+import os
 import shutil
 import struct
 import threading
@@ -23,7 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from node.host import lmdbrows
-from node.host.lmdbfile import is_cut_off, read_through
+from node.host.lmdbfile import allocate_lock, is_cut_off, read_through
 from node.host.seal import seal, unseal
 from node.wire.errors import FatalDiskError
 from node.wire.limits import CATALOG_MAP_BYTES
@@ -199,6 +200,8 @@ class LmdbCatalog:
         except (*_DAMAGE, msgspec.MsgspecError, UnicodeDecodeError):
             shutil.rmtree(directory)
             self._open()
+        except lmdb.DiskError as error:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(directory)) from error
 
     def _open(self) -> None:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # LMDB would give it the mode of a file
@@ -211,6 +214,7 @@ class LmdbCatalog:
             if error.errno != errno.EIO:
                 raise
             raise lmdb.CorruptedError("the disk does not read it") from error
+        allocate_lock(self._directory / "lock.mdb")
         self._environment = lmdb.open(
             str(self._directory), map_size=self._map_bytes, max_dbs=3, max_spare_txns=4, mode=0o600, meminit=False,
         )

@@ -100,7 +100,8 @@ class Disk(Protocol):
         ...
 
 
-def _write_error(error: OSError, path: str) -> Exception:
+def write_error(error: OSError, path: str) -> Exception:
+    """What to raise for a write that has failed: NO_SPACE, or FatalDiskError."""
     if error.errno in FULL:
         return FsError(Code.NO_SPACE, f"{path}: {error.strerror}")
     return FatalDiskError(f"{path}: {error.strerror}")
@@ -133,7 +134,7 @@ class RealFile:
                 while written < len(data):
                     written += os.pwrite(self._fd, view[written:], offset + written)
         except OSError as error:
-            raise _write_error(error, self._path) from error
+            raise write_error(error, self._path) from error
 
     def datasync(self) -> None:
         try:
@@ -145,13 +146,13 @@ class RealFile:
         try:
             os.ftruncate(self._fd, size)
         except OSError as error:
-            raise _write_error(error, self._path) from error
+            raise write_error(error, self._path) from error
 
     def allocate(self, size: int) -> None:
         try:
             os.posix_fallocate(self._fd, 0, size)
         except OSError as error:
-            raise _write_error(error, self._path) from error
+            raise write_error(error, self._path) from error
 
     def size(self) -> int:
         return os.fstat(self._fd).st_size
@@ -170,7 +171,7 @@ class RealDisk:
         except FileNotFoundError as error:
             raise FsError(Code.NOT_FOUND, path) from error
         except OSError as error:
-            raise _write_error(error, path) from error
+            raise write_error(error, path) from error
 
     def exists(self, path: str) -> bool:
         return os.path.lexists(path)
@@ -187,13 +188,13 @@ class RealDisk:
         except FileExistsError:
             return
         except OSError as error:
-            raise _write_error(error, path) from error
+            raise write_error(error, path) from error
 
     def rename(self, source: str, target: str) -> None:
         try:
             os.rename(source, target)
         except OSError as error:
-            raise _write_error(error, target) from error
+            raise write_error(error, target) from error
 
     def remove(self, path: str) -> None:
         try:
@@ -201,7 +202,7 @@ class RealDisk:
         except FileNotFoundError:
             return
         except OSError as error:
-            raise _write_error(error, path) from error
+            raise write_error(error, path) from error
 
     def remove_directory(self, path: str) -> None:
         if not self.exists(path):
@@ -211,7 +212,7 @@ class RealDisk:
         try:
             os.rmdir(path)
         except OSError as error:
-            raise _write_error(error, path) from error
+            raise write_error(error, path) from error
 
     def sync_directory(self, path: str) -> None:
         try:

@@ -19,9 +19,8 @@ import os
 import re
 import struct
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from itertools import islice
-from mmap import PAGESIZE
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -29,9 +28,9 @@ import lmdb
 from xxhash import xxh3_128
 
 from metadata.state.tables import KEY_BYTES_MAX
-from metadata.store.disk import Disk, prepare_file, publish_file, read_file, write_file
+from metadata.store.disk import Disk, prepare_file, publish_file, read_file, write_file, write_error
 from node.host import lmdbrows
-from node.host.lmdbfile import is_cut_off, read_through
+from node.host.lmdbfile import allocate_lock, is_cut_off, read_through
 from node.host.seal import is_as_sealed, seal, seal_path, unseal, write_seal
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import STATE_LOAD_ITEMS, STATE_MAP_BYTES, STATE_MARGIN_BYTES
@@ -72,11 +71,13 @@ class _Environment:
         self.path = path
         self.views = 0
         self.retired = False
-        _make_lock(disk, path)
         try:
+            allocate_lock(Path(f"{path}-lock"))
             self.lmdb = lmdb.open(
                 path, map_size=map_bytes, subdir=False, max_dbs=0, sync=sync, metasync=sync, mode=0o600, meminit=False
             )
+        except OSError as error:
+            raise write_error(error, path) from error
         except lmdbrows.DAMAGE as error:
             raise FsError(Code.STATE_DAMAGED, f"{path}: the state is damaged: {error}") from error
         except lmdb.Error as error:
@@ -112,13 +113,6 @@ class _Environment:
 
 def _name(number: int) -> str:
     return f"state-{number:08d}.mdb"
-
-
-def _make_lock(disk: Disk, path: str) -> None:
-    """LMDB writes the first page of its lock file through a map: on a full disk that is SIGBUS, this NO_SPACE."""
-    with closing(disk.open(f"{path}-lock", create=True)) as file:
-        if not file.size():
-            file.allocate(PAGESIZE)
 
 
 def note_damage(disk: Disk, path: str, found: str) -> None:

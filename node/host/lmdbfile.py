@@ -11,6 +11,7 @@ import os
 import struct
 import sys
 from collections.abc import Iterator
+from mmap import PAGESIZE
 from pathlib import Path
 from typing import NamedTuple
 
@@ -44,6 +45,14 @@ def check_machine() -> None:
     """Raise UsageError where a process has too few addresses for our maps, and LMDB another format."""
     if sys.maxsize < 1 << 32:
         raise UsageError("a server needs a system of 64 bits, and this Python has 32")
+
+
+def allocate_lock(path: Path) -> None:
+    """Give a lock file its first page, before it is opened. LMDB writes that through a map: on a full disk it is killed
+    by SIGBUS, where this raises OSError."""
+    with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "rb") as file:
+        if not os.fstat(file.fileno()).st_blocks:
+            os.posix_fallocate(file.fileno(), 0, PAGESIZE)
 
 
 def read_through(*paths: Path) -> None:

@@ -4,7 +4,8 @@ is set aside unasked."""
 from __future__ import annotations
 
 import os
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from blake3 import blake3
 from metadata.store.disk import RealDisk
 from metadata.store.engine_lmdb import LmdbEngine
 from node.wire.errors import Code, FsError
+from storage.catalog import LmdbCatalog
 from tests.fault.disks import loop_disk
 from tests.fault.test_honest_failure import MIB
 from tests.harness import Cluster, cluster, need_fuse, rot, wait_for, write_synced
@@ -98,6 +100,27 @@ def test_finished_segments_take_no_more_space_than_they_are_long(tmp_path: Path)
         assert finished and all(512 * one.st_blocks < one.st_size + MIB for one in finished)
 
 
+@contextmanager
+def filled(directory: Path, room_bytes: int) -> Iterator[None]:
+    with open(directory / "filler", "wb", 0) as filler:
+        with suppress(OSError):
+            while True:
+                os.posix_fallocate(filler.fileno(), filler.seek(0, os.SEEK_END), 1024)
+        filler.truncate(filler.tell() - room_bytes)
+        yield
+        filler.truncate(0)
+        os.fsync(filler.fileno())
+
+
+def test_a_catalog_that_finds_no_room_says_so(tmp_path: Path) -> None:
+    with loop_disk(tmp_path / "d", "ext4", "16M") as disk:
+        (disk.path / "catalog").mkdir()
+        for room_bytes in (0, 8192):
+            with filled(disk.path, room_bytes), pytest.raises(OSError, match="No space"):
+                LmdbCatalog(disk.path / "catalog")
+        LmdbCatalog(disk.path / "catalog").close()
+
+
 @pytest.mark.parametrize("room_bytes", [0, MIB])
 def test_a_snapshot_that_finds_no_room_leaves_the_old_state(tmp_path: Path, room_bytes: int) -> None:
     items = [(b"%08d" % index, bytes(1000)) for index in range(2000)]
@@ -105,15 +128,9 @@ def test_a_snapshot_that_finds_no_room_leaves_the_old_state(tmp_path: Path, room
         engine.put(b"old", b"1")
         engine.commit()
         before = set(disk.path.glob("s/*"))
-        with open(disk.path / "filler", "wb", 0) as filler:
-            with suppress(OSError):
-                while True:
-                    os.posix_fallocate(filler.fileno(), filler.seek(0, os.SEEK_END), 1024)
-            filler.truncate(filler.tell() - room_bytes)
+        with filled(disk.path, room_bytes):
             with pytest.raises(FsError) as refused:
                 engine.load(items)
             assert refused.value.code is Code.NO_SPACE
             assert set(disk.path.glob("s/*")) == before and engine.get(b"old") == b"1"
-            filler.truncate(0)
-            os.fsync(filler.fileno())
         engine.replace(items)
