@@ -10,9 +10,8 @@ import trio
 
 from metadata.api import ServerRecord
 from node.host.tasks import Tasks
+from node.wire.limits import LEADER_IDLE_S
 from node.wire.types import Buffer
-
-IDLE_S = 30.0  # longer than any call; a server that is gone would be dialled for ever
 
 
 class Connection(Protocol):
@@ -40,7 +39,7 @@ class ChunkServers:
         async with self._tasks.hosting():
             task_status.started()
             while True:
-                await trio.sleep(IDLE_S)
+                await trio.sleep(LEADER_IDLE_S)
                 for server in self._known.keys() - self._used:
                     self._known.pop(server)[1].close()
                 self._used.clear()

@@ -1,4 +1,4 @@
-"""Whether an LMDB file has lost its end, or has a page that the disk does not read, told without LMDB.
+"""What is done before LMDB opens a file: has it lost its end, does the disk read it, is there room for its lock?
 
 LMDB maps its file: a page that is gone ends the process by SIGBUS, without a word. The length alone does not tell,
 because LMDB never writes pages that one transaction allocates and frees again. But it lists every free page, so a short

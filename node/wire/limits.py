@@ -267,6 +267,7 @@ HEAL_MOVES_MAX = 16  # groups that move for balance or a drain at the same time
 # The metadata leader
 METADATA_WAITING_MAX = 16_384  # requests that wait in one member
 LEADER_DUTY_S = 0.5  # how often the leader looks at what is due
+LEADER_IDLE_S = 30.0  # until it closes an unused connection to a chunk server, which may be gone; longer than any call
 TIME_AHEAD_MAX_NS = 60 * 10**9  # of the state's time before the leader's clock; less is waited out, more is set back
 LAST_ANSWERS_S = 2.0  # a member that stops waits this long for what runs, and for its successor
 RECLAIM_ROWS = 64  # one entry frees so many rows, and everybody waits for it

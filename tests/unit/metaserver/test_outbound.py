@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 import trio
 
-from metadata.server.outbound import IDLE_S, ChunkServers
+from metadata.server.outbound import ChunkServers
+from node.wire.limits import LEADER_IDLE_S
 
 RECORD: Any = SimpleNamespace(server=1, address="ipc://s1")
 ORDERS = 50  # trio runs the tasks of one turn in any order
@@ -72,6 +73,6 @@ async def test_a_server_that_is_asked_no_more_is_dialled_no_more(nursery: trio.N
     await nursery.start(servers.run)
     for _ in range(5):
         assert await ask(servers) and not made[1].running
-        await trio.sleep(0.9 * IDLE_S)
-    await trio.sleep(2 * IDLE_S)
+        await trio.sleep(0.9 * LEADER_IDLE_S)
+    await trio.sleep(2 * LEADER_IDLE_S)
     assert not made[0].running and await ask(servers)
