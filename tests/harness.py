@@ -104,7 +104,7 @@ def run(
     return done
 
 
-def refused(*words: str | Path, code: int, timeout_s: float = 120) -> str:
+def refused(*words: str | Path, code: int, timeout_s: float = 60) -> str:
     """Run a command that must fail with ``code`` and one line; return the line without its ``fusefs:``."""
     done = run(FUSEFS, *words, check=False, timeout_s=timeout_s)
     assert done.returncode == code, (done.returncode, done.stdout, done.stderr)
