@@ -59,7 +59,7 @@ class Notifier:
 
     def idle(self) -> bool:
         """Whether the kernel has no request for us."""
-        return self._fd is not None and not self._events()
+        return self._fd is not None and not _events(self._fd)
 
     def forget_attributes(self, inos: Iterable[int]) -> list[int]:
         """Invalidate the attributes of inodes, without blocking. Return those that the kernel does not know."""
@@ -197,15 +197,16 @@ class Notifier:
 
     def _matters(self, error: OSError) -> bool:
         """Not where the connection has just ended, for which newer kernels say EINVAL."""
-        return error.errno not in _GONE and error.errno not in _ENDED and not self._events() & select.POLLERR
+        return error.errno not in _GONE and error.errno not in _ENDED and not _events(self._fd) & select.POLLERR
 
-    def _events(self) -> int:
-        """What poll(2) says of /dev/fuse."""
-        if self._fd is None:
-            return 0
-        poll = select.poll()
-        poll.register(self._fd, select.POLLIN)
-        return sum([events for _, events in poll.poll(0)])
+
+def _events(fd: int | None) -> int:
+    """What poll(2) says of /dev/fuse."""
+    if fd is None:
+        return 0
+    poll = select.poll()
+    poll.register(fd, select.POLLIN)
+    return sum([events for _, events in poll.poll(0)])
 
 
 def _forget_range(fd: int, ino: int, start: int, length: int) -> None:
@@ -227,8 +228,5 @@ def fuse_descriptor() -> int | None:
 
 def connected() -> bool:
     """Whether the kernel is known to have our filesystem still. If not, it may have given its numbers to another."""
-    if (descriptor := fuse_descriptor()) is None:
-        return False
-    poll = select.poll()
-    poll.register(descriptor, select.POLLERR)
-    return not poll.poll(0)
+    descriptor = fuse_descriptor()
+    return descriptor is not None and not _events(descriptor) & ~select.POLLIN

@@ -28,7 +28,7 @@ import lmdb
 from xxhash import xxh3_128
 
 from metadata.state.tables import KEY_BYTES_MAX
-from metadata.store.disk import Disk, prepare_file, publish_file, read_file, write_file, write_error
+from metadata.store.disk import Disk, prepare_file, publish_file, read_file, write_error, write_file
 from node.host import lmdbrows
 from node.host.lmdbfile import allocate_lock, is_cut_off, read_through
 from node.host.seal import is_as_sealed, seal, seal_path, unseal, write_seal
