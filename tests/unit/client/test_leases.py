@@ -572,6 +572,21 @@ def test_a_change_made_here_is_seen_there_at_once() -> None:
     with_two_mounts(scene)
 
 
+def test_who_asks_for_a_number_that_is_not_brought_yet_leaves_its_maker_the_lease() -> None:
+    """As open_by_handle_at(2) may."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await change_here(first, b"a")
+        ino = (await first.lookup(ROOT_INO, b"a")).ino
+        with pytest.raises(FsError):
+            await second.getattr(ino)
+        await first.syncfs()
+        await second.setattr(ino, mode=0o600)
+        assert (await first.getattr(ino)).mode == 0o100600
+
+    with_two_mounts(scene)
+
+
 @pytest.mark.parametrize("brought", [False, True])
 def test_files_that_come_and_go_lose_their_leases_first(brought: bool) -> None:
     """Or a build would push out those on its sources."""

@@ -41,15 +41,13 @@ ACTS = "make make mkdir unlink rmdir rename link look list chmod cut".split() + 
 class Programs:
     """Of one schedule, which has its own few names and its own favourite acts."""
 
-    def __init__(self, rng: random.Random, truth: Truth, *, fenced: bool) -> None:
+    def __init__(self, rng: random.Random, *, fenced: bool) -> None:
         self.fenced = fenced  # mounts may be, and then lose what they have not brought
         self._open: dict[Volume, Handle] = {}
         self._rng = rng
-        self._truth = truth
         self._names = [b"%d" % number for number in range(rng.choice((1, 2, 4, 12)))]
         self._acts = ["make", "look", *rng.sample(ACTS, rng.randint(2, len(ACTS)))]
         self._directories = [ROOT_INO]
-        self._makers: dict[int, Volume] = {}  # of directories that the service was not seen to have yet
         self._patience_s = rng.choice((0.5, 1e6, 1e6))  # of what is given up nobody knows whether it was done
 
     async def work(self, volume: Volume) -> None:
@@ -60,15 +58,11 @@ class Programs:
             except FsError as error:
                 assert error.code < Code.IO or error.code is Code.TIMEOUT or self.fenced, error
 
-    def _place(self, volume: Volume) -> tuple[int, bytes]:
-        """No mount can know the number of a directory that another one has made and not brought."""
-        ino = self._rng.choice([ROOT_INO, *self._directories[-2:]])
-        if isinstance(self._truth.world.machine.query([api.GetAttr(ino)])[0], api.AttrResult):
-            self._makers.pop(ino, None)
-        return ino if self._makers.get(ino, volume) is volume else ROOT_INO, self._rng.choice(self._names)
+    def _place(self) -> tuple[int, bytes]:
+        return self._rng.choice([ROOT_INO, *self._directories[-2:]]), self._rng.choice(self._names)
 
     async def _act(self, volume: Volume, act: str) -> None:
-        place = self._place(volume)
+        place = self._place()
         if self._rng.random() < 0.5:
             await volume.getattr(place[0])
         match act:
@@ -76,11 +70,10 @@ class Programs:
                 await volume.mknod(*place, 0o100644, 0, 0, 0)
             case "mkdir":
                 self._directories.append((await volume.mkdir(*place, 0o755, 0, 0)).ino)
-                self._makers[self._directories[-1]] = volume
             case "unlink" | "rmdir":
                 await getattr(volume, act)(*place)
             case "rename":
-                await volume.rename(*place, *self._place(volume), self._rng.choice((0, 0, api.RENAME_EXCHANGE)))
+                await volume.rename(*place, *self._place(), self._rng.choice((0, 0, api.RENAME_EXCHANGE)))
             case "handdown":
                 await volume.setxattr(place[0], api.acl.DEFAULT, some_acl(self._rng), 0)
             case "list":
@@ -93,7 +86,7 @@ class Programs:
     async def _act_on(self, volume: Volume, act: str, attr: api.Attr) -> None:
         match act:
             case "link":
-                await volume.link(attr.ino, *self._place(volume))
+                await volume.link(attr.ino, *self._place())
             case "chmod":
                 await volume.setattr(attr.ino, mode=self._rng.randrange(0o1000))
             case "setxattr":
@@ -199,7 +192,7 @@ async def play(seed: int) -> None:
         spared, loss = itertools.cycle((False, False, True)), rng.choice((0.0, 0.4))  # none is lost for ever
         truth.lose_recall = lambda: not next(spared) and rng.random() < loss
         away_s = rng.choice((0, 0, 3, 40))
-        programs = Programs(rng, truth, fenced=away_s > SESSION_LEASE_S)
+        programs = Programs(rng, fenced=away_s > SESSION_LEASE_S)
         volumes = [await link.mount(ClientOptions()) for link in truth.links]
         volumes[0]._session.leases.facts._max = rng.choice((6000, 1 << 20))
         for _ in range(ROUNDS):
