@@ -20,7 +20,7 @@ from typing import Optional
 from msgspec import Struct
 from msgspec.structs import replace
 
-from metadata.api import Attr, Changes, Commit, Committed, Extent, Op, PunchHole, Result, SetAttr, Xattrs
+from metadata.api import Attr, AttrResult, Changes, Commit, Committed, Extent, Op, PunchHole, Result, SetAttr, Xattrs
 from metadata.extents import amend, erase, meeting
 from node.wire.limits import LEASES_UNUSED_MAX, LEASES_USED_MAX
 
@@ -406,6 +406,10 @@ class Facts:
                 self._erased[op.ino].popleft()
                 if not self._erased[op.ino]:
                     del self._erased[op.ino]
+        elif isinstance(op, PunchHole) and isinstance(result, AttrResult):
+            if (record := self._records.get(op.ino)) and (layout := record.layout):
+                extents = erase(layout.extents, op.offset, op.offset + op.length)
+                self.put_layout(op.ino, replace(layout, extents=tuple(extents)))
         elif isinstance(op, (SetAttr, PunchHole)) and not foretold and op.ino in self._records:
             self.put_layout(op.ino, None)
             if isinstance(op, SetAttr) and op.mode is not None:

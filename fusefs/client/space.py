@@ -99,7 +99,7 @@ class Space:
         if attr is None or handle.flags & os.O_DSYNC:
             return False
         erases = bool(mode & (PUNCH_HOLE | ZERO_RANGE))
-        if erases and file.idle_data and attr.size <= CLONE_HERE_BYTES_MAX:
+        if erases and attr.size <= CLONE_HERE_BYTES_MAX:
             await self._reader.extents(file.ino, 0, attr.size, session.deadline())
         attr = session.leases.attr(file.ino, session.now_s())
         if attr is None or (not erases and length > session.room_bytes):

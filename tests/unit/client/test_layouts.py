@@ -115,3 +115,41 @@ async def test_what_is_known_of_a_part_stays_true(seed: int, monkeypatch: pytest
             for number in places:
                 await table.read(volume, handle, number)
             await volume.release(handle)
+
+
+async def test_a_hole_behind_a_write_asks_for_what_is_not_known_once() -> None:
+    """As databases do that compress their pages."""
+    table = Table(3)
+    del table.records[64:]
+    await table.make()
+    async with table.world.mount() as volume:
+        handle, requests = await table.open(volume), table.world.member.requests
+        await table.change(volume, handle, 0)
+        await volume.fsync(handle)
+        before = len(requests)
+        for number in range(64):
+            await table.change(volume, handle, number)
+            await table.change(volume, handle, number, punch=True)
+        assert len(requests) - before < 8
+        for number in range(64):
+            await table.read(volume, handle, number)
+        await volume.release(handle)
+
+
+async def test_a_hole_that_the_service_makes_leaves_the_rest_known(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fusefs.client.local.ERASED_MAX", 0)
+    table = Table(4)
+    del table.records[64:]
+    await table.make()
+    async with table.world.mount() as volume:
+        handle = await table.open(volume)
+        await table.change(volume, handle, 0)
+        await volume.fsync(handle)
+        await table.read(volume, handle, 63)
+        before = table.questions
+        for number in range(64):
+            await table.change(volume, handle, number)
+            await table.change(volume, handle, number, punch=True)
+            await table.read(volume, handle, number)
+        assert table.questions - before < 8
+        await volume.release(handle)
