@@ -210,15 +210,6 @@ class Facts:
         self._records.clear()
         self.bytes = 0
 
-    def stamp(self, ino: int, now_ns: int) -> None:
-        """An owned file is written. A ctime from a clock that is ahead of ours would pass for that of a later change,
-        and stay: who compares it, as backup tools do, would not find this one."""
-        record = self._records.get(ino)
-        if record is not None and record.attr is not None and record.attr.ctime_ns > now_ns:
-            record.attr = replace(record.attr, ctime_ns=now_ns)
-        if self._recalled.get(ino, 0) > now_ns:
-            self._recalled[ino] = now_ns
-
     def written_ns(self, ino: int, mtime_ns: int) -> Optional[int]:
         """The ctime that a commit gives a file whose bytes nobody else has seen: that of the last write, as stat(2) has
         said since, unless its attributes were changed later. None: not known. Who compares ctime, as git and tar do,

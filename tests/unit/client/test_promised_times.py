@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from fusefs.client.volume import Volume
+from metadata.api import GetExtents
 from node.wire.limits import GROUP_BYTES_MAX
 from node.wire.types import ROOT_INO
 
@@ -49,7 +50,9 @@ def test_no_change_is_shown_that_no_program_has_made(lose: Callable[[Truth, Volu
     with_two_mounts(scene)
 
 
-def test_a_write_shows_in_a_ctime_that_lay_in_the_future() -> None:
+@pytest.mark.parametrize("asked_again", [False, True])
+@pytest.mark.parametrize("size", [3, 2 * GROUP_BYTES_MAX + 1])
+def test_a_write_shows_in_a_ctime_that_lay_in_the_future(asked_again: bool, size: int) -> None:
     """Another host's clock is ahead, or the service's was once. Backup tools that go by ctime would skip the file."""
 
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
@@ -59,7 +62,9 @@ def test_a_write_shows_in_a_ctime_that_lay_in_the_future() -> None:
         before = await first.setattr(attr.ino, mode=0o600)
         await first.syncfs()
         truth.world.now_ns -= 10**12
-        await first.write(handle, 0, b"new")
+        await first.write(handle, 0, os.urandom(size))
+        if asked_again:  # as for a read of what is not known yet
+            await first._session.read(GetExtents(attr.ino, 0, 1))
         shown = await first.getattr(attr.ino)
         assert before.ctime_ns != shown.ctime_ns == (await second.lookup(ROOT_INO, b"f")).ctime_ns
 
