@@ -33,6 +33,7 @@ class Beat:
     alive: bool = True
     file_bytes: int = 0  # of the volume, when it was heard
     came_s: float = 0.0  # since when this process has been heard without a break
+    unreached: bool = False  # it does not answer the leader
 
 
 class Fleet:
@@ -47,18 +48,25 @@ class Fleet:
         self.strategy = strategy
         self.expected = expected  # servers that the configuration names: the first table waits a little for them
         self.beats: dict[int, Beat] = {}
-        self.unreached: set[int] = set()  # alive, but they do not answer the leader: nothing waits for them
         self._since_s = now_s
         self._ideal: tuple[object, Table] = None, ()  # what it was planned for, and the table
 
     def heard(self, server: int, status: ServerStatus, now_s: float, file_bytes: int = 0, first: bool = False) -> bool:
         """Note a heartbeat, maybe the ``first`` of a process; return whether the server was silent or unknown."""
         known = self.beats.get(server)
-        came_s = now_s if first or known is None or not known.alive else known.came_s
-        if first:
-            self.unreached.discard(server)
-        self.beats[server] = Beat(status, now_s, file_bytes=file_bytes, came_s=came_s)
+        beat = self.beats[server] = Beat(status, now_s, file_bytes=file_bytes, came_s=now_s)
+        if known is not None and known.alive and not first:
+            beat.came_s, beat.unreached = known.came_s, known.unreached
         return known is None or not known.alive
+
+    def asked(self, server: int, *, answered: bool) -> None:
+        """The leader has put a question to a server."""
+        if server in self.beats:
+            self.beats[server].unreached = not answered
+
+    def unreached(self) -> list[int]:
+        """Who is alive, but does not answer the leader: nothing waits for them."""
+        return sorted([server for server, beat in self.beats.items() if beat.alive and beat.unreached])
 
     def arrivals(self) -> set[tuple[int, float]]:
         """Who is alive, and since when."""
@@ -67,7 +75,6 @@ class Fleet:
     def forget(self, server: int) -> None:
         """What was heard of a server counts no more."""
         self.beats.pop(server, None)
-        self.unreached.discard(server)
 
     def lapse(self, now_s: float) -> list[int]:
         """Return the servers that have just become silent."""
@@ -75,7 +82,6 @@ class Fleet:
         for server, beat in self.beats.items():
             if beat.alive and now_s - beat.heard_s > self.silent_after_s:
                 beat.alive = False
-                self.unreached.discard(server)
                 lapsed.append(server)
         return lapsed
 

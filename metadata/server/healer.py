@@ -114,7 +114,7 @@ class Healer:
         self._asked = fleet.arrivals()
         async with trio.open_nursery() as nursery:
             for record in self._machine.servers():
-                if fleet.alive(record.server) and record.server not in fleet.unreached:
+                if fleet.alive(record.server) and record.server not in fleet.unreached():
                     nursery.start_soon(self._ask_one, record, count)
                 else:
                     self.healing.census.outdated(record.server)
@@ -132,8 +132,7 @@ class Healer:
         except FsError as error:
             log.info("a chunk server does not say what it holds", server=record.server, reason=str(error))
             self.healing.census.unanswered(record.server)
-            if fleet.alive(record.server):
-                fleet.unreached.add(record.server)
+            fleet.asked(record.server, answered=False)
             return
         damaged = await self._damaged_on(record, [digest for digest in digests if digest.damaged])
         self.healing.census.asked(record.server, digests, self._needless(damaged, count))
@@ -154,11 +153,11 @@ class Healer:
             with suppress(FsError):
                 await self._digests(record, len(self._machine.groups))
                 log.info("a chunk server answers again", server=record.server)
-                fleet.unreached.discard(record.server)
+                fleet.asked(record.server, answered=True)
 
         async with trio.open_nursery() as nursery:
             for record in self._machine.servers():
-                if record.server in fleet.unreached:
+                if record.server in fleet.unreached():
                     nursery.start_soon(try_one, record)
 
     async def _damaged_on(self, record: ServerRecord, digests: list[GroupDigest]) -> list[bytes]:

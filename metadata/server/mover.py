@@ -108,7 +108,7 @@ class Mover:
             return ()
         row = groups[group_of(block, len(groups))]
         fleet = self._fleet()
-        able = [s for s in row.servers if s not in row.leaving and s not in fleet.unreached and fleet.takes(s)]
+        able = [s for s in row.servers if s not in row.leaving and fleet.takes(s) and not fleet.beats[s].unreached]
         return able if len(able) >= write_quorum(self._machine.replicas) else ()
 
     async def _put(self, record: ServerRecord, request: Put, frames: Sequence[Buffer]) -> Sequence[int]:

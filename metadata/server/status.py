@@ -64,7 +64,7 @@ class Reporter:
             self.under_replicated(),
             self.roster(),
             self.uncompared(),
-            tuple(sorted(leader.fleet.unreached)),
+            tuple(leader.fleet.unreached()),
         )
 
     def roster(self) -> tuple[api.MemberAddress, ...]:

@@ -428,7 +428,7 @@ async def test_the_mover_does_no_work_for_servers_that_are_full_or_away(
     if how == "silent":
         fleet.lapse(1e9)
     elif how == "unreached":
-        fleet.unreached.add(1)
+        fleet.asked(1, answered=False)
     async with world.mount() as volume:
         await volume.fsync(await written(volume, b"f", b"bytes"))
         with monkeypatch.context() as patch:

@@ -43,6 +43,21 @@ def apply(made: Fleet, servers: list[ServerRecord], table: Table, *, now_s: floa
     return tuple(rows.values())
 
 
+def test_a_server_is_unreached_until_it_answers_or_has_been_away() -> None:
+    made = fleet(1, 2, 3, 4, 5)
+    for server in range(1, 7):
+        made.asked(server, answered=False)
+    made.asked(2, answered=True)
+    made.forget(3)
+    for server in (1, 2, 3, 4):
+        made.heard(server, status(server), SERVER_SILENT_S, first=server == 4)
+    assert made.unreached() == [1, 5]
+    made.lapse(SERVER_SILENT_S + 0.1)
+    assert made.unreached() == [1]
+    made.heard(5, status(5), SERVER_SILENT_S + 0.2)
+    assert made.unreached() == [1]
+
+
 def test_a_silent_server_lapses_once_and_comes_back() -> None:
     made = fleet(1)
     assert made.lapse(SERVER_SILENT_S) == []

@@ -81,11 +81,11 @@ async def test_a_server_that_does_not_answer_holds_up_one_round_and_is_tried_unt
         await asked.healer.turn()
     assert asked.waited == 1
     await asked.healer.try_unreached()
-    assert asked.fleet.unreached == {1}
+    assert asked.fleet.unreached() == [1]
     asked.failing = set()
     await asked.healer.try_unreached()
     await asked.healer.turn()
-    assert not asked.fleet.unreached and asked.healer.healing.census.current(1)
+    assert not asked.fleet.unreached() and asked.healer.healing.census.current(1)
 
 
 @pytest.mark.parametrize(("action", "wanted"), [("lost", ("out", "lost")), ("drain", ("draining", ""))])
