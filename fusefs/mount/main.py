@@ -6,9 +6,7 @@ Started by the commands, never by hand: ``fusefs mount`` and ``mount.fusefs`` ch
 from __future__ import annotations
 
 import argparse
-import logging.handlers
 import os
-import socket
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -53,9 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return exit_code(error)
     if background:
         plan = replace(plan, log_path=_redirect_output(given.cluster, given.mount))
-    setup_logging(NAME, plan.config.log.level, json=plan.config.log.json)
-    if background and not plan.log_path:
-        _log_to_syslog()
+    setup_logging(NAME, plan.config.log.level, json=plan.config.log.json, syslog=background and not plan.log_path)
     keep_freed_buffers(buffer_bytes_max=BUFFER_BYTES_MAX, kept_bytes_max=BUFFERS_KEPT_BYTES)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
 
@@ -95,13 +91,3 @@ def _redirect_output(cluster_path: Path, mount: str) -> str:
     os.dup2(fd, 2)
     os.close(fd)
     return log_path
-
-
-def _log_to_syslog() -> None:
-    if os.path.exists("/dev/log"):
-        handler = logging.handlers.SysLogHandler("/dev/log")
-        if handler.socktype == socket.SOCK_DGRAM:  # lines are lost while nobody takes them, but the mount goes on
-            handler.unixsocket = False  # or each failure would make a socket that waits
-            handler.socket.setblocking(False)  # type: ignore[attr-defined]
-        handler.setFormatter(logging.getLogger().handlers[0].formatter)
-        logging.getLogger().addHandler(handler)

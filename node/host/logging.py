@@ -13,13 +13,11 @@ from collections.abc import Callable
 from typing import Any, TextIO, cast
 
 from node.host.loading import without
-from node.host.streams import ImpatientHandler
+from node.host.streams import ImpatientHandler, ImpatientSyslog, priority_of
 
 with without("rich"):  # for coloured tracebacks, which no log of ours has: an eighth of the time to start
     import structlog
     from structlog.types import EventDict, Processor
-
-_PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 
 
 def get_logger(name: str) -> structlog.stdlib.BoundLogger:
@@ -27,8 +25,9 @@ def get_logger(name: str) -> structlog.stdlib.BoundLogger:
     return cast(structlog.stdlib.BoundLogger, structlog.get_logger(name))
 
 
-def setup_logging(name: str, level: str = "info", *, json: bool = False) -> None:
-    """Send every log line of this process to stderr; ``name`` is the process's in each line. May be called again."""
+def setup_logging(name: str, level: str = "info", *, json: bool = False, syslog: bool = False) -> None:
+    """Send every log line of this process to stderr, or to syslog; ``name`` is the process's in each line. May be
+    called again."""
     journal = _is_journal(sys.stderr)
     shared: list[Processor] = [
         structlog.contextvars.merge_contextvars,
@@ -49,7 +48,8 @@ def setup_logging(name: str, level: str = "info", *, json: bool = False) -> None
     tail += [_process(name), structlog.processors.format_exc_info]
     tail.append(structlog.processors.JSONRenderer(default=str) if json else _render)
     root = logging.getLogger()
-    handler = next((one for one in root.handlers if isinstance(one, ImpatientHandler)), None) or ImpatientHandler(2)
+    known = next((one for one in root.handlers if type(one) is ImpatientHandler), None)
+    handler = ImpatientSyslog(name) if syslog else known or ImpatientHandler(2)
     formatter = structlog.stdlib.ProcessorFormatter(foreign_pre_chain=shared, processors=tail)
     handler.setFormatter(_JournalFormatter(formatter) if journal else formatter)
     root.handlers[:] = [handler]
@@ -90,7 +90,7 @@ class _JournalFormatter(logging.Formatter):
         self._inner = inner
 
     def format(self, record: logging.LogRecord) -> str:
-        priority = _PRIORITIES.get(record.levelno, 6)
+        priority = priority_of(record.levelno)
         return "\n".join(f"<{priority}>{line}" for line in self._inner.format(record).splitlines() or [""])
 
 

@@ -7,10 +7,18 @@ import logging
 import os
 import re
 import sys
+import syslog
 import threading
 from collections import deque
 
 from node.wire.limits import STDERR_BYTES_MAX, STDERR_WAIT_S
+
+_PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
+
+
+def priority_of(level: int) -> int:
+    """What syslog and the journal call a level of logging."""
+    return _PRIORITIES.get(level, 6)
 
 
 def drop_unwritable() -> None:
@@ -35,7 +43,7 @@ class ImpatientHandler(logging.Handler):
         super().__init__()
         self._descriptor = descriptor
         self._changed = threading.Condition()
-        self._lines: deque[bytes] = deque()  # the first is being written
+        self._lines: deque[tuple[int, bytes]] = deque()  # with their levels; the first is being written
         self._bytes = self._left_out = 0
         threading.Thread(target=self._write, name="log", daemon=True).start()
 
@@ -50,7 +58,7 @@ class ImpatientHandler(logging.Handler):
             if behind and self._bytes + len(line) > STDERR_BYTES_MAX:
                 self._left_out += 1
                 return
-            self._add(line)
+            self._add(record.levelno, line)
             if not behind:
                 self.flush()
 
@@ -58,26 +66,41 @@ class ImpatientHandler(logging.Handler):
         with self._changed:
             self._changed.wait_for(lambda: not self._lines, STDERR_WAIT_S)
 
-    def _add(self, line: bytes) -> None:
-        self._lines.append(line)
+    def _add(self, level: int, line: bytes) -> None:
+        self._lines.append((level, line))
         self._bytes += len(line)
         self._changed.notify_all()
+
+    def _put(self, level: int, line: bytes) -> None:
+        while line:
+            line = line[os.write(self._descriptor, line) :]
 
     def _write(self) -> None:
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._lines)
-                rest = self._lines[0]
+                level, line = self._lines[0]
             with contextlib.suppress(OSError):  # the disk is full, or the reader has gone: nobody can be told
-                while rest:
-                    rest = rest[os.write(self._descriptor, rest) :]
+                self._put(level, line)
             with self._changed:
-                self._bytes -= len(self._lines.popleft())
+                self._bytes -= len(self._lines.popleft()[1])
                 self._changed.notify_all()
                 if self._left_out and not self._lines:
                     said, self._left_out = f"{self._left_out} lines were left out: the log was not taken", 0
                     record = logging.LogRecord(__name__, logging.WARNING, "", 0, said, (), None)
-                    self._add(f"{self.format(record)}\n".encode())
+                    self._add(record.levelno, f"{self.format(record)}\n".encode())
+
+
+class ImpatientSyslog(ImpatientHandler):
+    """The same to syslog(3), which waits for its daemon, and finds one that comes late or anew."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(-1)
+        syslog.openlog(name, syslog.LOG_PID)
+
+    def _put(self, level: int, line: bytes) -> None:
+        for part in harmless(line.decode()).splitlines():
+            syslog.syslog(priority_of(level), part)
 
 
 def harmless(text: str) -> str:

@@ -6,12 +6,14 @@ import contextlib
 import json
 import logging
 import os
+import queue
 import resource
 import select
 import signal
 import socket
 import subprocess
 import sys
+import syslog
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -291,6 +293,17 @@ def test_a_log_that_is_not_taken_keeps_nobody_and_says_what_it_lacks() -> None:
         assert STDERR_BYTES_MAX // 1000 <= taken < count and line.startswith(f"{count - taken} lines were left out")
         handler.handle(logging.makeLogRecord({"msg": "again"}))
         assert pipe.readline() == "again\n"
+
+
+def test_a_syslog_that_waits_keeps_nobody_and_gets_any_name(monkeypatch: pytest.MonkeyPatch, root_logger: None) -> None:
+    taken: queue.Queue[tuple[int, str]] = queue.Queue(1)
+    monkeypatch.setattr(syslog, "syslog", lambda *said: taken.put(said))
+    setup_logging("fusefs-mount", syslog=True)
+    for _ in range(3):
+        logging.getLogger("library").warning("name %s", os.fsdecode(b"a\xff\0b"))
+    for _ in range(3):
+        priority, line = taken.get(timeout=10)
+        assert priority == syslog.LOG_WARNING and line.endswith(r"library: name a\udcff\x00b")
 
 
 def test_the_journal_gets_priorities() -> None:
