@@ -26,6 +26,7 @@ from fusefs.client.pace import Pace
 from fusefs.client.placement import Placement
 from fusefs.client.session import Session
 from fusefs.client.tasks import dispensable
+from node.host.sparing import Sparing, and_more
 from node.wire.errors import TRANSIENT, Code, FsError
 from node.wire.limits import KIB, MIB, PUT_BLOCKS_MAX, PUT_BYTES_MAX
 from storage.api import BlockInfo, Put, Touch
@@ -169,6 +170,7 @@ class Writer:
         self._outboxes: defaultdict[Route, _Outbox] = defaultdict(_Outbox)
         self._attempts: set[_Round] = set()  # under way
         self.patient_until = 0.0  # puts that wait behind others for so long are on their way all the same
+        self._sparing = Sparing()
         self._chained = 0
         self._puts = 0
         self._blocks = 0
@@ -241,13 +243,19 @@ class Writer:
         attempt.items.clear()
         return touched if attempt.done.is_set() and not attempt.failed else None
 
+    def _note_failure(self, what: str, blocks: int, server: int, error: FsError) -> None:
+        """Log it, but not each: every put fails for as long as its server is away."""
+        if (silent := self._sparing.ask((server, error.code))) is not None:
+            name = self._placement.name_of(server)
+            log.info("%s of %d blocks to %s failed: %s%s", what, blocks, name, error, and_more(silent))
+
     async def _touch(self, server: int, items: Sequence[_Item], touched: Touched) -> None:
         request = Touch(tuple([item.encoded.block for item in items]), touched.epoch, touched.pg_epoch, server)
         try:
             reply = (await self._placement.call(server, request, (), self._outboxes[(server,)].pace.timeout_s)).body
             lacking = {*reply.missing, *reply.stale}
         except FsError as error:
-            log.info("touch of %d blocks on %s failed: %s", len(items), self._placement.name_of(server), error)
+            self._note_failure("touch", len(items), server, error)
             lacking = set(range(len(items)))
         for index, item in enumerate(items):
             if index in lacking:
@@ -400,7 +408,7 @@ class Writer:
             outbox.in_flight -= 1
             outbox.flying_bytes -= size_bytes
         if failure is not None:
-            log.info("put of %d blocks to %s failed: %s", len(batch), self._placement.name_of(server), failure)
+            self._note_failure("put", len(batch), server, failure)
         if chain:
             self._chain_ended(route, batch, codes, copies, epoch)
             self._pump(route)

@@ -690,6 +690,22 @@ async def test_a_file_is_cut_also_where_committing_its_data_was_enough_for_one_r
     world.check()
 
 
+async def test_a_server_that_is_away_does_not_fill_the_log(
+    autojump_clock: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    world = World()
+    async with world.mount(request_timeout_s=3.0) as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+        world.store.before.append(always(storage.Put, Code.UNREACHABLE))
+        await volume.write(handle, 0, b"data")
+        with pytest.raises(FsError):
+            await volume.flush(handle)
+        world.store.before.clear()
+        await volume.release(handle)
+    assert caplog.text.count("put of 1 blocks") == 1
+
+
 async def test_what_may_still_succeed_is_tried_again_after_the_last_close(autojump_clock: object) -> None:
     world = World()
     async with world.mount(request_timeout_s=3.0, flush_after_s=1.0) as volume:
