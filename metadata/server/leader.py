@@ -129,9 +129,8 @@ class Leader:
         if self._mark is not None:
             self._propose("begin", CommandKind.BEGIN, Begin(self._mark), self._begun)
         ahead_ns = self._machine.time_ns - self._wall_ns()
-        if ahead_ns > TIME_AHEAD_MAX_NS and "time" not in self._pending:
+        if ahead_ns > TIME_AHEAD_MAX_NS and self._propose("time", CommandKind.SET_TIME, SetTime()):
             log.warning("the time is set back: a clock was ahead, or this one is behind", by_s=ahead_ns // 10**9)
-            self._propose("time", CommandKind.SET_TIME, SetTime())
         self._expire_sessions(now_s)
         self._watch_servers(now_s)
         self._update_table(now_s)
@@ -157,10 +156,11 @@ class Leader:
         kind: CommandKind,
         body: msgspec.Struct,
         then: Optional[Callable[[Optional[Outcome], Optional[FsError]], None]] = None,
-    ) -> None:
-        """Put a duty's entry into the log unless one is on its way. Failing is no matter: it comes up again."""
+    ) -> bool:
+        """Put a duty's entry into the log unless one is on its way; return whether that was done. Failing is no matter:
+        it comes up again."""
         if duty in self._pending:
-            return
+            return False
 
         def done(outcome: Optional[Outcome], error: Optional[FsError]) -> None:
             self._pending.discard(duty)
@@ -172,6 +172,8 @@ class Leader:
             self._node.propose(encode_command(kind, self._wall_ns(), body), done)
         except FsError as error:
             done(None, error)
+            return False
+        return True
 
     # --- sessions --------------------------------------------------------------------------------------------
 
@@ -184,17 +186,16 @@ class Leader:
         known = self._sessions
         self._sessions = {session.id: known.get(session.id, now_s) for session in self._machine.sessions()}
         for session, heard_s in self._sessions.items():
-            if now_s - heard_s > SESSION_EXPIRY_S:
+            if now_s - heard_s > SESSION_EXPIRY_S and self._expire(session):
                 log.warning("session expired", session=session, silent_s=round(now_s - heard_s, 1))
-                self._expire(session)
         for record in self._machine.sessions():
-            if record.process and ("expire", record.id) not in self._pending and self._gone(record.process):
+            if record.process and self._gone(record.process) and self._expire(record.id):
                 log.warning("session ended: its process is gone", session=record.id, mount=record.mount)
-                self._expire(record.id)
 
-    def _expire(self, session: int) -> None:
-        self._counts["expired"] += 1
-        self._propose(("expire", session), CommandKind.EXPIRE_SESSION, ExpireSession(session))
+    def _expire(self, session: int) -> bool:
+        proposed = self._propose(("expire", session), CommandKind.EXPIRE_SESSION, ExpireSession(session))
+        self._counts["expired"] += proposed
+        return proposed
 
     def expires(self, session: int) -> bool:
         """Whether the entry that ends a session is on its way."""
@@ -375,10 +376,9 @@ class Leader:
         change = self.fleet.table_change(
             machine.servers(), machine.table, machine.pg_epoch, now_s, machine.strategy
         )
-        if change is not None:
+        if change is not None and self._propose("table", CommandKind.SET_TABLE, change):
             self._counts["tables"] += 1
             log.info("placement changes", groups=len(change.items), epoch=machine.pg_epoch)
-            self._propose("table", CommandKind.SET_TABLE, change)
 
     @property
     def unused(self) -> bool:

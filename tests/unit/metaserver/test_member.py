@@ -5,12 +5,14 @@ from __future__ import annotations
 import shutil
 from itertools import pairwise
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
 import trio
 
 from metadata import api
+from metadata.server import leader as duties
 from metadata.server.main import watchdog
 from metadata.server.roster import Directory, MemberRecord
 from metadata.store import layout
@@ -548,3 +550,16 @@ async def test_times_come_back_with_a_clock_that_was_far_ahead(tmp_path: Path) -
             leader.look_after()
             (result,) = await session.do(make(b"right-%d" % ahead_ns))
             assert 0 < result.attr.mtime_ns - right_ns - kept_ns < 100
+
+
+async def test_a_duty_is_logged_when_it_is_done_not_at_each_try(tmp_path: Path) -> None:
+    async with world(tmp_path) as made:
+        await Session.open(made)
+        leader = made.parts(1).leader
+        made.wall_ns -= 2 * TIME_AHEAD_MAX_NS
+        with mock.patch.object(duties, "log") as log, mock.patch.object(duties, "SESSION_EXPIRY_S", -1.0):
+            with mock.patch.object(made[1].node, "propose", side_effect=FsError(Code.NO_SPACE, "full")):
+                leader.look_after()
+            leader.look_after()
+            leader.look_after()
+        assert log.warning.call_count == 2 and made[1].statistics()["expired"] == 1  # the time, and the session
