@@ -24,7 +24,7 @@ from node.host.cluster import ClusterConfig, split_address
 from node.host.daemon import stop_signals
 from node.host.exitcodes import Exit
 from node.host.paths import replace_file
-from node.rpc.names import bind_each, look_up
+from node.rpc.names import bound_sockets
 from node.rpc.security import CurveKeys
 
 READY_S = 60.0  # without any sign of progress
@@ -62,18 +62,11 @@ def check_ports(config: ClusterConfig, names: list[str]) -> None:
 
 
 def _check_port(name: str, address: str) -> None:
-    host, port = split_address(address)
-
-    def probe(number: str) -> None:
-        with socket.socket(socket.AF_INET6 if ":" in number else socket.AF_INET, socket.SOCK_STREAM) as sock:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            sock.bind((number, port))
-
-    numbers = look_up(host.strip("[]"))
-    if not numbers:
-        raise Failure(f"{name}: cannot listen on {address}: its host name is not known")
     try:
-        bind_each(numbers, probe)
+        for sock in bound_sockets(*split_address(address)):
+            sock.close()
+    except (socket.gaierror, UnicodeError):
+        raise Failure(f"{name}: cannot listen on {address}: its host name is not known") from None
     except OSError as error:
         hint = "end the program that has it, or " if error.errno == errno.EADDRINUSE else ""
         raise Failure(f"{name}: cannot listen on {address}: {error.strerror}; "

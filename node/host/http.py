@@ -10,6 +10,8 @@ import trio
 
 from node.host.exitcodes import UsageError
 from node.host.metrics import CONTENT_TYPE, Metrics
+from node.rpc.names import bound_sockets
+from node.threads import in_thread
 
 log = logging.getLogger(__name__)
 
@@ -52,9 +54,12 @@ async def serve_http(
                     log.debug("http: %s", error)
 
     try:
-        listeners = await trio.open_tcp_listeners(port, host=host)
+        sockets = await in_thread(bound_sockets, host, port, abandon_on_cancel=True)
+        for sock in sockets:
+            sock.listen()
     except OSError as error:
         raise OSError(error.errno, error.strerror, f"http {address}") from None
+    listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(sock)) for sock in sockets]
     task_status.started(listeners[0].socket.getsockname()[1])
     await trio.serve_listeners(connection, listeners)
 
@@ -83,4 +88,4 @@ def _split(address: str) -> tuple[str, int]:
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdigit() or int(port) > 65535:
         raise UsageError(f"{address!r} is not HOST:PORT")
-    return host.strip("[]"), int(port)
+    return host, int(port)

@@ -6,12 +6,14 @@ peer and a slow name server would stall the connections to everybody else. So it
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import ipaddress
 import logging
 import math
 import socket
 from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
 
 import trio
 
@@ -19,6 +21,8 @@ from node.threads import in_thread
 from node.wire.limits import NAME_AGAIN_S
 
 log = logging.getLogger(__name__)
+
+P = TypeVar("P")
 
 _OWN_NAME = "127.0.1.1"  # what Debian's /etc/hosts makes of the name of a host that has no fixed address
 
@@ -64,7 +68,7 @@ def to_listen_at(address: str) -> tuple[str, ...]:
     return tuple(at(address, host) for host in hosts)
 
 
-def bind_each(places: Sequence[str], bind: Callable[[str], object]) -> dict[str, OSError]:
+def bind_each(places: Sequence[P], bind: Callable[[P], object]) -> dict[P, OSError]:
     """Bind those of the places that are this host's; return the others. Raises OSError where none is, or another
     program has one."""
     failures = {}
@@ -76,6 +80,25 @@ def bind_each(places: Sequence[str], bind: Callable[[str], object]) -> dict[str,
             if error.errno == errno.EADDRINUSE or len(failures) == len(places):
                 raise
     return failures
+
+
+def bound_sockets(host: str, port: int) -> list[socket.socket]:
+    """A socket at each number of a host that this one has. May take long. Raises OSError as ``bind_each``, and
+    socket.gaierror where the host is not known."""
+    sockets: list[socket.socket] = []
+
+    def bind(place: tuple[Any, ...]) -> None:
+        sock = opened.enter_context(socket.socket(socket.AF_INET6 if ":" in place[0] else socket.AF_INET))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if sock.family == socket.AF_INET6:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        sock.bind(place)
+        sockets.append(sock)
+
+    found = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    with contextlib.ExitStack() as opened:
+        bind_each(list(dict.fromkeys(entry[4] for entry in found)), bind)
+        return [sock.dup() for sock in sockets]
 
 
 class Name:

@@ -354,6 +354,18 @@ async def test_who_says_nothing_is_not_kept(nursery: trio.Nursery, monkeypatch: 
                 silent.start_soon(fetch, port, b"")
 
 
+async def test_http_does_without_a_number_that_its_host_lacks(
+    nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As ::1 of localhost where IPv6 is switched off."""
+    found = socket.getaddrinfo("2001:db8::1", 0, type=socket.SOCK_STREAM)
+    found += socket.getaddrinfo("127.0.0.1", 0, type=socket.SOCK_STREAM)
+    with monkeypatch.context() as patch:
+        patch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+        port: int = await nursery.start(serve_http, "localhost:0", Metrics("meta"), lambda: None, lambda: None)
+    assert b" 200 " in await fetch(port, b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
+
+
 async def test_health_over_http(nursery: trio.Nursery) -> None:
     metrics = Metrics("meta")
     metrics.collect_from("raft", lambda: {"term": 4})
