@@ -89,8 +89,8 @@ async def open_volume(
     """Connect, register a session and yield a Volume; on leaving, flush (bounded), end the session, disconnect.
 
     ``keys`` are this client's own (None: a transport without keys). ``mount`` is shown by `fusefs status`. Raises
-    FsError UNREACHABLE, TIMEOUT, UNAUTHORIZED, FOREIGN_CLUSTER or UNSUPPORTED_VERSION before it yields. When the
-    caller is cancelled, flushing still gets its bounded time.
+    FsError UNREACHABLE, TIMEOUT, UNAUTHORIZED, FOREIGN_CLUSTER or UNSUPPORTED_VERSION before it yields. To cancel
+    the caller ends the connections too: what was not flushed is lost then, so a mount stops by leaving.
     """
     try:
         async with transport or Transport() as opened, trio.open_nursery() as nursery:
