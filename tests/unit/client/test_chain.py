@@ -107,3 +107,24 @@ async def test_a_member_that_hangs_is_waited_for_once(autojump_clock: object) ->
         await write(3)
         assert await write(4) == (0, 12)
         await volume.release(handle)
+
+
+async def test_a_chain_that_made_one_copy_is_not_enough(autojump_clock: object) -> None:
+    """Whichever server it begins with: the first has the block and says so."""
+    world = World(servers=3, replicas=3)
+
+    def only_first(request: object) -> None:
+        if isinstance(request, storage.Put) and len(request.forward) < 2:
+            raise FsError(Code.UNREACHABLE)
+
+    async with world.mount(chain=True, request_timeout_s=2.0) as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+        for store in world.stores.values():
+            store.before.append(only_first)
+        await volume.write(handle, 0, os.urandom(MIB))
+        with pytest.raises(FsError):
+            await volume.fsync(handle)
+        assert sum(len(store.blocks) for store in world.stores.values()) == 1 and not world.ops(api.Commit)
+        for store in world.stores.values():
+            store.before.clear()
+        await volume.release(handle)

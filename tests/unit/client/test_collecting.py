@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
 import pytest
 import trio
 
 from fusefs.client.volume import Volume
+from fusefs.client.writer import Touched
 from metadata import api
 from metadata.server.fleet import Fleet
 from metadata.state.command import CommandKind, SetServerState
@@ -14,6 +18,7 @@ from node.wire.limits import GC_CALL_S, PACK_SPAN_BYTES
 from node.wire.types import ROOT_INO
 from storage import api as storage
 from tests.sim.gc_world import GcWorld
+from tests.unit.client.test_epochs import move
 from tests.unit.client.world import Gate, World, contents, own_directory, submits
 
 RDWR = 2
@@ -184,6 +189,39 @@ async def test_the_epoch_of_a_put_is_the_one_known_before_it_and_a_commit_carrie
         await volume.release(handle)
 
 
+def test_groups_that_are_committed_together_tell_the_oldest_of_each_epoch() -> None:
+    one, other = Touched(epoch=1, pg_epoch=8), Touched(epoch=4, pg_epoch=7)
+    assert one.older(other) == other.older(one) == Touched(epoch=1, pg_epoch=7)
+
+
+async def test_what_was_put_is_not_made_younger_by_another_attempt_for_the_rest(autojump_clock: object) -> None:
+    """One of two blocks is refused until the other has been collected."""
+    world = GcWorld(servers=1, replicas=1)
+    (store,) = world.reals
+    other = DATA[::-1]
+    put = store.put
+
+    def put_only_the_first(request: storage.Put, data: Sequence[Any]) -> tuple[Any, list[memoryview]]:
+        put(storage.Put(request.blocks[:1], request.touch_epoch), data)
+        return storage.PutReply((0, int(Code.RETRY)), (1, 0)), []
+
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+        await volume.write(handle, 0, DATA)
+        await volume.write(handle, PACK_SPAN_BYTES, other)
+        store.put = put_only_the_first
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(volume.fsync, handle)
+            await trio.testing.wait_all_tasks_blocked()
+            assert store.live() == {BLOCK}
+            store.put = put
+            await world.collect(7)
+            assert not store.live()
+            await volume._session.renew()
+        world.check_nothing_lost()
+        await volume.release(handle)
+
+
 async def test_a_put_that_arrives_after_its_time_is_not_committed() -> None:
     """A put spends three epochs on its way: what it stored is deleted or touched again, never committed as it is."""
     world = GcWorld()
@@ -336,6 +374,30 @@ async def test_a_leader_that_was_deposed_deletes_nothing_that_is_needed() -> Non
         world.check_nothing_lost()
         async with world.mount() as other:
             assert await contents(other, ino) == DATA
+
+
+@pytest.mark.parametrize("changed", ["table", "term"])
+async def test_no_candidate_is_forgotten_where_much_has_changed_while_it_was_deleted(changed: str) -> None:
+    """A server that was not asked may have it by now, or another leader's sweep has found it brought back."""
+    world = GcWorld(servers=4)
+    async with world.mount() as volume:
+        await write(volume, b"f")
+        await volume.unlink(ROOT_INO, b"f")
+    await world.collect(2)
+    deleting = Gate(lambda request: isinstance(request, storage.Delete))
+    for store in world.reals:
+        store.before.append(deleting)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(world.collect)
+        await deleting.reached.wait()
+        if changed == "table":
+            move(world, (4, 3, 2))
+        else:
+            world.leading.term += 2
+        deleting.opened.set()
+    assert world.machine.knows(BLOCK)
+    await world.collect(3)
+    assert not world.machine.knows(BLOCK)
 
 
 async def test_a_touch_that_brings_a_block_back_for_nothing_is_noticed() -> None:
