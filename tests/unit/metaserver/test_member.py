@@ -469,6 +469,26 @@ async def test_a_full_disk_waits_and_goes_on(tmp_path: Path) -> None:
         assert isinstance(await session.look(b"before"), api.AttrResult)
 
 
+async def test_what_waited_for_room_is_not_answered_before_it_is_synced(tmp_path: Path) -> None:
+    disk = FaultyDisk()
+    disk.free_bytes = lambda path: 1 << 40  # so that the request is taken
+
+    async def room_but_no_sync() -> None:
+        await made.until(lambda: made[1].node.full)
+        disk.full, disk.broken = False, True
+
+    async with world(tmp_path, start=False) as made:
+        made.disks[1] = disk
+        await made.start(1)
+        session = await Session.open(made)
+        disk.full = True
+        made.nursery.start_soon(room_but_no_sync)
+        with pytest.raises(FsError):
+            await made.call(1, session.request(make(b"a")))
+        await made.running[1].ended.wait()
+        assert made.running[1].disk_error is not None
+
+
 async def test_no_voter_is_removed_while_one_that_would_be_needed_does_not_follow(
     tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

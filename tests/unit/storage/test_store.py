@@ -270,6 +270,19 @@ def test_after_a_start_the_damaged_blocks_are_told_and_no_others() -> None:
     assert open_store(disk, catalog).bad_blocks(10) == (bad.block,)
 
 
+def test_a_late_put_that_mends_a_block_keeps_its_touch_epoch_without_the_first_record() -> None:
+    """Else a late delete could take what was committed."""
+    disk = FaultDisk()
+    store = open_store(disk)
+    (name,) = store_all(store, [plain(1)], epoch=5)
+    header_at = store.locate(name).offset - RECORD_HEADER_BYTES
+    damage_payload(disk, store, name)
+    assert outcome(store, name) == Code.CORRUPT_BLOCK
+    store_all(store, [plain(1)], epoch=2)
+    disk.flip(segment_name(1), 8 * header_at)
+    assert open_store(disk).locate(name).epoch == 5
+
+
 def test_damage_found_in_a_copy_is_not_that_of_a_later_one() -> None:
     store = open_store(FaultDisk())
     name, = store_all(store, [plain(1)])
@@ -351,7 +364,7 @@ def test_a_torn_tail_is_cut(caplog: pytest.LogCaptureFixture) -> None:
         again = open_store(disk)
         assert again.recovery.cut_bytes == length - end
         assert not again.recovery.damaged
-        assert len(disk.contents(segment_name(1))) == end
+        assert len(disk.contents(segment_name(1))) == len(disk._names[segment_name(1)].durable) == end
         assert [outcome(again, name) for name in names] == [plain(1), plain(2), Code.MISSING_BLOCK]
     assert "the last group was not finished" in caplog.text
     assert "bytes cut" in caplog.text

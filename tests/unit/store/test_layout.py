@@ -12,7 +12,7 @@ from metadata.raft.messages import ConfState, Entry, HardState
 from metadata.store import layout
 from metadata.store.disk import Disk, RealDisk
 from metadata.store.log import LogStore
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from tests.sim.disk import FaultDisk, PowerCut
 
 CLUSTER = bytes(range(16))
@@ -70,6 +70,21 @@ def test_an_interrupted_creation_is_completed_by_the_next() -> None:
     assert finished and cut > 8
     with layout.open_member(disk, "/member"):
         pass
+
+
+def test_a_member_that_has_started_stays_though_its_creation_died_before_the_last_sync() -> None:
+    whole = FaultDisk()
+    create(whole)
+    for seed in range(10):
+        disk = FaultDisk()
+        disk.fail_sync_at = whole.syncs
+        with pytest.raises(FatalDiskError):
+            create(disk)
+        disk.fail_sync_at = None
+        with layout.open_member(disk, "/member"):
+            pass
+        disk.crash(Random(seed))
+        assert layout.exists(disk, "/member")
 
 
 def test_data_without_an_identity_is_not_overwritten() -> None:

@@ -91,6 +91,20 @@ def test_a_chunk_left_out_or_out_of_order_is_not_taken() -> None:
     assert not spool.complete
 
 
+def test_a_chunk_that_has_changed_in_the_spool_is_not_installed_but_asked_for_again() -> None:
+    with engine_of({b"%03d" % i: b"x" * 50 for i in range(20)}).snapshot() as view:
+        chunks = all_chunks(SnapshotSource(view, NAME, chunk_bytes=200))
+    disk = FaultDisk()
+    spool = SnapshotSpool(disk, "/incoming", NAME)
+    for data in chunks:
+        spool.add(data)
+    disk.flip("/incoming", disk.read("/incoming").rindex(b"x" * 50))
+    with pytest.raises(FsError, match="damaged"):
+        list(spool.items())
+    spool.close()
+    assert SnapshotSpool(disk, "/incoming", NAME).next_chunk == len(chunks) - 1
+
+
 def test_a_source_gives_only_chunks_it_can_place() -> None:
     with engine_of({b"a": b"1"}).snapshot() as view:
         source = SnapshotSource(view, NAME)
