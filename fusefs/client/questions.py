@@ -107,7 +107,9 @@ class Questions(Registration):
 
     def _learn(self, ticket: Ticket, queries: tuple[api.Query, ...], reply: api.ReadReply, held: bool) -> bool:
         """Remember what may be. False: a recall met the answer, which may be of a state that others must not see yet;
-        whoever asks again is answered when all have acknowledged. What is ``held`` stays mapped: it takes a lease."""
+        whoever asks again is answered when all have acknowledged. What is ``held`` stays mapped: it takes a lease,
+        unless the inode is gone, for which there is none."""
         if heard(self.leases, ticket, queries, reply, self.now_s(), owning=self.journal.enabled):
             return True
-        return not held and not self.leases.recalled_since(ticket, subjects(queries, reply.results))
+        mapped = held and not any(type(one) is api.Failed and one.code == Code.STALE for one in reply.results)
+        return not mapped and not self.leases.recalled_since(ticket, subjects(queries, reply.results))

@@ -18,6 +18,8 @@ from fusefs.client.handles import Handle
 from fusefs.client.options import ClientOptions
 from fusefs.client.recalls import Recalls
 from fusefs.client.volume import Volume
+from metadata import api
+from node.wire.errors import FsError
 from node.wire.types import ROOT_INO
 
 from .test_leases import Link, Truth, change_here, with_two_mounts
@@ -413,5 +415,17 @@ def test_a_recall_waits_for_what_the_kernel_was_forgetting_before() -> None:
         second._session.recalls.doubted((theirs.ino,))
         await first.write(handle, 0, b"new")
         assert kernel.forgot and not kernel.at_work
+
+    with_two_mounts(scene)
+
+
+def test_that_a_file_is_gone_is_told_at_once_although_no_lease_says_so() -> None:
+    """As of one that stayed open for reading while the session ended."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        began = trio.current_time()
+        with pytest.raises(FsError, match="does not exist"):
+            await first._session.query(api.GetExtents(1 << 40, 0, 5), api.Extents, held=True)
+        assert trio.current_time() < began + 1
 
     with_two_mounts(scene)
