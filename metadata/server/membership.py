@@ -153,10 +153,8 @@ class Membership:
             raise FsError(Code.RETRY, f"{name} does not keep up, and would be needed for a quorum: see its log")
 
     def _recover(self, call: Call, request: ChangeMembers) -> None:
-        node, member = self._node, self._find(request.name)
-        if member.id != node.member:
-            raise FsError(Code.INVALID, f"this is not {member.name}")
-        others = [other for other in self._members().values() if other.id != member.id]
+        node = self._node
+        others = [other for other in self._members().values() if other.id != node.member]
         if living := [other.name for other in others if self._lives(other.id)]:
             raise FsError(
                 Code.BUSY,
@@ -164,7 +162,10 @@ class Membership:
                 "and stop the others",
             )
         if node.stable.store.damaged or not node.machine.formatted:
-            raise FsError(Code.STATE_DAMAGED, f"{member.name} does not have the whole state itself")
+            raise FsError(Code.STATE_DAMAGED, f"{request.name[:64]} does not have the whole state itself")
+        member = self._find(request.name)  # only now: without a state it knows no members
+        if member.id != node.member:
+            raise FsError(Code.INVALID, f"this is not {member.name}")
         if others:
             log.critical("this member goes on alone", without=[other.name for other in others])
             self._alone()

@@ -1,0 +1,86 @@
+"""Whom a member does not let in, and what it does not do for an operator."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from metadata import api
+from node.host.keys import create_keys, key_path
+from node.rpc.client import Connection
+from node.rpc.security import CurveKeys, Security
+from node.wire.errors import FsError
+from tests.unit.metaserver.world import World, without_a_thread, world
+from tests.unit.store.test_backups import at_rest, state_of
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+
+async def test_only_members_reach_what_members_say_among_themselves(tmp_path: Path) -> None:
+    own = create_keys(key_path(tmp_path / "cluster.toml", "metadata-1"))
+    client, server = CurveKeys.generate(), CurveKeys.generate()
+    made = World(tmp_path, 1)
+    member = replace(made.config.member(1), public_key=own.public.decode())
+    made.config = replace(made.config, transport="tcp", members=(member,), clients=(client.public.decode(),))
+
+    async def enter(address: str, keys: CurveKeys) -> Connection:
+        cluster, security = made.config.cluster_id_bytes, Security.curve_client(keys, own.public)
+        connection = Connection(made.transport, address, api.CATALOGUE, cluster_id=cluster, security=security)
+        await made.nursery.start(connection.run)
+        await connection.wait_connected()
+        return connection
+
+    async with trio.open_nursery() as made.nursery:
+        await made.start(1)
+        made.connections[1] = await enter(member.address, client)
+        await made.ask(api.ChangeServer("introduce", "storage-1", "ipc://s1", server.public.decode()))
+        await trio.sleep(1)  # it is let in with the next tick
+        await enter(member.address, server)
+        await enter(member.peer_address, own)
+        for keys in (client, server):
+            with pytest.raises(FsError, match="does not accept this key"):
+                await enter(member.peer_address, keys)
+        made.nursery.cancel_scope.cancel()
+
+
+async def test_no_learner_is_promoted_that_has_died(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trio.to_thread, "run_sync", without_a_thread)
+    async with world(tmp_path) as made:
+        await made.add(2)
+        await made.start(2)
+        await trio.sleep(2)
+        await made.running[2].crash()
+        with pytest.raises(FsError, match="a voter must live"):
+            await made.call(1, api.ChangeMembers("promote", "metadata-2"))
+
+
+async def test_no_member_goes_on_alone_that_has_lost_its_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trio.to_thread, "run_sync", without_a_thread)
+    async with world(tmp_path, 3, trailing=5) as made:
+        await at_rest(made, 1, 2, 3)
+        for running in made.running.values():
+            await running.stop()
+        state_of(made).unlink()
+        await made.start(1)
+        with pytest.raises(FsError, match="does not have the whole state itself"):
+            await made.ask(api.ChangeMembers("recover", "metadata-1"))
+        assert not made[1].is_to_be_alone
+
+
+async def test_a_state_that_was_put_back_from_another_cluster_is_refused(tmp_path: Path) -> None:
+    ours, theirs = World(tmp_path, 1), World(tmp_path / "other", 1)
+    theirs.path.mkdir()
+    theirs.config = replace(theirs.config, cluster_id="f" * 32)
+    for made in (ours, theirs):
+        async with trio.open_nursery() as made.nursery:
+            await made.start(1)
+            await made.leader()
+            await trio.sleep(1)
+            await made.running[1].stop()
+    shutil.copytree(state_of(theirs).parent, state_of(ours).parent, dirs_exist_ok=True)
+    with trio.fail_after(5), pytest.raises(FsError, match="holds the volume of cluster ffff"):
+        await ours.make(1).run(trio.Event())
