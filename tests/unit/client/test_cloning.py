@@ -243,6 +243,10 @@ async def test_a_user_makes_nothing_that_belongs_to_others() -> None:
         for ino in (other, own):
             assert list(await volume.listxattr(ino)) == [b"user.a"]
             assert await contents(volume, ino) == b"data"
+        await volume.setattr(mine, gid=12)
+        await volume.setattr(mine, mode=0o2750)
+        attr = await volume.getattr((await volume.clone(mine, ROOT_INO, b"not his group", user=user)).ino)
+        assert (attr.uid, attr.gid, stat.S_IMODE(attr.mode)) == (9, 10, 0o750)
         await volume.mknod(top, b"device", stat.S_IFCHR | 0o600, 0x103, 0, 0)
         with pytest.raises(FsError) as refused:
             await volume.clone(top, ROOT_INO, b"again", user=user)

@@ -15,7 +15,7 @@ from fusefs.client.volume import Volume
 from metadata import api
 from metadata.server.fleet import Fleet
 from metadata.state import logged as logged_module
-from metadata.state.command import CommandKind, Reclaim, SetServerState
+from metadata.state.command import CommandKind, Reclaim, SetServerState, SetTable, TableItem
 from node.wire.errors import Code, FsError
 from node.wire.limits import LOG_DATA_COMMIT_BYTES, LOG_DATA_ENTRY_BYTES, LOG_DATA_ROW_BYTES
 from node.wire.types import ROOT_INO
@@ -448,6 +448,19 @@ async def test_the_mover_asks_for_as_many_copies_as_a_commit() -> None:
         assert await world.mover.round() == 1
         assert sum(len(store.blocks) for store in world.stores.values()) == 2
     world.check()
+
+
+async def test_the_mover_does_not_count_on_a_server_that_leaves() -> None:
+    """The others may have read all that it had, so that it drops what comes now."""
+    world = World(servers=2, log_data=True)
+    async with world.mount() as volume:
+        await volume.fsync(await written(volume, b"f", b"bytes"))
+        items = tuple([TableItem(group, (1, 2), leaving=(1,)) for group in range(len(world.machine.groups))])
+        world.apply(CommandKind.SET_TABLE, SetTable(world.machine.pg_epoch, items))
+        world.stores[2].full = True
+        assert await world.mover.round() == 0
+        world.stores[2].full = False
+        assert await world.mover.round() == 1
 
 
 async def test_a_mount_that_dies_leaves_nothing_behind_that_is_not_moved() -> None:

@@ -21,7 +21,9 @@ from metadata.rows import View
 from metadata.server.fleet import Fleet, candidate_of
 from metadata.server.healing import Healing, Volume
 from metadata.state.check import check
-from metadata.state.command import CommandKind, Format, RegisterServer, SetServerState, SetTable, encode_command
+from metadata.state.command import (
+    CommandKind, Format, RegisterServer, SetServerState, SetTable, TableItem, encode_command,
+)
 from metadata.state.machine import Machine
 from metadata.store.engine_memory import MemoryEngine
 from node.wire.errors import FsError
@@ -785,6 +787,43 @@ def test_nobody_is_drained_whose_data_find_no_room() -> None:
     world.servers[1].blocks.clear()
     world.beat()
     assert world.healing.asked_for("drain", "s1", volume, fleet) == SetServerState(1, "draining")
+
+
+@pytest.mark.parametrize(
+    ("action", "name", "refusal"),
+    [
+        ("remove", "s1", "still being drained"),
+        ("remove", "s2", "drain it first"),
+        ("lost", "s1", "stop it first"),
+    ],
+)
+def test_no_command_takes_a_server_away_that_is_needed(action: str, name: str, refusal: str) -> None:
+    world = World(3, 2)
+    _ask_for(world, "drain", 1)
+    with pytest.raises(FsError, match=refusal):
+        world.healing.asked_for(action, name, world.volume, world.fleet)
+
+
+@pytest.mark.parametrize("doubt", [None, "unsearched", "lost", "changing", "backup"])
+def test_what_is_outside_its_row_is_dropped_only_beyond_doubt(doubt: str | None) -> None:
+    world = World(4, 2)
+    row = world.table[0]
+    stranger, other = world.servers.keys() - set(row)
+    world.servers[stranger].blocks.add((0, 1))
+    world.step(working=False)
+    if doubt == "lost":
+        world.servers[stranger].up = False
+        world.fleet.forget(stranger)
+        _ask_for(world, "lost", stranger)
+    if doubt == "changing":
+        item = TableItem(0, (*row, other), (other,))
+        world.apply(CommandKind.SET_TABLE, SetTable(world.machine.pg_epoch, (item,), keep=True))
+    if doubt == "backup":
+        world.servers[other].pg_epoch += 1
+        world.beat()
+    world.healing.plan_orders(world.volume, world.view, (), [stranger] if doubt == "unsearched" else [])
+    orders = world.healing.orders.orders_for(stranger, len(world.table))
+    assert any(isinstance(order, DropGroup) for order in orders) == (doubt is None)
 
 
 def test_a_new_server_gets_its_share_while_writes_go_on() -> None:

@@ -9,13 +9,16 @@ import msgspec
 import pytest
 import trio
 
+from metadata.raft.messages import ConfState, SnapshotMeta
 from metadata.server.peers import Peers
-from metadata.server.wire import CATALOGUE
+from metadata.server.wire import CATALOGUE, OfferSnapshot
+from metadata.store.snapshot import SnapshotName
 from node.host.cluster import Member
 from node.rpc.client import Connection
 from node.rpc.memory import MemoryTransport
 from node.rpc.security import Security
 from node.rpc.server import Server
+from node.wire.errors import FsError
 from tests.unit.metaserver import world as whole
 
 CLUSTER = b"c" * 16
@@ -88,6 +91,22 @@ async def test_a_removed_member_is_a_stranger(autojump_clock: Any) -> None:
         gone = await world.start(2, 1, 2, 3)
         await trio.sleep(5)
         assert 1 not in gone._met and set(staying.peers) == {3} and not staying.pins.get(2)
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(("sender", "target"), [(2, 1), (9, 1), (2, 9)])
+async def test_a_snapshot_is_taken_only_between_lives_that_have_met(
+    sender: int, target: int, autojump_clock: Any
+) -> None:
+    async with trio.open_nursery() as nursery:
+        world = World(nursery)
+        one, two = await world.start(1, 1, 2), await world.start(2, 1, 2)
+        await met(one, 2)
+        await met(two, 1)
+        name = SnapshotName(SnapshotMeta(1, 1, ConfState((1, 2))), bytes(16))
+        with pytest.raises(FsError, match="not ready yet" if (sender, target) == (2, 1) else "unknown incarnation"):
+            offer = OfferSnapshot(2, bytes([sender]) * 16, bytes([target]) * 16, name)
+            await two.peers[1].control.call(offer, timeout_s=1)
         nursery.cancel_scope.cancel()
 
 

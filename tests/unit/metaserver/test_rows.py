@@ -160,3 +160,13 @@ def test_without_a_rule_one_gets_lost(name: str, weaker: object, monkeypatch: py
     monkeypatch.setattr(rows, name, weaker)
     with pytest.raises(Lost):
         live(1, 3000)
+
+
+def test_nobody_leaves_while_too_few_others_are_complete_and_living() -> None:
+    """One that is still filling helps writers, but has not what is older."""
+    life = Life(random.Random(0), 3)
+    life.states[1], life.gone = "draining", {2, 3}
+    group = Group((1, 2, 3, 4, 5), 1, filling=(5,))
+    assert settled(group, life.view, {}, float, 2) is None
+    life.gone = {2}
+    assert settled(group, life.view, {}, float, 2) == Group(group.servers, 2, (5,), (1,))

@@ -237,6 +237,12 @@ def test_a_private_directory_is_closed_to_others(tmp_path: Path) -> None:
     assert caught.value.code == Code.PERMISSION
 
 
+def test_a_directory_of_another_user_is_not_private(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
+    with pytest.raises(FsError, match="not a directory of this user"):
+        paths.private_directory(tmp_path)
+
+
 def test_data_may_lie_behind_a_symlink(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.symlink_to(tmp_path / "disk" / "data")
@@ -323,8 +329,9 @@ def test_key_files_that_will_not_do_say_why(tmp_path: Path) -> None:
 
     assert refused() == Code.NOT_FOUND
     keys.create_keys(path)
-    path.chmod(0o644)
-    assert refused() == Code.UNAUTHORIZED
+    for mode in (0o644, 0o640, 0o604):
+        path.chmod(mode)
+        assert refused() == Code.UNAUTHORIZED
     path.chmod(0o600)
     for text in (b"nonsense", b" " * 40, b"\xff" * 40, b""):
         path.write_bytes(text)
@@ -350,6 +357,9 @@ def test_security_follows_the_transport(tmp_path: Path, monkeypatch: pytest.Monk
     assert caught.value.code == Code.UNAUTHORIZED
     with pytest.raises(FsError, match="nobody told the key"):
         keys.client_security(secure, client, "")
+    keys.key_path(path, "m").chmod(0o644)
+    with pytest.raises(FsError, match="others can read this key"):
+        keys.process_keys(secure, path, "m")
     credential = tmp_path / "credentials" / "m.key"
     credential.parent.mkdir()
     credential.write_bytes(own.secret)

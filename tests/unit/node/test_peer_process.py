@@ -14,6 +14,7 @@ import trio
 
 from node.rpc.client import Connection
 from node.rpc.context import Transport
+from node.rpc.server import Server
 from node.wire.errors import Code, FsError
 from node.wire.limits import HEARTBEAT_TIMEOUT_S
 from tests.harness import free_port
@@ -116,3 +117,11 @@ async def test_a_killed_peer_fails_requests_at_once_and_its_successor_serves(
 def test_the_first_large_message_needs_no_new_thread() -> None:
     """It may come days after the start, when the slice has no task to spare."""
     assert subprocess.check_output([sys.executable, "-c", SENDING], timeout=60) == b"0\n"
+
+
+@pytest.mark.parametrize("mode", [0o710, 0o701])
+async def test_nothing_is_served_without_keys_where_others_may_enter(tmp_path: Path, mode: int) -> None:
+    tmp_path.chmod(mode)
+    async with Transport() as transport:
+        with trio.fail_after(5), pytest.raises(PermissionError, match="must be private"):
+            await Server(transport, f"ipc://{tmp_path}/s.sock", cluster_id=CLUSTER).run()

@@ -530,3 +530,17 @@ def test_a_power_cut_at_every_step() -> None:
         if done:
             return
     raise AssertionError("more steps than thought")
+
+
+def test_no_touch_is_compacted_away_before_it_was_listed() -> None:
+    """Else a block whose commit never came would stay for good."""
+    store = open_store(FaultDisk(), quarantine_s=0)
+    names = fill(store, 100)
+    confirm_all(store)
+    assert not any(commit(store, touch(names[0], 2)))
+    garbage = fill(store, 100, first=100)
+    assert not any(commit(store, *[delete(name, 1) for name in garbage]))
+    cleaner, _ = cleaner_of(store)
+    while cleaner.step():
+        pass
+    assert names[0] in confirm_all(store)
