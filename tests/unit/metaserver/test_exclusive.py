@@ -6,14 +6,17 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from metadata import api
 from metadata.leases import LeaseTable
 from metadata.server.leasing import NOTHING, Concerned, Leasing, concerned
+from metadata.state.machine import Outcome
 from node.wire.errors import Code, FsError
 
 A, B, C = 1, 2, 3
 INO = 7
+ATTR = api.Attr(INO, 0o100644, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1)
 
 
 @pytest.fixture
@@ -222,6 +225,13 @@ def test_a_debt_that_outlives_the_lease_leads_to_a_fence(table: LeaseTable) -> N
     assert table.unfenced() == [A] and table.unsaid([INO], B)
 
 
+def test_who_does_not_answer_is_waited_for_by_the_margin_longer(table: LeaseTable) -> None:
+    assert table.grant(A, [INO], 0.0)
+    table.change((INO,), B, 1)
+    assert not table.lapse(10.4) and table.debts([INO], B)
+    assert table.lapse(10.5) == [A] and not table.debts([INO], B)
+
+
 def test_grace_ends_with_a_fence_for_who_did_not_come(table: LeaseTable) -> None:
     table.end()
     table.begin(2, [A, B], 100.0)
@@ -311,6 +321,59 @@ def test_a_change_that_waited_for_longer_than_its_client_is_not_made() -> None:
     leasing.table.acknowledge(*recall[:2])
     assert made == [early]
     assert [error.code for error in failed] == [Code.TIMEOUT]
+
+
+def leading(*sessions: int) -> Leasing:
+    """In term 2, and in grace for these. INO is as ATTR says."""
+    node: Any = SimpleNamespace(core=SimpleNamespace(term=2), running_s=0.0, full=False)
+    machine: Any = SimpleNamespace(
+        sessions=lambda: [SimpleNamespace(id=session) for session in sessions],
+        session=lambda ident: ident,
+        locked=lambda inos: (),
+        query=lambda queries: (api.AttrResult(ATTR),),
+    )
+    leasing = Leasing(node, machine, lambda *_: True)
+    leasing.begin()
+    leasing._peers[A] = b"A"
+    return leasing
+
+
+def test_what_is_kept_is_told_to_this_leader_and_before_its_term_is_named() -> None:
+    """Later others may have been shown it: a copy of the request that comes late must not make it anybody's alone."""
+    leasing = leading(A)
+    leasing.reclaimed(A, 1, [INO])
+    assert not leasing.table.holds(A, INO)
+    leasing.table.clear(A)
+    assert leasing.table.grant(B, [INO], 0.0)
+    leasing.reclaimed(A, 2, [INO])
+    assert not leasing.table.holds(A, INO)
+
+
+@pytest.mark.parametrize("changed", [False, True])
+def test_an_answer_that_has_waited_leases_only_what_is_still_so(changed: bool) -> None:
+    result = api.AttrResult(replace(ATTR, version=0) if changed else ATTR)
+    request = api.Submit(A, 1, 1, (api.SetAttr(INO, mode=0o644),), lease=True, lease_term=2)
+    assert leading().submitted(request, (result,), (INO,), late=True).lease_term == (0 if changed else 2)
+
+
+@pytest.mark.parametrize("repeated", [False, True])
+def test_a_batch_that_is_repeated_gives_nothing_back(repeated: bool) -> None:
+    """The session may have got it again since, and has to be asked."""
+    leasing = leading()
+    leasing.grant(A, [INO])
+    request = api.Submit(A, 1, 1, (api.SetAttr(INO, mode=0o644),), journal=True, gives=(INO,))
+    call: Any = SimpleNamespace(request=request)
+    became = leasing.given(call, lambda *_: None)
+    became(call, Outcome(api.SubmitReply((api.AttrResult(ATTR),)), touched=() if repeated else (INO,)), None)
+    assert bool(leasing.table.debts([INO], B)) == repeated
+
+
+@pytest.mark.parametrize("existed", [False, True])
+def test_who_makes_a_file_is_asked_only_if_it_was_there_before(existed: bool) -> None:
+    leasing = leading()
+    leasing.grant(A, [INO + 1])
+    leasing.applied(Outcome(api.SubmitReply((api.Made(ATTR, existed),)), touched=(INO,), session=A, sequence=1))
+    assert bool(leasing.table.demand([INO], B)) == existed
 
 
 def test_what_a_journal_has_made_is_leased_while_its_directory_is_recalled() -> None:
