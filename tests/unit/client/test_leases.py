@@ -25,8 +25,9 @@ from fusefs.client import codec
 from fusefs.client.facts import ABSENT
 from fusefs.client.exclusive import Exclusive
 from fusefs.client.journal import Journal
-from fusefs.client.leases import BARRED_MAX, Change, Leases
+from fusefs.client.leases import BARRED_MAX, OWN_MARGIN_S, Change, Leases
 from fusefs.client.options import ClientOptions
+from fusefs.client.registration import LEASE_S
 from fusefs.client.volume import Volume
 from metadata import api
 from metadata.leases import LeaseTable
@@ -38,7 +39,7 @@ from metadata.state.machine import Outcome
 from metadata.state.recent import Recent
 from node.wire.codec import Codec
 from node.wire.errors import Code, FsError
-from node.wire.limits import LEASES_PER_SESSION_MAX, RECLAIM_AFTER_S, SESSION_LEASE_S
+from node.wire.limits import LEASE_MARGIN_S, LEASES_PER_SESSION_MAX, RECLAIM_AFTER_S, SESSION_LEASE_S
 from node.wire.types import ROOT_INO
 from tests.harness import LONG
 from tests.noticing import search
@@ -850,13 +851,82 @@ def test_a_grant_of_another_term_is_not_taken(leases: Leases) -> None:
     assert leases.term == 2
 
 
+def test_a_mount_lets_its_leases_end_by_the_margin_sooner() -> None:
+    assert LEASE_S <= SESSION_LEASE_S - LEASE_MARGIN_S
+
+
+@pytest.mark.parametrize("term", [0, 2])
+def test_a_renewal_by_who_has_not_granted_them_prolongs_no_leases(term: int, leases: Leases) -> None:
+    assert leases.granted(leases.ask(0.0), 1, 0.0)
+    leases.prolonged(leases.ask(5.0), term, 5.0)
+    assert not leases.held(9.5)
+
+
+def own(leases: Leases, ino: int) -> None:
+    """It is leased exclusively, at the time 0."""
+    ticket = leases.ask(0.0)
+    assert leases.granted(ticket, 1, 0.0)
+    leases.facts.put_attr(attr_of(ino))
+    leases.own(ticket, [ino], (), (), 0.0)
+
+
+def test_nothing_is_decided_here_shortly_before_the_leases_end(leases: Leases) -> None:
+    own(leases, 5)
+    last_s = leases.until_s - OWN_MARGIN_S
+    assert leases.owned(5, last_s - 0.1) and leases.alone(5, last_s - 0.1)
+    assert not leases.owned(5, last_s) and not leases.alone(5, last_s) and leases.attr(5, last_s)
+
+
+def test_the_answer_to_a_journal_that_a_recall_has_overtaken_leaves_nothing_exclusive(leases: Leases) -> None:
+    ticket = leases.ask(0.0)
+    leases.recall([5], 0.0)
+    for ino in (5, 6):
+        own(leases, ino)
+    leases.confirmed(ticket, [5, 6], ())
+    assert not leases.alone(5, 0.0) and leases.alone(6, 0.0)
+
+
+def test_names_are_not_merged_that_were_asked_for_before_the_directory_was_ours_alone(leases: Leases) -> None:
+    early = leases.ask(0.0)
+    own(leases, 5)
+    assert not leases.merges(early, 5) and leases.merges(leases.ask(0.0), 5)
+
+
+def test_a_name_that_we_are_changing_is_not_answered_from_memory(leases: Leases) -> None:
+    own(leases, 5)
+    leases.facts.add_names(5, [(b"m", 6), (b"n", 7)])
+    leases.begin([5], [(5, b"n")], 0.0)
+    assert leases.name(5, b"m", 0.0) == 6 and leases.name(5, b"n", 0.0) is None
+
+
 def test_what_is_in_doubt_is_not_remembered_until_it_cannot_happen(leases: Leases) -> None:
     change = leases.begin([5], [(1, b"n")], 0.0)
     leases.doubt(change, 7)
     leases.certain(7)
     assert not leases.fresh(leases.ask(0.0), 5)
+    crossing = leases.ask(0.0)
     leases.certain(8)
+    assert not leases.fresh(crossing, 5), "it may have been answered before the change was made"
     assert leases.fresh(leases.ask(0.0), 5)
+
+
+def test_older_attributes_do_not_replace_newer_ones(leases: Leases) -> None:
+    own(leases, 5)
+    for version in (3, 2):
+        leases.facts.put_attr(attr_of(5, version))
+    assert leases.attr(5, 0.0) == attr_of(5, 3)
+
+
+def test_shelved_names_are_revised_by_all_changes_since_they_were_leased(leases: Leases) -> None:
+    """Attributes that came without a lease may count changes of names that are not known here."""
+    facts, later = leases.facts, msgspec.structs.replace(attr_of(5, 3), data_version=3)
+    facts.put_attr(attr_of(5))
+    facts.put_name(5, b"n", 6)
+    facts.put_attr(later, granted=False)
+    facts.shelve(5)
+    assert facts.shelved(5) == 1
+    facts.revise(5, 2, api.Changes(later, ()), leased=True)
+    assert facts.shelved(5) == 1 and facts.peek(5) is None, "what was changed from 1 to 2 is not told"
 
 
 def test_many_recalls_do_not_make_other_answers_void(leases: Leases) -> None:

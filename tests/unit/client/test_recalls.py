@@ -17,7 +17,7 @@ from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 
 from .test_leases import Call, Reply, Truth, change_here, names_of, with_two_mounts
-from .world import World, always
+from .world import World, always, once
 
 A, B = 1, 2
 INO = 7
@@ -247,6 +247,59 @@ async def test_who_asks_again_after_the_leases_ran_out_waits_until_nothing_is_sh
         begin = trio.current_time()
         await volume._session.read(api.GetXattr(attr.ino, b"user.a"))
         assert at_work == [0, 0] and trio.current_time() >= begin + 1.0
+
+
+@pytest.mark.parametrize("how", ["run out", "broken"])
+async def test_the_service_hears_nothing_more_until_what_has_ended_is_forgotten(
+    how: str, autojump_clock: object
+) -> None:
+    """Each by itself: leases may be broken that have not run out by the clock here."""
+    world, kernel = World(alone=True), Slow()
+    async with world.mount() as volume:
+        await volume.getattr(ROOT_INO)
+        await trio.sleep(0.01)  # no renewal is on its way
+        volume.caches(kernel)
+        session, begin = volume._session, trio.current_time()
+        assert session.leases.held(session.now_s())
+        if how == "run out":
+            session.leases.until_s = session.now_s()
+        else:
+            assert session._refence(session.id, FsError(Code.FENCED, "meanwhile", hint=session._fence + 1))
+            session._fence -= 1  # this service knows of none
+        heard: list[float] = []
+        world.member.before.append(lambda request: heard.append(trio.current_time()))
+        await session.renew()
+        assert heard[0] >= begin + 1.0
+
+
+async def test_an_answer_that_was_recorded_ends_no_doubt(autojump_clock: object) -> None:
+    """When it was executed the change before it had not been given up, so that is not shut out."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        session = volume._session
+        world.member.before.append(once(api.Submit, Code.IO))
+        world.member.after.append(once(api.Submit, Code.IO))
+        ops = api.SetAttr(ROOT_INO, mode=0o700), api.AllocateInos(1)
+        lost, executed = [await session.begin(op, deadline=session.deadline()) for op in ops]
+        for mutation in (lost, executed):
+            with pytest.raises(FsError):
+                await session.finish(mutation, session.deadline())
+        session.abandon(lost)
+        await session.finish(executed, session.deadline())
+        assert ROOT_INO in session.leases.changing
+
+
+async def test_the_kernel_forgets_what_a_change_that_is_given_up_is_about(autojump_clock: object) -> None:
+    """It may have been made, and nobody recalls that from us."""
+    world, kernel = World(alone=True), Kernel()
+    async with world.mount() as volume:
+        volume.caches(kernel)
+        kernel.forgotten.set()
+        world.member.after.append(once(api.Submit, Code.IO))
+        with pytest.raises(FsError):
+            await volume._session.submit(api.SetAttr(ROOT_INO, mode=0o700))
+        await trio.sleep(0.01)
+        assert kernel.asked == 1
 
 
 def test_a_leader_that_does_not_hear_an_acknowledgement_holds_nothing_up() -> None:
