@@ -241,6 +241,7 @@ async def test_pages_that_programs_may_have_changed_are_recalled(leased: Leased,
     """Of what is open for reading and writing."""
     cache, view, mapped, notifier = with_pages(leased)
     handles = [opened(mapped, view, ino, flags) for ino, flags in ((5, os.O_RDWR), (6, os.O_WRONLY))]
+    assert not cache.yields(5) and cache.yields(6), "programs may be storing to them"
     await cache.forget([5, 6, 7])
     await cache.forget_all()
     assert notifier.dropped == [5], "where there may be some"

@@ -62,6 +62,13 @@ def test_names_are_taken_by_what_they_mean(steps: list[tuple[float, str, int, in
     assert len(told) == told.weight(now_s) == 0
 
 
+def test_all_names_of_an_inode_are_taken() -> None:
+    told = ToldNames()
+    for parent in (1, 2):
+        told.tell(parent, [(b"a", 5), (b"b", 6)], 0.0, 10.0)
+    assert told.take_of([5], 1.0) == {1: [b"a"], 2: [b"a"]}
+
+
 def test_names_end_by_themselves_and_short_lived_ones_first() -> None:
     told = ToldNames()
     told.tell(1, [(b"a", 5), (b"b", 6)], 0.0, 10.0)

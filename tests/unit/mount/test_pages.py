@@ -80,11 +80,13 @@ async def test_one_file_does_not_wait_for_another() -> None:
 async def test_all_around_what_is_locked_goes(fills: bool) -> None:
     """Who fills the page has to read anew, or what was taken before others changed it would be shown."""
     pages, kernel, mapped = made(5)
+    mapped.opened(Opened(ino=5, flags=os.O_RDWR), 0)  # type: ignore[arg-type]
     held = [mapped.holds(5, start, end, fills=fills) for start, end in ((PAGE + 1, PAGE + 2), (3 * PAGE, 5 * PAGE))]
     with kernel.locking(5, 1, 3, 4):
         await pages.drop([5], CHANGED)
         assert kernel.shown[5] == {1, 3, 4}
         assert all(one.overtaken for one in held)
+        assert mapped.keeps(5), "the next recall has to look for those that are left"
     assert pages.counts == {"pages_around": 1, "pages_late": 0}
     assert wait_for(lambda: not kernel.shown[5], 10, "they go as soon as they are unlocked")
     for one in held:

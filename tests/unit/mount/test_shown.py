@@ -98,6 +98,16 @@ async def test_what_is_promised_is_recalled(leased: Leased, kernel: Kernel, auto
     assert sorted(kernel.forgot) == [5, 5, 6] and not table.shown
 
 
+async def test_all_is_hidden_before_names_are_waited_for(leased: Leased, kernel: Kernel) -> None:
+    table = Table()
+    cache = made(leased, table)
+    cache.show(5)
+    cache.names.forget_all = trio.sleep_forever  # type: ignore[method-assign]
+    with trio.move_on_after(0):
+        await cache.forget_all()
+    assert not table.shown
+
+
 async def test_an_answer_has_to_arrive(leased: Leased, kernel: Kernel, autojump_clock: object) -> None:
     """As one that was given by us: the kernel would take a later one for void."""
     table = Table()
