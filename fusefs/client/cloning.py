@@ -29,7 +29,6 @@ VALUE_COST = 128  # a byte of an extended attribute counts as so many: 2 MiB of 
 RANGE_BYTES = BATCH_BYTES_MAX  # stored in one CloneRange; a file with many extents is taken in smaller parts
 SPARSE_COST = 16  # a byte of a file with holes counts as so many, for it may be in small pieces
 INOS_AT_ONCE = 1024
-UNCHECKED_MAX = 4096  # names that are remembered, in case that their files have gone before their batch
 STEP_TIMEOUT_S = 30.0
 PAUSE_S = 0.05
 _PRIVILEGED = (b"trusted.", b"security.")  # attributes that only root may set
@@ -72,9 +71,6 @@ class Cloner:
         self._inos: deque[int] = deque()
         self._linked: dict[int, int] = {}  # inodes with several names -> their clones
         self._handing: set[int] = set()  # directories that clones are made in, and that hand down a list
-        self._waiting: deque[tuple[int, int]] = deque()  # directories and their clones
-        self._unchecked: list[tuple[int, int, _Entry, int]] = []  # directory, its clone, entry, its clone
-        self._lost: set[int] = set()  # clones whose originals had gone when their data were to be shared
         self._finishing: list[api.SetAttr] = []  # times of directories, once nothing is made in them any more
 
     async def clone(self, source: int, parent: int, name: bytes) -> Cloned:
@@ -91,8 +87,6 @@ class Cloner:
             self._handing.add(parent)
         self._cloned.ino = await self._make(parent, entry)
         await self._submit()  # whether the name is free shows now
-        if self._lost:
-            raise FsError(Code.STALE, "it was removed while it was cloned")
         if stat.S_ISDIR(attr.mode):
             await self._tree(source, self._cloned.ino)
         for op in reversed(self._finishing):
@@ -101,9 +95,9 @@ class Cloner:
         return self._cloned
 
     async def _tree(self, source: int, target: int) -> None:
-        self._waiting.append((source, target))
-        while self._waiting:
-            source, target = self._waiting.popleft()
+        waiting = deque([(source, target)])
+        while waiting:
+            source, target = waiting.popleft()
             after, end = b"", False
             while not end:
                 (result,) = await self._read([api.ReadDir(source, after, PAGE_ENTRIES, True)])
@@ -111,37 +105,14 @@ class Cloner:
                     break
                 page = expect(result, api.Entries)
                 end = page.end or not page.entries
-                await self._fill(source, target, page.entries)
-                if len(self._unchecked) >= UNCHECKED_MAX:
-                    await self._check()
+                for entry in await self._present(source, page.entries):
+                    if entry.attr.ino == self._cloned.ino:
+                        raise FsError(Code.INVALID, "the clone is inside its source: it would never be finished")
+                    ino = await self._make(target, entry)
+                    if stat.S_ISDIR(entry.attr.mode):
+                        waiting.append((entry.attr.ino, ino))
                 if page.entries:
                     after = page.entries[-1].name
-            if not self._waiting:
-                await self._check()
-
-    async def _fill(self, source: int, target: int, entries: Sequence[api.DirEntry]) -> None:
-        for entry in await self._present(source, entries):
-            attr = entry.attr
-            if attr.ino == self._cloned.ino:
-                raise FsError(Code.INVALID, "the clone is inside its source: it would never be finished")
-            ino = await self._make(target, entry)
-            if stat.S_ISDIR(attr.mode):
-                self._waiting.append((attr.ino, ino))
-            else:
-                self._unchecked.append((source, target, entry, ino))
-
-    async def _check(self) -> None:
-        """Take away the clones of files that had gone, and clone what their names mean now."""
-        while self._unchecked:
-            await self._submit()
-            unchecked, self._unchecked = self._unchecked, []
-            lost = [(source, target, entry) for source, target, entry, ino in unchecked if ino in self._lost]
-            sizes = {entry.attr.ino: entry.attr.size for _, _, entry in lost}
-            self._cloned.files -= len(sizes)
-            self._cloned.bytes -= sum(sizes.values())
-            for source, target, entry in lost:
-                await self._add(api.Remove(target, entry.name))
-                await self._fill(source, target, [api.DirEntry(entry.name, entry.attr.ino, 0, entry.attr)])
 
     async def _present(self, parent: int, entries: Sequence[api.DirEntry]) -> list[_Entry]:
         """What the names of a page mean. One whose inode has gone may have been replaced, and never missing."""
@@ -280,9 +251,8 @@ class Cloner:
         if isinstance(first, api.CloneRange):
             if failed.code == Code.TOO_BIG and first.length > BLOCK_BYTES_MAX:
                 return [*_halves(first), *ops[1:]]
-            if _removed(failed):
-                self._lost.add(first.target)
-                return ops[1:]
+            if failed.code in (Code.STALE, Code.NOT_FOUND):
+                raise FsError(Code.STALE, "a file was removed while it was cloned")
         raise_failed(failed)
 
 

@@ -153,36 +153,6 @@ async def test_a_name_that_is_replaced_meanwhile_is_not_left_out() -> None:
         assert await contents(volume, (await volume.lookup(cloned.ino, b"replaced")).ino) == b"new"
 
 
-@pytest.mark.parametrize("batch", [1, 512])
-async def test_files_that_go_before_their_batch_do_not_end_the_clone(
-    batch: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(cloning, "BATCH_OPS_MAX", batch)
-    monkeypatch.setattr(cloning, "UNCHECKED_MAX", batch)
-    world = World()
-    async with world.mount() as volume, world.mount() as other:
-        source = (await other.mkdir(ROOT_INO, b"d", 0o755, 0, 0)).ino
-        old = [await write(other, source, name, (0, b"old")) for name in (b"removed", b"replaced", b"stays")]
-        await other.link(old[0], source, b"second name")
-        await write(other, ROOT_INO, b"new", (0, b"newer"))
-
-        async def meanwhile(request: object) -> None:
-            if isinstance(request, api.Submit) and any(isinstance(op, api.CloneRange) for op in request.ops):
-                world.member.before.clear()
-                await other.rename(ROOT_INO, b"new", source, b"replaced", 0)
-                await other.unlink(source, b"removed")
-                await other.unlink(source, b"second name")
-                while not isinstance(world.machine.query([api.GetAttr(old[0])])[0], api.Failed):  # noqa: ASYNC110
-                    await trio.sleep(0.01)
-
-        world.member.before.append(meanwhile)
-        cloned = await volume.clone(source, ROOT_INO, b"e")
-        assert (cloned.files, cloned.bytes) == (2, 8)
-        found, wanted = await tree_of(volume, cloned.ino), await tree_of(volume, source)
-        assert found | {b"": ()} == wanted | {b"": ()}, "but for the times of the directory"
-    world.check()
-
-
 async def test_a_directory_that_is_removed_before_its_turn_does_not_end_the_clone() -> None:
     world = World()
     async with world.mount() as volume:
