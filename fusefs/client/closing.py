@@ -89,7 +89,6 @@ class Closing:
         """So many bytes come that are not in the journal: what was done before, and no more, is before them. When they
         become too many, those of before go there first, or what was done in between would arrive without them."""
         self._session.leases.facts.worked((file.ino,))
-        self._correct_ctime(file)
         unsealed = file.unsealed
         if unsealed + count > GROUP_BYTES_MAX and file.since < self._journal.newest and self._sealable(file):
             self.seal(file)
@@ -98,16 +97,15 @@ class Closing:
             file.since = self._journal.newest
         file.written = unsealed + count
 
-    def _correct_ctime(self, file: File) -> None:
-        """One from a clock that is ahead of ours would pass for that of a change after this write, and stay: who
-        compares it, as backup tools do, would not find this one. The service is told, or its answers would undo it."""
-        record = self._session.leases.facts.peek(file.ino)
-        if record and record.attr and record.attr.ctime_ns > self._now_ns() and not (file.committing or file.wishes):
-            self._local.set_attr(SetAttr(file.ino, ctime_ns=TIME_NOW))
-
     def stamp(self, file: File) -> None:
-        """A file was written just now."""
+        """A file was written just now, and it is decided whether the bytes stay: this may fill the journal.
+
+        A ctime from a clock that is ahead of ours would pass for that of a later change, and stay: who compares it, as
+        backup tools do, would not find this one. The service is told, or its answers would undo it."""
         file.mtime_ns = self._now_ns()
+        record = self._session.leases.facts.peek(file.ino) if file.exclusive else None
+        if record and record.attr and record.attr.ctime_ns > file.mtime_ns and not (file.committing or file.wishes):
+            self._local.set_attr(SetAttr(file.ino, ctime_ns=TIME_NOW))
 
     def ahead(self, file: File) -> bool:
         """Whether a file is written faster than the journal brings it."""

@@ -158,9 +158,9 @@ class WriteBack:
             file.dirty.write(offset, data)
             file.behind = file.behind or offset < file.position
         file.exclusive = self.stays(file, paged)
-        self._closing.stamp(file)
         file.ledger.heard = False  # who writes on may have been given a short count instead
         self._unwritten.account(file)
+        self._closing.stamp(file)
 
     def _stream(self, file: File, offset: int, end: int) -> None:
         """Have whole chunks go out while more is written."""

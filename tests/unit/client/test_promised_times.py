@@ -71,6 +71,24 @@ def test_a_write_shows_in_a_ctime_that_lay_in_the_future(asked_again: bool, size
     with_two_mounts(scene)
 
 
+def test_a_copy_is_seen_though_its_ctime_fills_the_journal(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        for name in (b"inodes", b"numbers", b"f"):
+            target, attr = await first.create(ROOT_INO, name, 0o644, os.O_RDWR, 0, 0)
+        source, _ = await first.create(ROOT_INO, b"source", 0o644, os.O_RDWR, 0, 0)
+        await first.write(source, 0, b"data")
+        truth.world.now_ns += 10**10
+        await first.setattr(attr.ino, mode=0o600)
+        await first.syncfs()
+        truth.world.now_ns -= 10**10
+        await first.read(source, 0, 4)
+        monkeypatch.setattr("fusefs.client.journal.ENTRIES_MAX", 1)
+        assert first.copy_at_once(source, 0, target, 0, 4) == 4
+        assert (await second.lookup(ROOT_INO, b"f")).size == 4
+
+    with_two_mounts(scene)
+
+
 def test_an_mtime_in_the_future_does_not_become_the_ctime() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         for name in (b"inodes", b"numbers", b"f"):
