@@ -461,6 +461,16 @@ async def test_one_way_messages_stop_at_a_peer_that_does_not_keep_up(rig: Rig, n
     assert connection.send(note)
 
 
+async def test_what_a_lost_peer_has_not_consumed_does_not_count_for_the_next(rig: Rig, nursery: trio.Nursery) -> None:
+    connection = rig.connection()
+    await nursery.start(connection.run)
+    for _ in range(2):
+        async with serving(rig.server()):
+            await connection.wait_connected()
+            assert connection.statistics()["oneway_bytes"] == 0 and connection.send(Note(1))
+        await failure(lambda: connection.call(Echo(1)))
+
+
 @pytest.mark.logs_exceptions
 async def test_a_server_pushes_to_its_clients(rig: Rig, server: Server, nursery: trio.Nursery) -> None:
     got: list[Any] = []

@@ -145,3 +145,63 @@ async def test_a_refused_client_is_let_in_once_its_key_is_known(
                 assert (await connection.call(Echo(2))).body == EchoReply(2)
                 assert connection.failure is None
             life.cancel_scope.cancel()
+
+
+async def test_a_small_request_does_not_overtake_and_an_error_makes_room(net: Net, autojump_clock: Clock) -> None:
+    net.connection._credit, big = 2000, [b"x" * 1200]
+    async with trio.open_nursery() as callers:
+        callers.start_soon(code_of, lambda: net.connection.call(Forget(), big))
+        for data in (big, []):
+            await trio.sleep(0.1)
+            callers.start_soon(net.connection.call, Echo(1), data)
+        await trio.sleep(0.1)
+        assert net.connection.statistics()["waiting"] == 2
+        net.kept[0].fail(FsError(Code.IO, "it failed"))
+
+
+async def test_a_new_connection_has_all_its_credit(net: Net, autojump_clock: Clock) -> None:
+    async with trio.open_nursery() as callers:
+        callers.start_soon(code_of, lambda: net.connection.call(Forget(), [b"x" * 900]))
+        await trio.sleep(0.1)
+        net.transport.cut("a")
+    net.transport.heal("a")
+    await net.connection.wait_connected()
+    assert net.connection.statistics()["in_flight_bytes"] == 0
+
+
+async def test_a_deadline_outlasts_the_timers_of_many_answered_requests(net: Net, autojump_clock: Clock) -> None:
+    net.connection._credit = 2000
+    with trio.fail_after(8):
+        async with trio.open_nursery() as callers:
+            callers.start_soon(code_of, lambda: net.connection.call(Forget(), timeout_s=7))
+            for value in range(300):
+                await net.connection.call(Echo(value))
+
+
+async def test_a_request_whose_time_is_over_before_its_task_begins_is_not_executed(
+    nursery: trio.Nursery, autojump_clock: Clock
+) -> None:
+    async def late(call: Call) -> None:
+        begun.append(call)
+
+    def held_up(call: Call) -> Awaitable[None]:
+        autojump_clock.jump(2)
+        return late(call)
+
+    transport, begun = MemoryTransport(), list[Call]()
+    server = Server(transport, "a", cluster_id=CLUSTER)
+    server.register(CATALOGUE.by_number[2], held_up)
+    connection = Connection(transport, "a", CATALOGUE, cluster_id=CLUSTER)
+    await nursery.start(server.run)
+    await nursery.start(connection.run)
+    assert await code_of(lambda: connection.call(Forget(), timeout_s=1)) == Code.TIMEOUT
+    await trio.sleep(1)
+    assert not begun
+
+
+async def test_the_welcome_to_an_earlier_hello_does_not_count(net: Net, autojump_clock: Clock) -> None:
+    net.connection.link_down("it broke")
+    net.connection.link_up()
+    net.connection.link_up()
+    await trio.sleep(0.1)
+    assert net.connection.statistics()["connects"] == 2
