@@ -10,6 +10,7 @@ from random import Random
 import pytest
 import trio
 
+from fusefs.client.groups import Group, Run
 from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
 from fusefs.client.volume import Volume
 from metadata import api
@@ -263,3 +264,26 @@ async def test_the_service_always_has_what_there_was_at_some_moment(autojump_clo
                 count = 120 if what < 0.05 else 1
                 await work.write(ino, *[(at + 20 * number, rng.randbytes(10)) for number in range(count)])
     assert seen <= moments
+
+
+async def test_chunks_that_are_rewritten_together_are_based_on_the_first_that_was_read(autojump_clock: object) -> None:
+    """Another mount writes to the first before the second is read."""
+
+    async def between(request: object) -> None:
+        if isinstance(request, api.Read) and any(getattr(query, "offset", 0) == MIB for query in request.queries):
+            world.member.before.clear()
+            await trio.sleep(0.1)
+            await other.write(theirs, 100, b"theirs")
+
+    world = World()
+    async with world.mount() as volume, world.mount(write_through=True) as other:
+        handle, attr = await volume.create(await own_directory(volume), b"f", 0o644, os.O_RDWR, 0, 0)
+        theirs = await other.open(attr.ino, os.O_RDWR)
+        await other.write(theirs, 0, b"-" * 200)
+        group = Group([Run(at, at + 4, [b"ours"]) for at in (0, MIB)], 1)
+        group.crowded = {0, 1}
+        committer, deadline = volume._writeback._committer, volume._session.deadline()
+        await committer.put_together([group], deadline)
+        world.member.before.append(between)
+        await committer.commit(handle.file, [group], (), deadline)
+        assert bytes(await other.read(theirs, 100, 6)) == b"theirs"

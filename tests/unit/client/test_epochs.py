@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from fusefs.client.groups import Group, Run
 from metadata import api
 from metadata.state.command import CommandKind, SetTable, TableItem
 from node.wire.limits import BLOCK_BYTES_MAX
@@ -277,3 +278,22 @@ async def test_a_wrong_epoch_from_the_future_harms_nobody() -> None:
         await volume.release(handle)
         assert await contents(volume, attr.ino) == b"data"
     assert len(commits(world)) == 1
+
+
+async def test_a_commit_of_several_groups_is_as_old_as_the_oldest_put(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+        committer, deadline = volume._writeback._committer, volume._session.deadline()
+        early, late = [Group([Run(at, at + 1, [b"x"])], 1) for at in (BLOCK_BYTES_MAX, 0)]
+        await committer.put_together([early], deadline)
+        world.advance_epoch()
+        await volume._session.learn_epochs(deadline)
+        await committer.put_together([late], deadline)
+        assert committer.message(handle.file, [late, early]).touch_epoch == early.touched.epoch < late.touched.epoch
+
+
+async def test_a_commit_that_is_refused_for_its_epoch_is_not_made_again_without_end(autojump_clock: object) -> None:
+    async with World().mount() as volume:
+        with pytest.raises(FsError, match="last: STALE_EPOCH"):
+            await volume._writeback._committer.put_again((), Code.STALE_EPOCH, trio.current_time())

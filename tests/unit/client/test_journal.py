@@ -292,3 +292,85 @@ async def test_removals_go_in_smaller_batches_where_mounts_are_many(
     with trio.move_on_after(60):
         await journal.run()
     assert (max(channel.batches), sum(channel.batches)) == (largest, 2 * BATCH_OPS)
+
+
+async def test_a_sync_waits_for_the_new_name_of_a_directory_and_for_no_other_file(autojump_clock: object) -> None:
+    channel = Channel()
+    journal = journal_of(channel)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(journal.run)
+        journal.add(api.Rename(2, b"old", 2, b"new"), 1, (2, 3))
+        await journal.drain(trio.current_time() + 1, 5)
+        assert journal
+        journal.moved()
+        await journal.drain(trio.current_time() + 1, 5)
+        assert not journal
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_session_that_ends_leaves_no_waiter_and_no_number(autojump_clock: object) -> None:
+    channel = Channel()
+    channel.go_on.set()
+    journal = journal_of(channel)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(journal.run)
+        journal.take_ino()
+        journal.add(api.SetAttr(5, mode=0o600), 1, (5,))
+        async with trio.open_nursery() as waiters:
+            waiters.start_soon(journal.drain, trio.current_time() + 1)
+            await trio.sleep(0.001)
+            journal.clear()
+        assert journal.take_ino() == 0
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_late_answer_to_a_session_that_has_ended_is_nothing_to_the_next(
+    autojump_clock: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    channel = Channel()
+    journal = journal_of(channel)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(journal.run)
+        journal.add(api.SetAttr(5, mode=0o600), 1, (5,))
+        await trio.sleep(journal.delay_s + 0.001)
+        journal.clear()
+        caplog.clear()
+        journal.add(api.SetAttr(6, mode=0o600), 2, (6,))
+        await journal.drain(trio.current_time() + 1)
+        assert channel.batches == [1, 1] and not caplog.records
+        nursery.cancel_scope.cancel()
+
+
+async def test_bytes_that_the_journal_could_not_bring_are_still_owed(autojump_clock: object) -> None:
+    """A recall, or a sync of the volume, has to try them again."""
+
+    async def in_vain(*_: object) -> None:
+        await trio.sleep(1)
+        raise FsError(Code.TIMEOUT, "no chunk server answers")
+
+    journal, file = journal_of(Channel()), File(5, 1)
+    journal.data = SimpleNamespace(  # type: ignore[assignment]
+        reserve=lambda *_: None, flush_for_journal=in_vain, hasten=lambda **_: None, next=lambda *_: None
+    )
+    file.dirty.write(0, b"x")
+    journal.add_data(file, 1)
+    with trio.move_on_after(5):
+        await journal.run()
+    assert not journal and file.unsealed == 1
+
+
+async def test_a_lease_is_not_given_back_before_the_locks_that_this_hands_over(autojump_clock: object) -> None:
+    journal, file = journal_of(Channel()), File(5, 1)
+    journal.data = SimpleNamespace(reserve=lambda *_: None)  # type: ignore[assignment]
+    file.watched = True
+    journal.add_data(file, 1)
+    batch = list(journal._entries)
+    journal.give = lambda files: (5,)
+    assert journal._gives(batch) == (5,)
+
+    def with_locks(_files: object) -> tuple[int, ...]:
+        journal.add(api.Unlock(5, 1, False, 0, 1), 2, (5,))
+        return (5,)
+
+    journal.give = with_locks
+    assert not journal._gives(batch)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from functools import partial
 from typing import Any, NoReturn
 
 import pytest
@@ -382,3 +383,109 @@ async def test_many_locks_are_handed_over_when_leases_run_out(autojump_clock: tr
         await trio.sleep(3)
         await volume.syncfs()
         assert len(world.machine.locked([handle.ino for handle in locked])) == len(locked)
+
+
+async def test_a_lock_that_overtakes_the_answer_to_an_unlock_ends_with_the_close(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as first, world.mount() as second:
+        one, two = await both(world, first, second)
+        await lock(first, one)
+        world.member.after.append(answer := Gate(submits(api.Unlock)))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(unlock, first, one)
+            await answer.reached.wait()
+            await lock(first, one)
+            answer.opened.set()
+        await first.flush(one, 1)
+        await lock(second, two)
+
+
+async def test_who_shares_his_lock_has_committed_what_he_wrote_under_it(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as first, world.mount() as second:
+        one, two = await both(world, first, second)
+        await lock(first, one)
+        await first.write(one, 0, b"written")
+        await lock(first, one, exclusive=False)
+        await lock(second, two, exclusive=False)
+        assert await contents(second, two.ino) == b"written"
+
+
+async def test_a_lock_that_is_granted_to_a_session_that_has_ended_since_is_none(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as first, world.mount() as second, trio.open_nursery() as nursery:
+        one, _ = await both(world, first, second)
+        world.member.after.append(answer := Gate(submits(api.Lock)))
+
+        async def end() -> None:
+            await answer.reached.wait()
+            world.expire(1)
+            with suppress(FsError):
+                await first.mkdir(ROOT_INO, b"d", 0o755, 0, 0)
+            answer.opened.set()
+
+        nursery.start_soon(end)
+        with pytest.raises(FsError):
+            await lock(first, one)
+
+
+async def test_the_turn_of_another_session_is_not_ours_and_the_end_of_ours_is_told_at_once(
+    autojump_clock: object,
+) -> None:
+    world = World()
+    async with world.mount() as first, world.mount() as second, trio.open_nursery() as nursery:
+        one, two = await both(world, first, second)
+        await lock(first, one)
+
+        async def waits() -> None:
+            with pytest.raises(FsError, match="IO"):
+                await lock(second, two, wait=trio.CancelScope())
+
+        nursery.start_soon(waits)
+        await trio.sleep(0.01)
+        second.pushed(1, api.LocksGranted(99, (world.ops(api.Lock)[-1].ticket,)))
+        await trio.sleep(0.01)
+        assert second.locking.statistics()["waiting"] == 1
+        world.expire(2)
+        with suppress(FsError):
+            await second.mkdir(ROOT_INO, b"d", 0o755, 0, 0)
+        await trio.sleep(0.01)
+        assert second.locking.statistics()["waiting"] == 0
+
+
+async def test_no_lock_is_taken_at_once_that_a_close_would_take_along_later(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle, _ = await volume.create(await own_directory(volume), b"f", 0o644, os.O_RDWR, 0, 0)
+        at_once = partial(volume.locking.at_once, handle, 1, flock=False, low=0, high=END, exclusive=True, pid=7)
+        assert at_once()
+        await volume.write(handle, 0, b"written")
+        handle.file.exclusive = False  # so the close has to have it written back
+        await volume.locking.closed(handle, 1, trio.current_time(), flushed=False)
+        handle.file.exclusive = True
+        if not at_once():
+            await lock(volume, handle)
+        await trio.sleep(5)
+        with pytest.raises(FsError, match="LOCKED"):
+            await lock(volume, handle, 2)
+
+
+async def test_a_lock_stays_while_another_try_may_still_commit_what_was_written(autojump_clock: object) -> None:
+    async def sync() -> None:
+        await trio.sleep(0.01)
+        with suppress(FsError):
+            await first.fsync(one)
+
+    world = World()
+    async with world.mount() as first, world.mount() as second, trio.open_nursery() as nursery:
+        one, two = await both(world, first, second)
+        await lock(first, one)
+        await first.write(one, 0, b"written")
+        world.store.full = True
+        world.store.before.append(lambda request: trio.sleep(0.1))
+        nursery.start_soon(sync)
+        with pytest.raises(FsError, match="NO_SPACE"):
+            await unlock(first, one)
+        world.store.full = False
+        await unlock(first, one)
+        assert await contents(second, two.ino) == b"written"

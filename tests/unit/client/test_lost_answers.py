@@ -349,3 +349,87 @@ async def test_mapped_pages_are_taken_after_an_error_or_their_loss_is_told(room:
         await trio.sleep(40)
         assert bool(volume.losses.untold()) != room
         assert await contents(volume, handle.ino) == b"a" * 4096 + b"b" * 4096 * room
+
+
+async def test_a_cut_that_is_refused_takes_no_dirty_bytes_along(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"written")
+        (result,) = await volume._writeback.flush(handle.file, api.SetAttr(handle.ino + 1, size=0), cut=0)
+        assert isinstance(result, api.Failed) and await contents(volume, handle.ino) == b"written"
+
+
+async def test_a_cut_behind_an_append_is_where_the_append_has_landed(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume, world.mount() as other:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, APPENDING, 0, 0)
+        await volume.write(handle, 0, b"old line\n")
+        await volume.fsync(handle)
+        await volume.write(handle, 9, b"new line\n")
+        await other.setattr(handle.ino, size=0)
+        await volume.setattr(handle.ino, size=3)
+        assert await contents(other, handle.ino) == b"new"
+
+
+async def test_a_long_append_in_doubt_is_not_streamed_once_more(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, APPENDING, 0, 0)
+        await volume.write(handle, 0, b"a" * MIB)
+        world.member.after.append(losing(submits(api.Commit)))
+        await fails(partial(volume.fsync, handle))
+        world.member.after.clear()
+        await trio.sleep(10)
+        for number in range(1, 10):
+            await volume.write(handle, number * MIB, b"a" * MIB)
+        await trio.sleep(1)
+        await volume.fsync(handle)
+        assert (await volume.getattr(handle.ino)).size == 10 * MIB
+
+
+async def test_a_write_waits_for_room_no_longer_than_its_deadline(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount(dirty_bytes_max=4096) as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, bytes(4096))
+        handle.file.running = True  # as where its task works off one wish after the other
+        with trio.fail_after(60), pytest.raises(FsError, match="no room in time"):
+            await volume.write(handle, 4096, b"more")
+        handle.file.running = False
+
+
+async def test_the_kernel_forgets_dirty_bytes_that_are_gone_by_an_unanswered_cut(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world, doubted = World(), list[tuple[int, ...]]()
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"written")
+        world.member.after.append(losing(submits(api.SetAttr)))
+        await fails(partial(volume.setattr, handle.ino, size=0))
+        world.member.after.clear()
+        monkeypatch.setattr(volume._session.recalls, "doubted", doubted.append)
+        await volume.fsync(handle)
+        assert (handle.ino,) in doubted
+
+
+async def test_a_stream_of_appends_goes_on_where_they_have_landed(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fusefs.client.pipeline.WINDOW_GROUPS", 2)
+    world = World()
+    async with world.mount() as volume, world.mount() as other:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, APPENDING, 0, 0)
+        await volume.write(handle, 0, b"first")
+        await volume.fsync(handle)
+        world.store.before.append(gate := Gate(lambda request: isinstance(request, Put)))
+        pieces = [bytes([1 + number]) * MIB for number in range(24)]
+        for number, piece in enumerate(pieces):
+            await volume.write(handle, 5 + number * MIB, piece)
+        await other.setattr(handle.ino, size=0)
+        gate.opened.set()
+        await trio.sleep(1)
+        await volume.fsync(handle)
+        same = await contents(other, handle.ino) == b"".join(pieces)
+        assert same

@@ -157,3 +157,41 @@ async def test_a_late_answer_shows_no_write_without_the_change_before_it(links: 
         await (volume.link(attr.ino, home, b"third") if links > 2 else volume.unlink(home, b"second"))
         await volume.write(handle, 1, b"x")
         answer.opened.set()
+
+
+async def test_a_read_shows_no_hole_where_a_cut_has_ended_meanwhile(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        handle, attr = await volume.create(await own_directory(volume), b"f", 0o600, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"head")
+        await volume.fsync(handle)
+        await volume.write(handle, 4, b"tail")
+        world.member.before.append(question := Gate(lambda request: isinstance(request, api.Read)))
+
+        async def look() -> None:
+            assert bytes(await volume.read(handle, 0, 100)) in (b"headtail", b"")
+
+        nursery.start_soon(look)
+        await question.reached.wait()
+        world.member.before.clear()
+        await volume.setattr(attr.ino, size=0)
+        question.opened.set()
+
+
+async def test_a_read_that_misses_a_block_looks_anew_at_what_is_dirty(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        handle, attr = await volume.create(await own_directory(volume), b"f", 0o600, os.O_RDWR, 0, 0)
+        await volume.write(handle, 1, b"head")  # not at the beginning, or the block would be remembered
+        await volume.fsync(handle)
+        await volume.write(handle, 5, b"tail")
+        world.store.before.append(get := Gate(lambda _: True))
+
+        async def look() -> None:
+            assert bytes(await volume.read(handle, 0, 100)) == b""
+
+        nursery.start_soon(look)
+        await get.reached.wait()
+        await volume.setattr(attr.ino, size=0)
+        world.store.blocks.clear()
+        get.opened.set()

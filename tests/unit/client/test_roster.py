@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+import trio
+
 from fusefs.client.options import Peer
 from fusefs.client.roster import Roster
-from fusefs.client.leader import Leader
+from fusefs.client.leader import TRY_TIMEOUT_S, Leader
 from metadata.api import GetStatus, MemberAddress, MemberStatus, StatusReply
 from node.wire.errors import Code, FsError
 
@@ -33,9 +35,15 @@ class Member:
             status = MemberStatus(self.ident, "", "", self.role, 1, 0, 0, 0, 0)
             roster = tuple(MemberAddress(number, f"m{number}", f"ipc://m{number}") for number in self.names)
             return Reply(StatusReply(status, roster=roster))
+        if self.role == "stopped":
+            await trio.sleep(timeout_s)
+            raise FsError(Code.TIMEOUT)
         if self.role != "leader":
             raise FsError(Code.NOT_LEADER, hint=self.hint)
         return Reply(self.ident)
+
+    def forgo(self, reason: str) -> None:
+        pass
 
     def close(self) -> None:
         self.closed = True
@@ -80,4 +88,16 @@ async def test_a_removed_member_is_not_asked_any_more(autojump_clock: Any) -> No
     await roster.refresh()
     assert set(members) == {2} and not Leader(members).retries
     assert leader.connected is False
+    assert (await leader.call(object(), 1e9)).body == 2  # type: ignore[arg-type]
+
+
+async def test_a_member_that_is_silent_does_not_take_all_the_time_there_is(autojump_clock: Any) -> None:
+    leader = Leader(world(Member(1, "stopped"), Member(2, "leader"))[0])
+    assert (await leader.call(object(), trio.current_time() + 2 * TRY_TIMEOUT_S)).body == 2  # type: ignore[arg-type]
+
+
+async def test_late_news_of_an_earlier_election_change_nothing(autojump_clock: Any) -> None:
+    leader = Leader(world(Member(1, "leader"), Member(2, "leader"))[0])
+    leader.elected(2, term=3)
+    leader.elected(1, term=2)
     assert (await leader.call(object(), 1e9)).body == 2  # type: ignore[arg-type]
