@@ -317,9 +317,9 @@ class Leases:
         """Inodes with changes of ours under way at the service."""
         return self._changing.keys()
 
-    def overtaken(self, ticket: Ticket, inos: Iterable[int]) -> bool:
-        """Whether one of these was changed by right of an exclusive lease after a request was sent."""
-        return ticket.at < self._here.last and any(self._here.since(ticket.at, ino) for ino in inos)
+    def overtaken(self, ticket: Ticket, ino: int) -> bool:
+        """Whether an inode was changed by right of an exclusive lease after a request was sent."""
+        return ticket.at < self._here.last and self._here.since(ticket.at, ino)
 
     # --- answering from memory ----------------------------------------------------------------------------------
 

@@ -26,12 +26,11 @@ PENDING_MAX = 1024  # inodes changed here and not brought; with more, the journa
 
 def older(
     leases: Leases, journal: Journal, ticket: Ticket, queries: Sequence[api.Query], results: Sequence[api.Result]
-) -> bool:
-    """Whether answers lack what was changed here by right of exclusive leases."""
+) -> list[int]:
+    """The inodes of which answers lack what was changed here by right of exclusive leases."""
     if not journal and not leases.changed_since(ticket):
-        return False
-    inos = subjects(queries, results)
-    return journal.concerns(inos) or leases.overtaken(ticket, inos)
+        return []
+    return [ino for ino in subjects(queries, results) if journal.concerns((ino,)) or leases.overtaken(ticket, ino)]
 
 
 class Merging:
@@ -47,12 +46,12 @@ class Merging:
         self._directory = directory
         self._pending = pending
 
-    def older(self, ticket: Ticket, results: Sequence[api.Result]) -> bool:
-        """Whether the answer speaks of an inode that was changed here: then the journal has to go first after all."""
+    def older(self, ticket: Ticket, results: Sequence[api.Result]) -> list[int]:
+        """The inodes that the answer speaks of and that were changed here: the journal has to go first after all."""
         inos = [result.attr.ino for result in results if isinstance(result, api.AttrResult)]
         if not self._owned:
             inos.append(self._directory)
-        return not self._pending.isdisjoint(inos) or self._leases.overtaken(ticket, inos)
+        return [ino for ino in inos if ino in self._pending or self._leases.overtaken(ticket, ino)]
 
     def known(self, reply: api.ReadReply) -> api.ReadReply:
         """A listing without the attributes of what is changed here. Of the directory the answer counts as overtaken:

@@ -345,7 +345,7 @@ class Namespace:
 
     async def _source(self, parent: int, name: bytes) -> int:
         """What is about to be renamed; 0: nothing. Then the rename says so itself, or another mount has been here."""
-        ino = self._holds.hinted(parent, name)
+        ino = self._meant(parent, name)
         if not ino:
             try:
                 ino = (await self.lookup(parent, name)).ino

@@ -55,13 +55,16 @@ class Questions(Registration):
     async def _read(
         self, queries: tuple[api.Query, ...], deadline: float, held: bool, own: bool = False, teach: bool = False
     ) -> tuple[api.Result, ...]:
+        """An answer has all that was done here before it was asked for. What is done meanwhile need not be in it, or
+        it would never come while a program goes on; but nothing is remembered of the inodes that it is late for."""
         again, last = 0, deadline
+        unsure: Optional[set[int]] = None  # of which the service may lack what was done before; None: any
         held_inos = tuple(named(queries)) if held else ()
         only = NO_FILE if held_inos else None
         while True:
             await self.ready(deadline, changing=False)
             merge = merging(self.leases, self.journal, queries, self.now_s(), listing=teach)
-            if merge is None and self.journal.concerns(named(queries)):
+            if merge is None and unsure is None and self.journal.concerns(named(queries)):
                 deadline = await self.behind_journal(deadline)
             asked = self.id
             tickets: list[Ticket] = []
@@ -75,11 +78,17 @@ class Questions(Registration):
             reply: api.ReadReply = answer.body if merge is None else merge.known(answer.body)
             results = self._whole(reply, queries)
             ticket, about = tickets[-1], resolved(queries, results)
-            if merge.older(ticket, results) if merge else older(self.leases, self.journal, ticket, about, results):
+            late = merge.older(ticket, results) if merge else older(self.leases, self.journal, ticket, about, results)
+            if late and (unsure is None or not unsure.isdisjoint(late)):
                 if not self.before(last):
                     raise FsError(Code.TIMEOUT, "an inode was changed here again and again while it was asked for")
+                # Attributes are shown with what is dirty by then, which lacks what the journal has taken meanwhile
+                dirty = filter(self.written, subjects((), results) if unsure is None else unsure)
+                unsure = {ino for ino in dirty if not (ino in late and self.seal(ino))}
                 deadline = await self.behind_journal(deadline)
                 continue
+            if late:
+                self.leases.arrived(filter(lambda ino: self.journal.concerns((ino,)), late))
             again += 1
             written = () if self.leases.calm(ticket) else filter(self.written, subjects(about, results))
             if not held and again <= ASKED_AGAIN_MAX and self.leases.barred_since(ticket, written):

@@ -225,7 +225,8 @@ class Reader:
             await self._session.query(GetExtents(ino, *around), Extents, deadline, held=held)
             self._expected.pop(ino, None)
             known = self._known(ino, offset, end, until)
-            if known is not None:
+            # What the journal has got meanwhile is in the size, but neither in extents nor in what was noted as dirty
+            if known is not None and not self._session.journal.concerns((ino,)):
                 return known
         return await self.committed(ino, offset, end, deadline, until=until, held=held)
 

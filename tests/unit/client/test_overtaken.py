@@ -195,3 +195,68 @@ async def test_a_read_that_misses_a_block_looks_anew_at_what_is_dirty(autojump_c
         await volume.setattr(attr.ino, size=0)
         world.store.blocks.clear()
         get.opened.set()
+
+
+@pytest.mark.parametrize("during", [api.Read, api.Submit])
+async def test_a_look_ends_though_each_answer_is_overtaken(during: type, autojump_clock: object) -> None:
+    """It has all that was done before it, and what it is late for is not remembered."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        home, handle, attr = await linked(volume)
+        await volume.syncfs()
+        volume._session.leases.facts.recall(attr.ino)
+        sizes = [1]
+
+        async def grow(request: object) -> None:
+            if len(sizes) == 1 or (isinstance(request, during) and len(sizes) < 9):
+                sizes.append(sizes[-1] + await volume.write(handle, sizes[-1], b"x"))
+                await volume.flush(handle)
+
+        world.member.before.append(grow)
+        assert (await volume.lookup(home, b"f")).size in sizes
+        assert len(sizes) < 9, "it was asked for until the changes ended"
+        world.member.before.clear()
+        assert (await volume.getattr(attr.ino)).size == sizes[-1]
+
+
+async def test_an_overtaken_answer_has_the_bytes_that_were_dirty_before(autojump_clock: object) -> None:
+    """They are too many to go into the journal unasked, and the file is closed while an answer is on its way."""
+    world, size = World(alone=True), 5 * MIB
+    async with world.mount() as volume:
+        _, handle, attr = await linked(volume)
+        await volume.syncfs()
+        handle.file.retry_at = trio.current_time() + 5.0  # so it does not stream
+        await volume.write(handle, 0, b"x" * size)
+        volume._session.leases.facts.recall(attr.ino)
+        asked: list[object] = []
+
+        async def meanwhile(request: object) -> None:
+            if isinstance(request, api.Read) and not request.journal and len(asked) < 9:
+                asked.append(request)
+                volume._session.leases.arrived((attr.ino,))  # as when an earlier change is answered
+                if len(asked) == 2:
+                    await volume.flush(handle)
+
+        world.member.after.append(meanwhile)
+        assert (await volume.getattr(attr.ino)).size == size
+
+
+async def test_a_read_that_is_overtaken_shows_no_zeros_for_what_came_meanwhile(autojump_clock: object) -> None:
+    world, size = World(alone=True), 2 * MIB
+    async with world.mount() as volume:
+        _, handle, attr = await linked(volume)
+        await volume.write(handle, 0, b"x" * size)
+        await volume.syncfs()
+        volume._session.leases.facts.put_layout(attr.ino, None)
+        ends = [size]
+
+        async def grow(request: object) -> None:
+            if isinstance(request, api.Read) and not request.journal and len(ends) < 3:
+                if len(ends) == 2:
+                    world.member.after.clear()
+                    await contents(volume, attr.ino)  # so the layout is known
+                ends.append(ends[-1] + await volume.write(handle, ends[-1], b"x"))
+                await volume.flush(handle)
+
+        world.member.after.append(grow)
+        assert set(bytes(await volume.read(handle, size - 1, 100))) == set(b"x")
