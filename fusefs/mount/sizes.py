@@ -26,6 +26,7 @@ class Sizes(Struct, eq=False, gc=False):
     mover: int = 0  # a thread that moves the end when it looks at its answer, and may not have yet
     cuts: int = 0  # how often it was found to be shorter than before
     growths: int = 0  # and that it may have become longer
+    truncations: int = 0  # how often programs here have given it a size
     reached: int = 0  # the next change from here finds it so long at least: they take turns
     fills: int = 0  # how often pages were begun to be filled behind ``least``
     emptied: int = 0  # so many of these are known to be gone
@@ -83,6 +84,7 @@ class Sizes(Struct, eq=False, gc=False):
         self.grown(size)
         self.shown = self.sent = self.former = size
         self.mover = thread
+        self.truncations += 1
 
     def outgrew(self, end: int, growths: int) -> bool:
         """Whether it may have become longer than what was read after so many ``growths``, and ended here."""

@@ -36,6 +36,7 @@ class AttributeHandlers(Handlers):
         self._heard(ctx)
         cache, acls_told = self.cache, self.kernel.acls_told
         for _ in range(ASKED_MAX):
+            truncations = self.kernel.sizes(inode).truncations
             attr = await self.volume.getattr(inode)
             if cache is None:
                 self.doubt(inode)
@@ -47,7 +48,7 @@ class AttributeHandlers(Handlers):
             lengthens = attr.size > sizes.least and self.mappable.readable(inode)  # by a notification, further down
             taken = self._takes(attr, ctx.pid, asked_s, reads=of_reader, lengthens=lengthens)
             drops = self.kernel.told(attr)
-            cuts = sizes.cuts
+            cuts = sizes.cuts if truncations == sizes.truncations else -1  # the size may be of before: it is not given
             if taken and drops:
                 return entry_of(attr)  # for no time: others must not read before the pages are gone
             if drops:

@@ -125,6 +125,22 @@ async def test_all_who_ask_wait_for_the_same_pages(file: Followed) -> None:
     assert len(file.heard) - file.heard.count(("extended", 200)) == 4
 
 
+async def test_a_size_is_not_given_that_a_truncation_has_overtaken(file: Followed) -> None:
+    """The kernel would show zeros behind the end to who does not ask first, as sendfile(2) and mappings do not."""
+    answers = [file.volume.answers["getattr"]]
+
+    async def getattr(ino: int) -> Any:
+        if not answers:
+            return file.volume.answers["getattr"]
+        file.becomes(10)
+        file.operations.kernel.sizes(INO).cut(10)
+        return answers.pop()
+
+    file.volume.getattr = getattr  # type: ignore[attr-defined]
+    await file.ask("stat")
+    assert ("extended", 100) not in file.heard and file.heard[-1] == ("stat", 10)
+
+
 async def test_a_size_is_not_taken_that_a_read_has_overtaken(file: Followed) -> None:
     file.becomes(200)
     file.unlocked = trio.Event()
