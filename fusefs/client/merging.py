@@ -33,6 +33,22 @@ def older(
     return [ino for ino in subjects(queries, results) if journal.concerns((ino,)) or leases.overtaken(ticket, ino)]
 
 
+def renewed(leases: Leases, results: Sequence[api.Result], late: set[int], now_s: float) -> tuple[api.Result, ...]:
+    """Results with the attributes that are known here in place of those that they are ``late`` for. The mount would
+    take an older size or mode for a change by others."""
+
+    def newest(attr: api.Attr) -> api.Attr:
+        return (leases.attr(attr.ino, now_s) if attr.ino in late else None) or attr
+
+    def renew(result: api.Result) -> api.Result:
+        if isinstance(result, api.Entries):
+            entries = [replace(entry, attr=entry.attr and newest(entry.attr)) for entry in result.entries]
+            return replace(result, entries=tuple(entries))
+        return replace(result, attr=newest(result.attr)) if isinstance(result, api.AttrResult) else result
+
+    return tuple(map(renew, results))
+
+
 class Merging:
     """One question that need not wait. What it says of the inodes in ``pending`` is older than what is known here.
     ``owned``: names that are changed here meanwhile are known, so the answer serves all the same."""

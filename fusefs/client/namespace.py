@@ -69,7 +69,7 @@ class Namespace:
                 leases.sought(parent, name, found=False)
                 self._prefetch.missed(parent, name, absent=True)
             raise
-        self._holds.hint(parent, name, result.attr.ino)
+        self._holds.hint(parent, name, leases.name(parent, name, self._session.now_s()) or result.attr.ino)
         leases.sought(parent, name, found=True)
         self._prefetch.missed(parent, name)
         return self._files.overlay(result.attr)

@@ -10,7 +10,7 @@ import trio
 from fusefs.client.askers import killable
 from fusefs.client.learning import heard, named, resolved, subjects
 from fusefs.client.leases import Ticket
-from fusefs.client.merging import merging, older
+from fusefs.client.merging import merging, older, renewed
 from fusefs.client.recalls import NO_FILE
 from fusefs.client.registration import ENDED, Registration
 from fusefs.client.results import data_of, expect, whole
@@ -89,6 +89,7 @@ class Questions(Registration):
                 continue
             if late:
                 self.leases.arrived(filter(lambda ino: self.journal.concerns((ino,)), late))
+                results = renewed(self.leases, results, set(late), self.now_s())
             again += 1
             written = () if self.leases.calm(ticket) else filter(self.written, subjects(about, results))
             if not held and again <= ASKED_AGAIN_MAX and self.leases.barred_since(ticket, written):

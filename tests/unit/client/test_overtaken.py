@@ -260,3 +260,52 @@ async def test_a_read_that_is_overtaken_shows_no_zeros_for_what_came_meanwhile(a
 
         world.member.after.append(grow)
         assert set(bytes(await volume.read(handle, size - 1, 100))) == set(b"x")
+
+
+@pytest.mark.parametrize("look", ["getattr", "lookup", "readdir"])
+async def test_an_overtaken_answer_tells_the_size_that_is_known_here(look: str, autojump_clock: object) -> None:
+    """A smaller one would pass for a cut by another mount, after which a write of zeros is refused."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        home, handle, attr = await linked(volume)
+        await volume.syncfs()
+        volume._session.leases.facts.drop(attr.ino)
+        volume._session.leases.facts.drop(home)
+        sizes = [1]
+
+        async def grow(request: object) -> None:
+            if isinstance(request, api.Read) and len(sizes) < 3:
+                world.member.after.clear()
+                sizes.append((await volume.getattr(attr.ino)).size + 1)
+                await volume.write(handle, sizes[-2], b"x")
+                await volume.flush(handle)
+                world.member.after.append(grow)
+
+        world.member.after.append(grow)
+        if look == "readdir":
+            seen = (await volume.readdir(volume.opendir(home), 0))[0][1]
+        else:
+            seen = await (volume.getattr(attr.ino) if look == "getattr" else volume.lookup(home, b"f"))
+        assert (seen.size, sizes) == (3, [1, 2, 3])
+
+
+async def test_an_overtaken_look_up_leaves_no_hint_at_a_file_that_was_replaced(autojump_clock: object) -> None:
+    """A rename would flush that one, and move the name before its data."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        home, _, attr = await linked(volume)
+        await volume.syncfs()
+        volume._session.leases.facts.drop(attr.ino)
+        inos = [attr.ino]
+
+        async def renew(request: object) -> None:
+            if isinstance(request, api.Read) and len(inos) < 3:
+                world.member.after.clear()
+                await volume.getattr(inos[-1])
+                await volume.unlink(home, b"f")
+                inos.append((await volume.mknod(home, b"f", 0o100600, 0, 0, 0)).ino)
+                world.member.after.append(renew)
+
+        world.member.after.append(renew)
+        await volume.lookup(home, b"f")
+        assert volume._holds.hinted(home, b"f") == inos[2]
