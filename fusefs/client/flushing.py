@@ -24,6 +24,7 @@ from fusefs.client.streaming import next_complete
 from fusefs.client.unwritten import Unwritten
 from metadata.api import Failed, Op, Result
 from node.wire.errors import Code, FsError
+from node.wire.limits import GROUP_BYTES_MAX
 
 log = logging.getLogger(__name__)
 
@@ -188,6 +189,8 @@ class Flushing:
 
     async def _stream(self, file: File) -> bool:
         """Write back complete chunks from the beginning of what is dirty; return whether there were any."""
+        if file.dirty.bytes <= GROUP_BYTES_MAX:  # no stream: these arrive together, and in their place among all else
+            return False
         if file.dead is not None or file.retry_at > trio.current_time() or self._waits(file):
             return False
         if self._committer.doubts(file):  # which of its bytes are dirty shows when a wish has settled it

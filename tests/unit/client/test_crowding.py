@@ -208,6 +208,24 @@ async def test_what_is_overwritten_while_a_close_waits_comes_with_what_was_writt
         assert seen - {b""} == {b"c\0b"}
 
 
+async def test_little_that_is_written_during_a_commit_does_not_stream(autojump_clock: object) -> None:
+    """What reaches the end of a chunk would arrive alone, without what was written further on before it."""
+    async with working() as work:
+        (ino,), volume = work.inos, work.volume
+        seen = work.watch(ino)
+        handle = await volume.open(ino, os.O_WRONLY)
+        await volume.write(handle, 0, b"a")
+        wish = volume._writeback._flushing.request(handle.file)  # as a close makes it during a recall
+        await volume.write(handle, MIB + 1, b"b")
+        await volume.write(handle, MIB - 1, b"c")
+        await wish.done.wait()
+        await trio.sleep(0.1)
+        work.files[ino][:] = b"a".ljust(MIB - 1, b"\0") + b"c\0b"
+        await volume.release(handle)
+        await work.sync()
+        assert {len(state) for state in seen - {b""}} == {1, MIB + 2}
+
+
 async def test_what_the_service_has_no_room_for_stays_in_its_place(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
