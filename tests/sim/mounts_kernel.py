@@ -270,6 +270,7 @@ class MappingKernel(Kernel):
         super().__init__(wire, volume)
         self._changed: dict[int, tuple[Handle, int, bytes]] = {}  # file -> through what, where, the page
         self._writing: dict[int, trio.Event] = {}
+        self._through: dict[int, Handle] = {}  # file -> through what the mount is being given a page
         self.refused: dict[Handle, FsError] = {}  # what the next msync(2) tells
 
     def changes(self, handle: Handle, offset: int, page: bytes) -> None:
@@ -285,12 +286,18 @@ class MappingKernel(Kernel):
 
     async def _write(self, handle: Handle, offset: int, page: bytes) -> None:
         await self._wire.running()
+        self._through[handle.ino] = handle
         try:
             await self._volume.write(handle, offset, page, paged=True)
         except FsError as error:
             self.refused[handle] = error
         finally:
+            del self._through[handle.ino]
             self._writing.pop(handle.ino).set()
+
+    def writes_in_vain(self, ino: int) -> bool:
+        """Whether it is writing a page back through an open file that has ended."""
+        return ino in self._through and self._through[ino].file.dead is not None
 
     async def forget(self, inos: Collection[int]) -> None:
         await super().forget(inos)

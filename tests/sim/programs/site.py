@@ -238,7 +238,9 @@ class Site(Troubled, ABC):
         await trio.sleep(2 * self.timeout_s + 2.0)
 
     def lost(self, machine: Machine, ino: int) -> None:
-        if machine.sound:
+        """Files that were open in a session that is lost "answer EIO from then on" (README), also for mapped pages.
+        Those were never taken, so the checkers go on as before: nobody must see them."""
+        if machine.sound and not machine.kernel.writes_in_vain(ino):
             self.counts["given up"] += 1
             self.given_up(machine, ino)
 
