@@ -270,7 +270,7 @@ class MappingKernel(Kernel):
         super().__init__(wire, volume)
         self._changed: dict[int, tuple[Handle, int, bytes]] = {}  # file -> through what, where, the page
         self._writing: dict[int, trio.Event] = {}
-        self._through: dict[int, Handle] = {}  # file -> through what the mount is being given a page
+        self._through: dict[int, tuple[Handle, float]] = {}  # file -> through what the mount has a page, since when
         self.refused: dict[Handle, FsError] = {}  # what the next msync(2) tells
 
     def changes(self, handle: Handle, offset: int, page: bytes) -> None:
@@ -286,7 +286,7 @@ class MappingKernel(Kernel):
 
     async def _write(self, handle: Handle, offset: int, page: bytes) -> None:
         await self._wire.running()
-        self._through[handle.ino] = handle
+        self._through[handle.ino] = handle, trio.current_time()
         try:
             await self._volume.write(handle, offset, page, paged=True)
         except FsError as error:
@@ -295,9 +295,13 @@ class MappingKernel(Kernel):
             del self._through[handle.ino]
             self._writing.pop(handle.ino).set()
 
-    def writes_in_vain(self, ino: int) -> bool:
-        """Whether it is writing a page back through an open file that has ended."""
-        return ino in self._through and self._through[ino].file.dead is not None
+    def writes_in_vain(self, ino: int, timeout_s: float) -> bool:
+        """Whether it is writing a page back through an open file that has ended, or has found no room for so long."""
+        if ino not in self._through:
+            return False
+        handle, began_s = self._through[ino]
+        late = trio.current_time() >= began_s + timeout_s
+        return handle.file.dead is not None or (late and not self._volume.has_room())
 
     async def forget(self, inos: Collection[int]) -> None:
         await super().forget(inos)
