@@ -39,7 +39,6 @@ class Closing:
         session.exclusive.surrender = self.surrender
         session.exclusive.give_up = self.give_up
         session.exclusive.kept = self.kept
-        session.seal = lambda ino: (file := files.get(ino)) is None or self.seal(file)
         self._journal.give = self.give
         self._journal.seal_open = self.seal_open
         local.changing = self._changing

@@ -236,15 +236,16 @@ class Files:
         newest = self._newest.get(attr.ino) if file is None else file.known
         return (newest is None or newest.version <= attr.version) and (file is None or file.idle_data)
 
-    def overlay(self, attr: Attr) -> Attr:
-        """What a program here must see: an answer may be older than a commit of ours, and lacks what is dirty."""
+    def overlay(self, attr: Attr, *, late: bool = False) -> Attr:
+        """What a program here must see: an answer may be older than a commit of ours, and lacks what is dirty.
+        ``late``: even what of that is in the journal."""
         file = self._files.get(attr.ino)
         if file is None:
             newest = self._newest.get(attr.ino)
             return newest if newest is not None and newest.version > attr.version else attr
         if file.known is not None and file.known.version > attr.version:
             attr = file.known
-        if not file.dirty or (file.journaled and not file.unsealed) or file.through:
+        if not file.dirty or (file.journaled and not file.unsealed and not late) or file.through:
             return attr  # what the journal has is in there already
         size = max(attr.size, file.dirty.end)
         stored = max(attr.stored, min(attr.stored + file.dirty.bytes, size))  # as if it were new, which it mostly is

@@ -11,7 +11,7 @@ lease on it. Asked again whenever a file in it was changed meanwhile, it would n
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Optional
 
 from msgspec.structs import replace
@@ -33,18 +33,20 @@ def older(
     return [ino for ino in subjects(queries, results) if journal.concerns((ino,)) or leases.overtaken(ticket, ino)]
 
 
-def renewed(leases: Leases, results: Sequence[api.Result], late: set[int], now_s: float) -> tuple[api.Result, ...]:
-    """Results with the attributes that are known here in place of those that they are ``late`` for. The mount would
-    take an older size or mode for a change by others."""
+def renewed(
+    results: Sequence[api.Result], late: set[int], newest: Callable[[api.Attr], api.Attr]
+) -> tuple[api.Result, ...]:
+    """Results with the ``newest`` attributes in place of those that they are ``late`` for. The mount would take an
+    older size or mode for a change by others."""
 
-    def newest(attr: api.Attr) -> api.Attr:
-        return (leases.attr(attr.ino, now_s) if attr.ino in late else None) or attr
+    def fitting(attr: api.Attr) -> api.Attr:
+        return newest(attr) if attr.ino in late else attr
 
     def renew(result: api.Result) -> api.Result:
         if isinstance(result, api.Entries):
-            entries = [replace(entry, attr=entry.attr and newest(entry.attr)) for entry in result.entries]
+            entries = [replace(entry, attr=entry.attr and fitting(entry.attr)) for entry in result.entries]
             return replace(result, entries=tuple(entries))
-        return replace(result, attr=newest(result.attr)) if isinstance(result, api.AttrResult) else result
+        return replace(result, attr=fitting(result.attr)) if isinstance(result, api.AttrResult) else result
 
     return tuple(map(renew, results))
 

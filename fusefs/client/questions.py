@@ -57,14 +57,13 @@ class Questions(Registration):
     ) -> tuple[api.Result, ...]:
         """An answer has all that was done here before it was asked for. What is done meanwhile need not be in it, or
         it would never come while a program goes on; but nothing is remembered of the inodes that it is late for."""
-        again, last = 0, deadline
-        unsure: Optional[set[int]] = None  # of which the service may lack what was done before; None: any
+        again, drained = 0, False
         held_inos = tuple(named(queries)) if held else ()
         only = NO_FILE if held_inos else None
         while True:
             await self.ready(deadline, changing=False)
             merge = merging(self.leases, self.journal, queries, self.now_s(), listing=teach)
-            if merge is None and unsure is None and self.journal.concerns(named(queries)):
+            if merge is None and not drained and self.journal.concerns(named(queries)):
                 deadline = await self.behind_journal(deadline)
             asked = self.id
             tickets: list[Ticket] = []
@@ -79,17 +78,12 @@ class Questions(Registration):
             results = self._whole(reply, queries)
             ticket, about = tickets[-1], resolved(queries, results)
             late = merge.older(ticket, results) if merge else older(self.leases, self.journal, ticket, about, results)
-            if late and (unsure is None or not unsure.isdisjoint(late)):
-                if not self.before(last):
-                    raise FsError(Code.TIMEOUT, "an inode was changed here again and again while it was asked for")
-                # Attributes are shown with what is dirty by then, which lacks what the journal has taken meanwhile
-                dirty = filter(self.written, subjects((), results) if unsure is None else unsure)
-                unsure = {ino for ino in dirty if not (ino in late and self.seal(ino))}
-                deadline = await self.behind_journal(deadline)
+            if late and not drained:
+                deadline, drained = await self.behind_journal(deadline), True
                 continue
             if late:
                 self.leases.arrived(filter(lambda ino: self.journal.concerns((ino,)), late))
-                results = renewed(self.leases, results, set(late), self.now_s())
+                results = renewed(results, set(late), self._newest)
             again += 1
             written = () if self.leases.calm(ticket) else filter(self.written, subjects(about, results))
             if not held and again <= ASKED_AGAIN_MAX and self.leases.barred_since(ticket, written):
@@ -104,6 +98,11 @@ class Questions(Registration):
                 await self.recalls.acknowledged(held_inos)
             elif held or again > ASKED_AGAIN_MAX:
                 return results
+
+    def _newest(self, attr: api.Attr) -> api.Attr:
+        """In place of attributes that a change made here has overtaken. They may lack even bytes that were written
+        before the question: the journal goes on without those that chunk servers do not take."""
+        return self.leases.attr(attr.ino, self.now_s()) or self.with_dirty(attr)
 
     def _reading(self, queries: tuple[api.Query, ...], own: bool) -> api.Read:
         return api.Read(self.id, queries, self.leases.on, self.leases.term, self._fence, own=own)

@@ -13,9 +13,10 @@ from fusefs.client.handles import Handle
 from fusefs.client.locking import END
 from fusefs.client.volume import Volume
 from metadata import api
+from node.wire.errors import Code
 from node.wire.limits import MIB
 
-from .world import Gate, World, contents, own_directory, submits
+from .world import Gate, World, always, contents, own_directory, submits
 
 
 async def hand_lock_over(volume: Volume, handle: Handle) -> None:
@@ -239,6 +240,26 @@ async def test_an_overtaken_answer_has_the_bytes_that_were_dirty_before(autojump
 
         world.member.after.append(meanwhile)
         assert (await volume.getattr(attr.ino)).size == size
+
+
+async def test_an_overtaken_answer_has_the_bytes_that_chunk_servers_do_not_take(autojump_clock: object) -> None:
+    """The journal goes on without them, and has them again whenever an answer comes."""
+    world, size = World(alone=True), 100_000
+    async with world.mount() as volume:
+        _, handle, attr = await linked(volume)
+        await volume.syncfs()
+        world.store.before.append(always(object, Code.IO))
+        await volume.write(handle, 0, b"x" * size)
+        volume._session.leases.facts.recall(attr.ino)
+
+        def meanwhile(request: object) -> None:
+            if isinstance(request, api.Read) and not request.journal:
+                handle.file.written = size  # they are due again
+                volume._closing.seal(handle.file)
+
+        world.member.after.append(meanwhile)
+        assert (await volume.getattr(attr.ino)).size == size
+        world.store.before.clear()
 
 
 async def test_a_read_that_is_overtaken_shows_no_zeros_for_what_came_meanwhile(autojump_clock: object) -> None:
