@@ -111,10 +111,10 @@ class Healer:
         self._asked_s = self._now_s()
         if not count:
             return
-        self._asked = fleet.arrivals()
+        self._asked, unreached = fleet.arrivals(), fleet.unreached()
         async with trio.open_nursery() as nursery:
             for record in self._machine.servers():
-                if fleet.alive(record.server) and record.server not in fleet.unreached():
+                if fleet.alive(record.server) and record.server not in unreached:
                     nursery.start_soon(self._ask_one, record, count)
                 else:
                     self.healing.census.outdated(record.server)
@@ -155,9 +155,10 @@ class Healer:
                 log.info("a chunk server answers again", server=record.server)
                 fleet.asked(record.server, answered=True)
 
+        unreached = fleet.unreached()
         async with trio.open_nursery() as nursery:
             for record in self._machine.servers():
-                if record.server in fleet.unreached():
+                if record.server in unreached:
                     nursery.start_soon(try_one, record)
 
     async def _damaged_on(self, record: ServerRecord, digests: list[GroupDigest]) -> list[bytes]:
