@@ -87,7 +87,7 @@ from metadata.operations import (
     Xattrs,
 )
 from metadata.placement import STRATEGIES
-from metadata.results import changed, gone, named, shown, told
+from metadata.results import changed, gone, named, no_inode, shown, told
 from node.wire.catalogue import Catalogue, Method
 from storage.api import Heartbeat, HeartbeatReply, MemberAddress
 
@@ -107,7 +107,7 @@ __all__ = [  # what the outside may use
     "SessionStatus", "StatusReply", "ChangeMembers", "ChangeMembersReply", "ChangeServer", "CollectGarbage",
     "FindReferences", "ListReferences", "References", "GetHealing", "HealingReply", "ServerHealing", "SetStrategy",
     "StartScrub", "GarbageReply", "CATALOGUE", "Heartbeat", "HeartbeatReply", "MemberAddress", "changed", "named",
-    "gone", "shown", "told", "ListExtents", "ExtentsOfFiles", "FindNames", "FoundNames", "Named", "Unused",
+    "gone", "no_inode", "shown", "told", "ListExtents", "ExtentsOfFiles", "FindNames", "FoundNames", "Named", "Unused",
 ]  # fmt: skip
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from metadata.operations import (
-    AllocateInos, Attr, AttrResult, CloneRange, Committed, Link, Made, Make, Op, Release, Remove, Removed, Rename,
-    Renamed, Result,
+    AllocateInos, Attr, AttrResult, CloneRange, Committed, Failed, Link, Made, Make, Op, Release, Remove, Removed,
+    Rename, Renamed, Result,
 )
+from node.wire.errors import Code
 
 
 def named(op: Op) -> tuple[int, ...]:
@@ -39,6 +40,12 @@ def told(result: Result) -> tuple[Attr, ...]:
     if type(result) is AttrResult or type(result) is Committed:
         return (result.attr,)
     return (result.parent,) if type(result) is Removed and result.parent is not None else ()
+
+
+def no_inode(results: Iterable[Result]) -> bool:
+    """Whether a query was about a number that is no inode's. Such an answer gets no lease: another session may have
+    made that inode and not brought it, and open_by_handle_at(2) asks for any number."""
+    return any(type(result) is Failed and result.code == Code.STALE for result in results)
 
 
 def gone(results: Iterable[Result]) -> set[int]:

@@ -15,7 +15,7 @@ from fusefs.client.recalls import NO_FILE
 from fusefs.client.registration import ENDED, Registration
 from fusefs.client.results import data_of, expect, whole
 from metadata import api
-from node.wire.errors import Code, FsError
+from node.wire.errors import FsError
 
 ALONG_S = 0.5  # who asks waits no longer for what was asked for along, which somebody may have to give up first
 ASKED_AGAIN_MAX = 8  # an answer that a recall met on its way
@@ -120,5 +120,5 @@ class Questions(Registration):
         unless the inode is gone, for which there is none."""
         if heard(self.leases, ticket, queries, reply, self.now_s(), owning=self.journal.enabled):
             return True
-        mapped = held and not any(type(one) is api.Failed and one.code == Code.STALE for one in reply.results)
+        mapped = held and not api.no_inode(reply.results)
         return not mapped and not self.leases.recalled_since(ticket, subjects(queries, reply.results))

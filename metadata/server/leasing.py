@@ -376,7 +376,7 @@ class Leasing:
         """Answer a Read that ``waits`` no longer, with leases where it can have them."""
         request: api.Read = call.request
         behind = self.table.precedence.end(call)
-        leased = request.lease and leasable(request.queries) and not any(map(_no_inode, results))
+        leased = request.lease and leasable(request.queries) and not api.no_inode(results)
         call.reply(api.ReadReply(results, *(self.grant(request.session, inos) if leased else NOTHING)))
         for fire in behind:
             fire()
@@ -487,11 +487,6 @@ def spoken_of(queries: Sequence[api.Query], results: Sequence[api.Result]) -> li
         elif type(result) is api.Entries:
             inos.extend([entry.ino for entry in result.entries if entry.attr is not None])
     return inos
-
-
-def _no_inode(result: api.Result) -> bool:
-    """It may be one that another session has made and not brought: open_by_handle_at(2) asks for any number."""
-    return type(result) is api.Failed and result.code == Code.STALE
 
 
 def leasable(queries: Sequence[api.Query]) -> bool:
