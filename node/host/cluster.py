@@ -157,6 +157,8 @@ def split_address(address: str) -> tuple[str, int]:
     host, _, port = address.rpartition(":")
     if not host or host == "*" or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ValueError(f"{address!r} is not HOST:PORT")
+    if ":" in host and not (host.startswith("[") and host.endswith("]")):  # else fd00::1 alone would have port 1
+        raise ValueError(f"{address!r} is not [IPV6]:PORT")
     return host, int(port)
 
 

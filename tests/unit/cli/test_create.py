@@ -160,7 +160,7 @@ def test_addresses() -> None:
     assert split_address("[::1]:1") == ("[::1]", 1)
     assert peer_of("h:65000") == "h:64000"
     assert peer_of("h:7000", ["h:8000", "h:8001", "other:8002"]) == "h:8002"
-    for wrong in ("host", "*:7000", ":1", "h:0", "h:65536", "h:x", ""):
+    for wrong in ("host", "*:7000", ":1", "h:0", "h:65536", "h:x", "", "fd00::1", "fd00::1:7000", "[::1]"):
         with pytest.raises(ValueError):
             split_address(wrong)
 
