@@ -74,6 +74,7 @@ class Segments:
         self.store = b""
         self.misreads = 0  # how often ``read_around`` has given zeros for a sector
         self._sealed = 0  # a segment to which nothing more is appended
+        self._failure = ""  # of a sync: the process is ending
         headless = self._load(known, salts)
         if not self.store:
             self.store = known if self._lengths and known else random(16)
@@ -175,6 +176,7 @@ class Segments:
 
         Not durable before ``sync``. When it raises OSError (a full disk), nothing of the group is left.
         """
+        self._check_sound()
         total = sum(RECORD_HEADER_BYTES + record.stored for record, _ in group)
         length = self._lengths[self.active]
         if self.active == self._sealed or (length > SEGMENT_HEADER_BYTES and length + total > self._max_bytes):
@@ -222,7 +224,13 @@ class Segments:
 
     def roll(self) -> None:
         """Begin the next segment, so that the active one can be compacted. Raises OSError on a full disk."""
+        self._check_sound()
         self._begin(self.active + 1)
+
+    def _check_sound(self) -> None:
+        """A group whose sync has failed must stay the last, for ``renew``. Other threads may not have heard of it."""
+        if self._failure:
+            raise FatalDiskError(self._failure)
 
     def seal(self) -> None:
         """Have the next segment begun when something is appended."""
@@ -233,7 +241,8 @@ class Segments:
         try:
             self._writer.fdatasync()
         except OSError as error:
-            raise FatalDiskError(f"segment {segment_name(self.active)}: fdatasync: {error}") from error
+            self._failure = f"segment {segment_name(self.active)}: fdatasync: {error}"
+            raise FatalDiskError(self._failure) from error
         self._let_go()
 
     def _let_go(self) -> None:

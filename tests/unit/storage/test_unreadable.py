@@ -110,6 +110,20 @@ def test_what_a_failed_sync_left_is_made_durable_beside_a_bad_sector() -> None:
     assert outcome(open_store(disk), again.block) == plain(7)
 
 
+def test_nothing_is_written_behind_a_sync_that_failed() -> None:
+    """Other threads run before the process has ended. A start renews the last group only: it would believe the copies
+    that the disk never got, and the originals would be compacted away."""
+    disk = FaultDisk()
+    store = open_store(disk)
+    disk.broken_syncs = True
+    with pytest.raises(FatalDiskError):
+        commit(store, put(plain(7)))
+    disk.broken_syncs = False
+    for write in store.journal.roll, lambda: commit(store, put(plain(100))):
+        with pytest.raises(FatalDiskError, match="fdatasync"):
+            write()
+
+
 @pytest.mark.parametrize("how", ["unreadable", "zeroed"])
 @pytest.mark.parametrize("last", [False, True])
 @pytest.mark.parametrize("met_by", ["a start", "a scrub"])
