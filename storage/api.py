@@ -146,12 +146,13 @@ class ListUnconfirmed(msgspec.Struct, frozen=True, array_like=True):
 
 class Unconfirmed(msgspec.Struct, frozen=True, array_like=True):
     """``more``: ask again at once. ``left_bytes``: about how much was written since the confirmed place, 0 when nothing
-    is left; what is too young stays for a later epoch."""
+    is left; what is too young stays for a later epoch. ``epoch_max``: the highest of any record there."""
 
     blocks: tuple[bytes, ...]
     place: tuple[int, int]
     more: bool
     left_bytes: int
+    epoch_max: int = 0
 
 
 class ListBlocks(msgspec.Struct, frozen=True, array_like=True):

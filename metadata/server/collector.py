@@ -9,7 +9,8 @@ A round has three steps, one after the other:
    that nobody touched them since. Those that all of these servers have deleted are forgotten, by an entry that looks
    again whether they are still candidates. A block that one of them kept stays a candidate and is tried again. What is
    left on one that was out is read by the others when it comes back, and listed by them; where all are out it waits.
-3. *Advance* the epoch, only where something waits for it.
+3. *Advance* the epoch, only where something waits for it. A state from a backup is behind the epochs of chunk
+   servers, which would list, and so compact, nothing until it has caught up: it goes beyond theirs at once.
 
 **When.** The leader takes a round when the epoch has lasted an interval, and then one in each. Every member counts that
 time, also while it follows and across its restarts (``epoch_age``): so a new leader neither begins to wait anew nor
@@ -56,6 +57,7 @@ from storage.api import Delete, ListUnconfirmed, Unconfirmed
 log = get_logger(__name__)
 
 DISTANCE = 2  # epochs between the loss of the last reference and the deletion
+_BELIEVED_MAX = 1 << 31  # no epoch is skipped to that leaves few: records have 32 bits for them
 
 
 class Round(NamedTuple):
@@ -85,6 +87,7 @@ class Collector:
         self._through = True  # the last round came to the last candidate: only then are the first tried again
         self._failed: set[int] = set()  # servers that did not delete in this round: not waited for with each page
         self._left_bytes: dict[int, int] = {}  # unconfirmed on each server after the last sweep
+        self._highest = 0  # of the epochs in their records
         self._next_s = 0.0  # no round of its own accord before then
         self._not_led_s = 0.0  # when this member was last seen not to lead, or began
         self._turn = trio.Lock()
@@ -157,7 +160,7 @@ class Collector:
 
     async def _sweep(self) -> tuple[int, int]:
         fleet = self._fleet()
-        self._left_bytes = {}
+        self._left_bytes, self._highest = {}, 0
         listed = adopted = 0
         # What is deleted makes no room before it is confirmed, and a heartbeat may be older than its writing.
         deleting = bool(self._machine.candidates(self._machine.gc_epoch, (0, b""), 1))
@@ -186,6 +189,8 @@ class Collector:
             request = ListUnconfirmed(record.uuid, epoch, GC_PAGE_BLOCKS, place)
             reply: Unconfirmed = await self._call(record, request, timeout_s=GC_CALL_S)
             self._left_bytes[record.server] = reply.left_bytes
+            if reply.epoch_max < _BELIEVED_MAX:
+                self._highest = max(self._highest, reply.epoch_max)
             if not reply.blocks and not reply.more and reply.place == place:
                 break  # all that was listed is confirmed
             await self._group.barrier()
@@ -303,7 +308,8 @@ class Collector:
         epoch = machine.gc_epoch
         if not (self._again or any(self._left_bytes.values()) or self._young(epoch)):
             return False
-        await self._group.propose(CommandKind.ADVANCE_EPOCH, AdvanceEpoch(epoch))
+        beyond = self._highest if self._highest > epoch else 0
+        await self._group.propose(CommandKind.ADVANCE_EPOCH, AdvanceEpoch(epoch, beyond))
         return True
 
     def _young(self, epoch: int) -> bool:

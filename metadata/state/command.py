@@ -8,8 +8,8 @@ Two machines live in one group: the root, which registers sessions, chunk server
 which holds inodes. The tag says whose command it is; the shard's number is 0 until slots move to other groups.
 
 Version 2 is of commands that earlier releases would execute wrongly, because they do not know a part of them: commits
-that bring their bytes along, and what moves these. Version 3 is of commits with ``base_marks``. All others are still of
-version 1.
+that bring their bytes along, and what moves these. Version 3 is of commits with ``base_marks``, version 4 of epochs
+that are skipped. All others are still of version 1.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import msgspec
 from metadata.api import CloseSession, Commit, OpenSession, Submit
 from node.wire.errors import Code, FsError
 
-COMMAND_VERSION = 3
+COMMAND_VERSION = 4
 HEADER_BYTES = 16
 
 ROOT = 0
@@ -172,10 +172,11 @@ class SetTable(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AdvanceEpoch(msgspec.Struct, frozen=True, array_like=True):
-    """Raise the garbage-collection epoch to ``current`` + 1 where it is ``current``, else leave it.
-    Reply: EpochReply."""
+    """Raise the garbage-collection epoch to ``current`` + 1 where it is ``current``, else leave it. ``beyond`` not 0:
+    somebody has known that epoch, so the new one is higher. Reply: EpochReply."""
 
     current: int
+    beyond: int = 0
 
 
 class Reclaim(msgspec.Struct, frozen=True, array_like=True):
@@ -303,6 +304,8 @@ def encode_command(kind: int, time_ns: int, body: bytes | msgspec.Struct) -> byt
     version = 2 if kind == CommandKind.MOVE_OUT else 1
     if isinstance(body, msgspec.Struct):
         assert type(body) is kind_of_body, (kind, type(body))
+        if type(body) is AdvanceEpoch and body.beyond:
+            version = 4
         for op in body.ops if type(body) is Submit else ():
             if type(op) is Commit:
                 version = max(version, 3 if op.base_marks else 2 if op.data else 1)

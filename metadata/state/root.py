@@ -297,7 +297,7 @@ class Root:
 
     def advance_epoch(self, body: AdvanceEpoch, turn: Turn) -> EpochReply:
         if body.current == self.record.gc_epoch:
-            self._save(gc_epoch=body.current + 1)
+            self._save(gc_epoch=max(body.current, body.beyond) + 1)
         return EpochReply(self.record.gc_epoch, self.record.pg_epoch)
 
 

@@ -263,7 +263,7 @@ class Service:
                 raise
             call.fail(FsError(Code.OVERLOADED, f"the segments cannot be read now: {error}"))
         else:
-            call.reply(api.Unconfirmed(tuple(blocks), place, more, left_bytes))
+            call.reply(api.Unconfirmed(tuple(blocks), place, more, left_bytes, store.journal.at.epoch_max))
 
     def list_blocks(self, call: Call) -> None:
         """List what is here, for an auditor."""

@@ -93,8 +93,9 @@ class RealStore(Store):
             return self.delete(request), []
         if isinstance(request, storage.ListUnconfirmed):
             self.real.confirm(request.confirm)
-            listed = self.real.unconfirmed(request.epoch, request.limit)
-            return storage.Unconfirmed(tuple(listed[0]), listed[1], listed[2], self.real.unconfirmed_bytes), []
+            blocks, place, more = self.real.unconfirmed(request.epoch, request.limit)
+            left_bytes, epoch_max = self.real.unconfirmed_bytes, self.real.journal.at.epoch_max
+            return storage.Unconfirmed(tuple(blocks), place, more, left_bytes, epoch_max), []
         assert isinstance(request, storage.Get)
         self.gets.append(request)
         codes, frames = [], []

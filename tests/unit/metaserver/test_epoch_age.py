@@ -19,6 +19,7 @@ from node.host.cluster import MetadataOptions
 from node.wire.errors import Code, FsError
 from node.wire.limits import GC_INTERVAL_S
 from storage import api as storage
+from storage.store import EPOCH_MAX
 from tests.sim.disk import FaultDisk
 from tests.sim.gc_world import GcWorld, Leading
 from tests.unit.metaserver.world import Session, world
@@ -103,6 +104,20 @@ async def test_a_round_that_another_leader_overtook_ends_no_epoch() -> None:
 
     await Collector(made.leading, made.machine, made.fleet, slow, interval_s=GC_INTERVAL_S).round()
     assert made.machine.gc_epoch == 2
+
+
+@pytest.mark.parametrize("touched", [10_000, EPOCH_MAX])
+async def test_a_state_from_a_backup_catches_up_with_the_epochs_of_chunk_servers(touched: int) -> None:
+    """They list nothing behind a younger record, and compact nothing that was not listed. But epochs must not end."""
+    made = Littered()
+    for store in made.reals:
+        store.touch(storage.Touch((storage.name_block(DATA),), touched))
+    await made.collect(6)
+    if touched == EPOCH_MAX:
+        assert made.machine.gc_epoch < 10
+    else:
+        made.check_nothing_stays()
+        assert not any(store.real.unconfirmed_bytes for store in made.reals)
 
 
 def test_only_what_was_seen_of_this_epoch_counts(monkeypatch: pytest.MonkeyPatch) -> None:
