@@ -34,7 +34,8 @@ class AttributeHandlers(Handlers):
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         of_reader, asked_s = self.of_reader(), self._crossings.asked_s()  # before anything is awaited
         self._heard(ctx)
-        cache, acls_told = self.cache, self.kernel.acls_told
+        cache, acls_told, sizes = self.cache, self.kernel.acls_told, self.kernel.sizes(inode)
+        shown, truncated = sizes.shown, sizes.truncations
         for _ in range(ASKED_MAX):
             truncations = self.kernel.sizes(inode).truncations
             attr = await self.volume.getattr(inode)
@@ -63,7 +64,8 @@ class AttributeHandlers(Handlers):
                 break
             if await self._lengthening.extend(attr, sizes, cuts, self.extend, self.forget_pages):
                 break
-        self._shortens(attr, ctx.pid)
+        if truncated == sizes.truncations:  # else the reply is void
+            self._shortens(attr, ctx.pid, shown)
         if acls_told == self.kernel.acls_told:  # it has forgotten them before it asked
             self.kernel.acls_hold(attr)
         attr_s = 0.0 if cache is None else cache.attr_s(attr, ctx.pid)

@@ -237,13 +237,14 @@ class Handlers(pyfuse3.Operations):
         # A smaller one it needs where the file can be read: copy_file_range(2) goes by it. See ``_shortens``
         return attr.size > sizes.least or (attr.size < sizes.shown and not self.mappable.readable(attr.ino))
 
-    def _shortens(self, attr: Attr, thread: int) -> None:
+    def _shortens(self, attr: Attr, thread: int, shown: int) -> None:
         """A thread is given these attributes now; 0: any. The kernel may make the file shorter by them, also where
-        something seems to have crossed the question: that may have come before."""
+        something seems to have crossed the question: that may have come before. But not for what has grown beyond
+        ``shown``, which is of a moment after it has asked: that has made the reply void."""
         ino = attr.ino
         if self.mappable.written(ino) and not self.mappable.cutting(ino):
             sizes = self.kernel.sizes(ino)
-            if sizes.lags and attr.size < sizes.shown:
+            if sizes.lags and attr.size < min(shown, sizes.shown):
                 self._clearings.told(ino, attr.size, thread)
 
     def _drop_soon(self, attr: Attr) -> None:

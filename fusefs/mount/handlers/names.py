@@ -48,7 +48,7 @@ class NameHandlers(Handlers):
             self.doubt(attr.ino)
         # The kernel asks for nothing more before it decides what only an owner may do
         taken = known and self.kernel.name_lags(attr) and self._takes(attr, ctx.pid, asked_s)
-        drops = self.kernel.looked_up(attr)
+        drops, shown = self.kernel.looked_up(attr), self.kernel.sizes(attr.ino).shown
         if taken:
             self.kernel.sends(attr)
             return entry_of(attr)  # for no time: others must not read before the pages are gone
@@ -56,7 +56,7 @@ class NameHandlers(Handlers):
             await self._drop(attr)
         if counted or (known and self._resizes(attr)):
             self._void(attr.ino)
-        self._shortens(attr, ctx.pid)
+        self._shortens(attr, ctx.pid, shown)
         if cache is None:
             return entry_of(attr)
         attr_s = cache.attr_s(attr, ctx.pid)

@@ -448,6 +448,22 @@ async def test_a_write_is_made_again_that_a_smaller_size_may_have_cleared(
     await file.write(40, CTX.pid + 1, b"y" * 10 + bytes(10))
 
 
+@pytest.mark.parametrize(("who", "size"), [("stat", 200), ("lookup", 200), ("stat", 50)])
+async def test_no_write_is_refused_for_a_size_that_was_overtaken_here(who: str, size: int, file: Followed) -> None:
+    await file.open_for_writing()
+    file.operations.kernel.lag([INO])
+    file.becomes(size)
+    file.unlocked = trio.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(file.ask, who)
+        await wait_all_tasks_blocked()
+        if size < 100:
+            file.operations.kernel.sizes(INO).cut(size)
+        await file.write(size, CTX.pid + 1)
+        file.unlocked.set()
+    await file.write(size + 1, CTX.pid + 1, bytes(1))
+
+
 async def test_the_kernel_takes_the_end_of_a_write_whatever_was_read_while_that_waited(file: Followed) -> None:
     """As with an append that it puts behind where the file ended before others cut it."""
 
