@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
 from fusefs.client.leases import Leases
+from fusefs.client.newest import keep_newest
 from metadata import api
 from node.wire.errors import Code
 from node.wire.limits import RESULT_WINDOW
 
 _OF_DATA = frozenset({api.Commit, api.PunchHole, api.SetAttr})
 BESIDE_MAX = RESULT_WINDOW  # files; no more requests are ever without an answer
+COMMITTED_MAX = 4096  # files
 
 
 class Brought:
@@ -25,6 +28,7 @@ class Brought:
         self._newest: dict[int, api.Attr] = {}
         self._stored: dict[int, int] = {}  # how much of them is stored, which later operations without data leave
         self._inexact: set[int] = set()  # what was not foretold to the bit
+        self._committed: OrderedDict[int, api.Attr] = OrderedDict()  # what the last commits of files have returned
         self._answers = 0
         self._beside: dict[int, int] = {}  # files whose own tasks have sent last -> the last answer about them
 
@@ -67,6 +71,8 @@ class Brought:
             for attr in api.told(result):
                 newest[attr.ino] = attr
                 self._stored[attr.ino] = attr.stored
+            if type(result) is api.Committed:
+                keep_newest(self._committed, result.attr.ino, result.attr, COMMITTED_MAX)
             if type(op) in _OF_DATA:
                 facts.brought(op, result, foretold=foretold)
             if type(result) is api.Failed:
@@ -81,6 +87,11 @@ class Brought:
         else:
             self._inexact.update(inos)
             self._leases.changed(inos)
+
+    def committed(self, attr: api.Attr) -> api.Attr:
+        """Attributes that the service has told, or those that a later commit has returned."""
+        newest = self._committed.get(attr.ino, attr)
+        return newest if newest.version > attr.version else attr
 
     def settled(self, ino: int) -> None:
         """The service knows everything of this inode: what it says is what was foretold, or better."""

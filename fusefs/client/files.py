@@ -236,17 +236,18 @@ class Files:
         newest = self._newest.get(attr.ino) if file is None else file.known
         return (newest is None or newest.version <= attr.version) and (file is None or file.idle_data)
 
-    def overlay(self, attr: Attr, *, late: bool = False) -> Attr:
-        """What a program here must see: an answer may be older than a commit of ours, and lacks what is dirty.
-        ``late``: even what of that is in the journal."""
+    def overlay(self, attr: Attr) -> Attr:
+        """What a program here must see: an answer may be older than a commit of ours, and lacks what is dirty."""
         file = self._files.get(attr.ino)
         if file is None:
             newest = self._newest.get(attr.ino)
             return newest if newest is not None and newest.version > attr.version else attr
         if file.known is not None and file.known.version > attr.version:
             attr = file.known
-        if not file.dirty or (file.journaled and not file.unsealed and not late) or file.through:
-            return attr  # what the journal has is in there already
+        if not file.dirty or file.through:
+            return attr
+        if file.journaled and not file.unsealed and attr.size >= file.dirty.end and attr.ctime_ns >= file.mtime_ns:
+            return attr  # what the journal has is in there already, as it is not in a late answer
         size = max(attr.size, file.dirty.end)
         stored = max(attr.stored, min(attr.stored + file.dirty.bytes, size))  # as if it were new, which it mostly is
         mtime_ns = max(attr.mtime_ns + 1, file.mtime_ns)

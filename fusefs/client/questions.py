@@ -101,8 +101,8 @@ class Questions(Registration):
 
     def _newest(self, attr: api.Attr) -> api.Attr:
         """In place of attributes that a change made here has overtaken. They may lack even bytes that were written
-        before the question: the journal goes on without those that chunk servers do not take."""
-        return self.leases.attr(attr.ino, self.now_s()) or self.with_dirty(attr)
+        before the question, and are dirty no more: of two answers the later one may be looked at first."""
+        return self.leases.attr(attr.ino, self.now_s()) or self._brought.committed(attr)
 
     def _reading(self, queries: tuple[api.Query, ...], own: bool) -> api.Read:
         return api.Read(self.id, queries, self.leases.on, self.leases.term, self._fence, own=own)

@@ -99,7 +99,6 @@ class Registration(ABC):
         self.on_again: Callable[[Sequence[api.Result]], None] = lambda results: None  # of what was asked for along
         self.doubt: Callable[[int, bool], None] = lambda ino, end: None  # ``Files.doubt``
         self.written: Callable[[int], bool] = lambda ino: False  # ``Files.written``
-        self.with_dirty: Callable[[api.Attr], api.Attr] = lambda attr: attr  # ``Files.overlay`` of a late answer
         self.guess: Callable[[int, bytes], int] = lambda parent, name: 0  # what a name may mean
 
     @abstractmethod

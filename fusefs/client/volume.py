@@ -145,7 +145,6 @@ class Volume:
         self.locking = Locking(self._session, self._writeback, now_ns)
         self._session.guess = self._holds.hinted
         self._session.written, self._session.doubt = self._files.written, self._files.doubt
-        self._session.with_dirty = lambda attr: self._files.overlay(attr, late=True)
         self._session.on_data = self._blocks.came
         self._session.on_again = self._blocks.again
         self._session.on_lost = self._lost

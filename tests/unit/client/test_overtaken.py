@@ -220,8 +220,10 @@ async def test_a_look_ends_though_each_answer_is_overtaken(during: type, autojum
         assert (await volume.getattr(attr.ino)).size == sizes[-1]
 
 
-async def test_an_overtaken_answer_has_the_bytes_that_were_dirty_before(autojump_clock: object) -> None:
-    """They are too many to go into the journal unasked, and the file is closed while an answer is on its way."""
+@pytest.mark.parametrize("synced", [False, True])
+async def test_an_overtaken_answer_has_the_bytes_that_were_dirty_before(synced: bool, autojump_clock: object) -> None:
+    """They are too many to go into the journal unasked, and the file is closed or synced while an answer is on its
+    way."""
     world, size = World(alone=True), 5 * MIB
     async with world.mount() as volume:
         _, handle, attr = await linked(volume)
@@ -236,21 +238,25 @@ async def test_an_overtaken_answer_has_the_bytes_that_were_dirty_before(autojump
                 asked.append(request)
                 volume._session.leases.arrived((attr.ino,))  # as when an earlier change is answered
                 if len(asked) == 2:
-                    await volume.flush(handle)
+                    await (volume.fsync if synced else volume.flush)(handle)
 
         world.member.after.append(meanwhile)
         assert (await volume.getattr(attr.ino)).size == size
 
 
-async def test_an_overtaken_answer_has_the_bytes_that_chunk_servers_do_not_take(autojump_clock: object) -> None:
+@pytest.mark.parametrize("flags", [0, os.O_APPEND])
+async def test_an_overtaken_answer_has_the_bytes_that_chunk_servers_do_not_take(
+    flags: int, autojump_clock: object
+) -> None:
     """The journal goes on without them, and has them again whenever an answer comes."""
     world, size = World(alone=True), 100_000
     async with world.mount() as volume:
         _, handle, attr = await linked(volume)
         await volume.syncfs()
         world.store.before.append(always(object, Code.IO))
-        await volume.write(handle, 0, b"x" * size)
+        await volume.write(handle, 1, b"x" * size, flags=flags)
         volume._session.leases.facts.recall(attr.ino)
+        handle.file.end_known = False
 
         def meanwhile(request: object) -> None:
             if isinstance(request, api.Read) and not request.journal:
@@ -258,7 +264,7 @@ async def test_an_overtaken_answer_has_the_bytes_that_chunk_servers_do_not_take(
                 volume._closing.seal(handle.file)
 
         world.member.after.append(meanwhile)
-        assert (await volume.getattr(attr.ino)).size == size
+        assert (await volume.getattr(attr.ino)).size == 1 + size
         world.store.before.clear()
 
 
