@@ -376,6 +376,14 @@ class KernelCache:
             or any(self.names.told(parent, name, now_s) for parent, name in names)
         )
 
+    async def ask_again(self, ino: int) -> None:
+        """Return when the kernel asks for the attributes of a directory each time that it needs them, for a moment."""
+        asks = self._wanted.now(ino, self._clock_s())
+        self._wanted.note((ino,), self._clock_s())
+        self.changed((ino,))
+        if not asks and ino in self._attrs:  # and stays: a recall must not take it for forgotten meanwhile
+            await self._forget_attrs(self._believed({ino: self._attrs[ino]}))
+
     def yields(self, ino: int) -> bool:
         """Whether the kernel believes nothing of this inode. From then on others may change it: the same as a recall
         that finds nothing to forget."""

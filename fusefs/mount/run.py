@@ -39,6 +39,7 @@ from fusefs.mount.invalidate import PageDropper
 from fusefs.mount.launch import Announcer
 from fusefs.mount.loop import Loop
 from fusefs.mount.mappings import device_of
+from fusefs.mount.moves import Moves
 from fusefs.mount.notify import Notifier, connected, fuse_descriptor
 from fusefs.mount.observe import serve_profile
 from fusefs.mount.operations import Operations
@@ -401,6 +402,7 @@ class _Kernel:
             log.warning("no process lists directories ahead of look-ups", error=str(error))
         else:
             self._operations.statahead = Statahead(self._volume.leased, self._lister.wish)
+            self._operations.moves = Moves(self._operations.whereabouts, self._lister)
 
     async def _watch_inside(self, names: KernelNames) -> None:
         """See whether something is mounted inside, or an overlayfs shows what is: forgetting all names would take it

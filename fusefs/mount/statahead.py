@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import socket
+import struct
 import subprocess
 import sys
 import time
@@ -18,6 +19,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+import trio
 from msgspec import Struct
 
 from fusefs.mount import lister
@@ -33,6 +35,7 @@ NAMES_MAX = 65_536  # the kernel is not told more at a time, and their attribute
 WITHIN_S = 1.0
 BELIEVED_S_MIN = 1.0  # what the kernel believes for less is gone before it is needed
 WISH_S = 0.5  # by then the program has gone on without
+LOOK_UP_S = 0.25  # it may wait for a lock of the very thread that waits for it
 WATCHED_MAX = 256
 WISHES_BYTES = 16 * 1024  # of the socket: some forty wishes
 
@@ -102,6 +105,7 @@ class Lister:
                 stderr=subprocess.DEVNULL,
                 cwd="/",
             )
+        self.pid = self._process.pid
         self._serves = True
 
     def wish(self, ino: int) -> bool:
@@ -117,6 +121,21 @@ class Lister:
             self._serves = False
             log.info("names are looked up one by one from now on", reason=self._reason())
             return False
+
+    async def look_up(self, parent: int, name: bytes) -> bool:
+        """Have a name looked up now. False: the process is behind; True: it has done what it can, or has ended."""
+        wish = lister.WISH.pack(parent, time.monotonic() + WISH_S) + name
+        with trio.move_on_after(LOOK_UP_S) as waiting:
+            try:
+                ours, theirs = trio.socket.socketpair()
+                with ours:
+                    with theirs:
+                        rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", theirs.fileno())
+                        self._socket.sendmsg([wish], [rights], socket.MSG_NOSIGNAL)
+                    await ours.recv(1)
+            except OSError as error:
+                return isinstance(error, ConnectionError)
+        return not waiting.cancelled_caught
 
     def _reason(self) -> str:
         with suppress(OSError):

@@ -26,14 +26,26 @@ class Whereabouts:
     def __init__(self) -> None:
         self._inos: dict[Name, int] = {}
         self._names: dict[int, Name] = {}
+        self._parents: dict[int, int] = {}  # under which it has each, also without a name; 0: one of several
         self._refused: dict[int, Name] = {}  # by thread
 
     def told(self, parent: int, name: bytes, attr: Attr | None) -> None:
         """The kernel is told what a name means; None: nothing."""
         if attr is not None and stat.S_ISDIR(attr.mode) and name not in (b".", b".."):
             self._put((parent, name), attr.ino)
+            if self._parents.setdefault(attr.ino, parent) != parent:
+                self._parents[attr.ino] = 0
         elif (parent, name) in self._inos:
             self._take((parent, name))
+
+    def elsewhere(self, ino: int, parent: int) -> bool:
+        """Whether the kernel may have this as a directory under another parent: it cannot always move one."""
+        return self._parents.get(ino, parent) != parent
+
+    def arrived(self, name: Name) -> None:
+        """It does have what it was told under this name."""
+        if ino := self._inos.get(name):
+            self._parents[ino] = name[0]
 
     def renamed(self, old: Name, new: Name, *, exchanged: bool) -> None:
         moved, other = self._take(old), self._take(new)
@@ -41,6 +53,8 @@ class Whereabouts:
             self._put(new, moved)
         if other and exchanged:
             self._put(old, other)
+        self.arrived(old)
+        self.arrived(new)
 
     @contextmanager
     def removing(self, name: Name, thread: int) -> Iterator[int]:
@@ -57,12 +71,16 @@ class Whereabouts:
             raise
 
     def forget(self, ino: int) -> None:
+        self._parents.pop(ino, None)
+        self._unname(ino)
+
+    def _unname(self, ino: int) -> None:
         if (name := self._names.pop(ino, None)) is not None:
             del self._inos[name]
 
     def _put(self, name: Name, ino: int) -> None:
         self._take(name)
-        self.forget(ino)
+        self._unname(ino)
         self._inos[name], self._names[ino] = ino, name
 
     def _take(self, name: Name) -> int:

@@ -28,6 +28,7 @@ from fusefs.mount.kernel import KernelView
 from fusefs.mount.lengthening import Extend, ForgetPages, Lengthening
 from fusefs.mount.mapped import Dropper, Held, Mappable
 from fusefs.mount.misled import Misled
+from fusefs.mount.moves import Moves
 from fusefs.mount.names import Busy
 from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
@@ -76,6 +77,7 @@ class Handlers(pyfuse3.Operations):
         self.profile = Profile()
         self.cache: KernelCache | None = None
         self.statahead: Statahead | None = None
+        self.moves: Moves | None = None
         self.flusher: Callable[[], int] = int  # says, when a flush begins, whose locks end
         self.paged: Callable[[], bool] | None = None  # says, when a read or write begins, whether it is of pages
         self.thread: Callable[[], int] = int  # of a read, listing, flush or fsync that begins; 0: not known

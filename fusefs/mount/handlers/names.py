@@ -34,6 +34,9 @@ class NameHandlers(Handlers):
             attr = await self.volume.lookup(parent_inode, name)
             while self.reopening and not await self.reopening.keeps(ctx.pid, attr):
                 attr = await self.volume.lookup(parent_inode, name)
+            if cache is not None and self.moves is not None and self.moves.strayed(ctx.pid, parent_inode, attr.ino):
+                self.moves.expect(ctx.pid, (parent_inode, name))
+                await cache.ask_again(parent_inode)
         except FsError as error:
             missing_s = 0.0
             self.whereabouts.told(parent_inode, name, None)

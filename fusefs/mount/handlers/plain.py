@@ -27,6 +27,8 @@ class PlainAnswers(Handlers):
         leased_s, attr = self.volume.leased.entry(parent, name)
         if not leased_s or (attr is not None and (not kernel.plain(attr) or self.mappable.written(attr.ino))):
             return None
+        if attr is not None and self.moves is not None and self.moves.strayed(thread, parent, attr.ino):
+            return None
         if not self.complaints.queues.lets_in(parent):
             return None
         row, names = self.profile.operations["lookup"], cache.names
@@ -46,7 +48,7 @@ class PlainAnswers(Handlers):
     def plain_stat(self, ino: int, thread: int) -> tuple[Attr, float] | None:
         """Attributes, and for how long they may be believed. Not for a reader who asks for the size."""
         cache = self.cache
-        if cache is None:
+        if cache is None or (self.moves is not None and self.moves.expects(thread, ino)):
             return None
         attr = self.volume.leased.resting(ino)
         if attr is None or self.mappable.written(ino) or not self.kernel.plain(attr):
