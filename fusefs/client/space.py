@@ -131,7 +131,7 @@ class Space:
 
     # --- data and holes -------------------------------------------------------------------------------------------
 
-    async def seek(self, handle: Handle, offset: int, *, data: bool) -> int:
+    async def seek(self, handle: Handle, offset: int, *, data: bool, unit: int) -> int:
         file = handle.file
         file.check()
         if not file.placed:
@@ -141,14 +141,14 @@ class Space:
         if not 0 <= offset < size:
             raise FsError(Code.BEYOND_END, f"offset {offset} of {size} bytes")
         at = offset
-        async with aclosing(self._walk(file, offset, size, pieces)) as extents:
+        async with aclosing(self._walk(file, offset - offset % unit, size, pieces)) as extents:
             async for extent in extents:
-                start, end = extent.offset, extent.offset + extent.length
+                start, end = extent.offset - extent.offset % unit, extent.offset + extent.length
                 if data:
                     return max(offset, start)
                 if start > at:
                     break
-                at = max(at, end)
+                at = max(at, end + -end % unit)
         if data:
             raise FsError(Code.BEYOND_END, f"no data from {offset} on")
         return min(at, size)

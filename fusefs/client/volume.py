@@ -403,10 +403,11 @@ class Volume:
         """
         await self._space.allocate(handle, mode, offset, length)
 
-    async def seek(self, handle: Handle, offset: int, *, data: bool) -> int:
+    async def seek(self, handle: Handle, offset: int, *, data: bool, unit: int = 1) -> int:
         """The next byte from ``offset`` on that is data, or (``data`` false) in a hole, the end of the file being one.
-        BEYOND_END where ``offset`` is at the end or there is no data. What is written and not committed is data."""
-        return await self._space.seek(handle, offset, data=data)
+        BEYOND_END where ``offset`` is at the end or there is no data. What is written and not committed is data, and so
+        is all of an aligned ``unit`` of bytes that has any."""
+        return await self._space.seek(handle, offset, data=data, unit=unit)
 
     async def copy(self, source: Handle, offset: int, target: Handle, target_offset: int, length: int) -> int:
         """copy_file_range(2): the target shares the source's blocks, no data move. Returns how many bytes, fewer at the

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import mmap
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, ExitStack, suppress
@@ -253,7 +254,9 @@ class KernelRequests:
         if whence not in (os.SEEK_DATA, os.SEEK_HOLE):
             raise FsError(Code.INVALID, f"whence {whence}")
         await self._kernel.bring(ino)  # else a hole is told where a program has just stored something
-        request.position(await self._volume.seek(self._files[fh], offset, data=whence == os.SEEK_DATA))
+        # By whole pages, as on a disk: qemu aborts at a hole that begins where it cannot read with O_DIRECT
+        found = await self._volume.seek(self._files[fh], offset, data=whence == os.SEEK_DATA, unit=mmap.PAGESIZE)
+        request.position(found)
 
     def _copy_at_once(
         self, request: Request, fh: int, offset: int, target_fh: int, target_offset: int, length: int, flags: int

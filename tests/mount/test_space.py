@@ -59,8 +59,9 @@ class Bytes:
     def seek(self, offset: int, *, data: bool) -> int:
         if offset >= self.size:
             return -errno.ENXIO
+        pages = {at // mmap.PAGESIZE for at in self.data}
         for at in range(offset, self.size):
-            if (at in self.data) == data:
+            if (at // mmap.PAGESIZE in pages) == data:
                 return at
         return -errno.ENXIO if data else self.size
 
@@ -84,8 +85,8 @@ def test_holes_and_copies_are_what_a_model_says(work: Path, other: Path, number:
 
 def _step(rng: random.Random, names: tuple[str, str], models: dict[str, Bytes], fds: dict[str, int]) -> None:
     name, source = rng.choice(names), rng.choice(names)
-    fd, model, span = fds[name], models[name], 3000
-    offset, length = rng.randrange(span), rng.randrange(1, 900)
+    fd, model, span = fds[name], models[name], 20_000
+    offset, length = rng.randrange(span), rng.randrange(1, 6000)
     action = rng.choice(["write", "write", "punch", "zero", "zero keep", "reserve", "keep", "copy", "truncate", "sync"])
     if action == "write":
         data = rng.randbytes(length)
@@ -183,10 +184,10 @@ def test_cp_moves_no_data(mount: str, work: Path, other: Path) -> None:
 
 
 def test_cp_keeps_holes(work: Path, other: Path) -> None:
-    data = os.urandom(5 * MIB + 12345)
+    data = os.urandom(5 * MIB + 3 * mmap.PAGESIZE)  # holes are whole pages
     with open(work / "f", "wb") as file:
         file.write(data)
-        file.seek(64 * MIB + 7)
+        file.seek(64 * MIB)
         file.write(b"the end")
     run("cp", work / "f", work / "g")
     run("cp", "--sparse=never", "--reflink=auto", other / "f", other / "h")
@@ -211,12 +212,26 @@ def test_copying_takes_what_is_not_written_back_yet(work: Path, other: Path) -> 
 def test_a_program_that_walks_a_sparse_file(work: Path) -> None:
     with open(work / "f", "wb") as file:
         for part in range(5):
-            file.seek((part << 30) + 100 * part)
-            file.write(b"data" * 2500)
+            file.seek((part << 30) + mmap.PAGESIZE * part)
+            file.write(b"data" * mmap.PAGESIZE)
     walk = subprocess.run(["cp", "--sparse=auto", work / "f", work / "g"], timeout=60)
     assert walk.returncode == 0
     assert (work / "g").stat().st_size == (work / "f").stat().st_size
     assert (work / "g").stat().st_blocks == (work / "f").stat().st_blocks
+
+
+def test_holes_are_whole_pages(work: Path, other: Path) -> None:
+    """qemu with O_DIRECT aborts at any other, as in an image whose guest has written a single sector."""
+    page = mmap.PAGESIZE
+    with open(work / "f", "w+b", buffering=0) as file:
+        for at in (0, 2 * page - 512, 4 * page + 512, 6 * page + 512):
+            os.pwrite(file.fileno(), b"x" * 512, at)
+        for path in (work, other):
+            with open(path / "f", "rb") as reader:
+                holes = [seek(reader.fileno(), at, os.SEEK_HOLE) for at in (0, 600, 3 * page + 1, 4 * page, 6 * page)]
+                assert holes == [2 * page, 2 * page, 3 * page + 1, 5 * page, 6 * page + 1024]
+                data = [seek(reader.fileno(), at, os.SEEK_DATA) for at in (600, 2 * page, 5 * page - 1)]
+                assert data == [600, 4 * page, 5 * page - 1]
 
 
 def test_what_is_stored_in_a_mapping_is_no_hole(work: Path) -> None:
