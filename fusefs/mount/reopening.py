@@ -3,6 +3,9 @@
 The kernel looks a name up and opens the inode by two requests. Where the open is answered ESTALE it does both once
 more, and a second ESTALE reaches the program, which never sees one on a disk. So the file that such a thread finds then
 is kept open for it until it has opened it.
+
+All threads of a pid namespace that the mount cannot see have the number 0. For them the last files that any has found
+are kept, each in a place with a negative number, until the time is over.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
 
 KEPT_S = 5.0  # the kernel comes at once, or not at all
 LOOK_S = 1.0  # how much longer it may take until what nobody has come for is given back
+UNSEEN_MAX = 64  # such places
 
 
 class Reopening:
@@ -38,7 +42,8 @@ class Reopening:
 
     def stale(self, thread: int) -> None:
         """What a thread was to open is gone: it is about to look once more."""
-        self._threads.setdefault(thread, (self._now_s() + KEPT_S, None))
+        _, kept = self._threads.get(thread, (0.0, None))
+        self._threads[thread] = self._now_s() + KEPT_S, kept
         self._any.set()
 
     async def keeps(self, thread: int, attr: Attr) -> bool:
@@ -51,8 +56,9 @@ class Reopening:
             if error.code is Code.STALE:
                 return False
             raise
-        _, before = self._threads.get(thread, (0.0, None))  # opening may have taken longer than it was waited for
-        self._threads[thread] = self._now_s() + KEPT_S, handle
+        place = thread or -1 - attr.ino % UNSEEN_MAX
+        _, before = self._threads.get(place, (0.0, None))  # opening may have taken longer than it was waited for
+        self._threads[place] = self._now_s() + KEPT_S, handle
         self._any.set()
         if before is not None:
             await self._volume.release(before)
@@ -60,7 +66,8 @@ class Reopening:
 
     async def opened(self, thread: int) -> None:
         """A thread has opened something."""
-        await self._give_back([thread])
+        if thread:
+            await self._give_back([thread])
 
     async def run(self) -> None:
         """Give back what is kept for threads that have not come, until cancelled: a file that was replaced takes space

@@ -109,3 +109,21 @@ async def test_who_does_not_come_is_not_waited_for_for_ever(
             await trio.sleep(reopening.LOOK_S + 2)
             assert files.released == count and not kept
         nursery.cancel_scope.cancel()
+
+
+async def test_threads_without_a_number_do_not_give_back_each_others_files(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    files = Files()
+    kept = reopening.Reopening(files, trio.current_time)  # type: ignore[arg-type]
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(kept.run)
+        kept.stale(0)
+        for ino in range(reopening.UNSEEN_MAX + 1):
+            await kept.opened(0)
+            assert not files.released
+            assert await kept.keeps(0, SimpleNamespace(ino=ino, mode=0o100600))  # type: ignore[arg-type]
+        assert files.released == 1
+        await trio.sleep(reopening.KEPT_S + 3 * reopening.LOOK_S)
+        assert files.released == reopening.UNSEEN_MAX + 1 and not kept
+        nursery.cancel_scope.cancel()
