@@ -37,7 +37,7 @@ class LivenessLock:
             who = f"process {holder}" if holder else "another process"
             raise FsError(Code.BUSY, f"{self._what} is in use by {who} ({self.path})")
         os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, b"%d\n" % os.getpid(), 0)
+        os.pwrite(descriptor, b"%d\n%s\n" % (os.getpid(), _pid_namespace()), 0)
         self._descriptor = descriptor
 
     def release(self) -> None:
@@ -113,5 +113,13 @@ def _try_lock(descriptor: int) -> bool:
 
 
 def _read_pid(descriptor: int) -> int:
-    text = os.pread(descriptor, 32, 0).strip()
-    return int(text) if text.isdigit() else 0
+    """0 where there is none, or it is of another pid namespace: here that number is somebody else's."""
+    pid, _, namespace = os.pread(descriptor, 64, 0).strip().partition(b"\n")
+    return int(pid) if pid.isdigit() and namespace in (b"", _pid_namespace()) else 0
+
+
+def _pid_namespace() -> bytes:
+    try:
+        return os.readlink(b"/proc/self/ns/pid")
+    except OSError:
+        return b""

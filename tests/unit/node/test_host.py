@@ -399,6 +399,19 @@ def test_a_lock_does_not_name_whomever_its_file_names(tmp_path: Path) -> None:
         assert lock_holder(tmp_path / "link") is None and lock_holder(tmp_path / "fifo") is None
 
 
+def test_a_lock_of_another_pid_namespace_names_nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a container even root may not look into every process, and would signal the one with the holder's number."""
+
+    def refused(_: Path) -> list[str]:
+        raise PermissionError
+
+    monkeypatch.setattr("node.host.lock._names_in", refused)
+    with LivenessLock(tmp_path / "lock"):
+        assert lock_holder(tmp_path / "lock") == os.getpid()
+        monkeypatch.setattr("node.host.lock._pid_namespace", lambda: b"pid:[1]")
+        assert lock_holder(tmp_path / "lock") == 0
+
+
 def test_a_lock_names_a_process_whose_first_thread_has_ended(tmp_path: Path) -> None:
     """So is a mount that was killed while another thread waits in the kernel; it has to be found and freed."""
     hold = (
