@@ -74,7 +74,7 @@ class Segments:
         self.store = b""
         self.misreads = 0  # how often ``read_around`` has given zeros for a sector
         self._sealed = 0  # a segment to which nothing more is appended
-        self._failure = ""  # of a sync: the process is ending
+        self._failure = ""  # of a sync or a cut: the process is ending
         headless = self._load(known, salts)
         if not self.store:
             self.store = known if self._lengths and known else random(16)
@@ -228,7 +228,7 @@ class Segments:
         self._begin(self.active + 1)
 
     def _check_sound(self) -> None:
-        """A group whose sync has failed must stay the last, for ``renew``. Other threads may not have heard of it."""
+        """A group that was neither synced nor cut off must stay the last. Other threads may not have heard of it."""
         if self._failure:
             raise FatalDiskError(self._failure)
 
@@ -390,8 +390,8 @@ class Segments:
         try:
             self._writer.truncate(length)
         except OSError as error:
-            what = f"segment {segment_name(self.active)}: could not cut a group that failed ({cause}): {error}"
-            raise FatalDiskError(what) from error
+            self._failure = f"segment {segment_name(self.active)}: could not cut a group that failed ({cause}): {error}"
+            raise FatalDiskError(self._failure) from error
 
     def _file(self, number: int) -> DiskFile:
         with self._files_lock:

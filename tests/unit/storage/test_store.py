@@ -666,6 +666,8 @@ def test_a_group_that_cannot_be_cut_ends_everything() -> None:
     disk.claimed_free_bytes = 1 << 30
     with pytest.raises(FatalDiskError, match="could not cut"):
         store.commit([put(plain(1))])
+    with pytest.raises(FatalDiskError, match="could not cut"):  # a start would apply what is left of it after this
+        store.commit([put(plain(2, 10))])
 
 
 def test_other_write_errors_end_everything() -> None:
