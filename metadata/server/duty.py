@@ -62,9 +62,9 @@ async def repeat(name: str, every_s: float, due: Callable[[], bool], turn: Calla
             await turn()
         except FsError as error:
             log.info(f"{name} waits", reason=str(error))
-        except FatalDiskError:
-            raise
-        except Exception:  # a bug here must not take the metadata service along
+        except Exception as error:  # a bug here must not take the metadata service along
+            if ExceptionGroup("", [error]).subgroup(FatalDiskError):  # also of a task that the turn has started
+                raise
             log.exception(f"{name} failed")
 
 

@@ -268,12 +268,14 @@ class Node:
             if self.stable.conf.voters == (self.member,) and not self.stable.conf.outgoing:
                 self.core.campaign()  # nobody else to wait for
             task_status.started()
-            while True:
-                try:
+            try:
+                while True:
                     self.turn(self._clock())
-                except LogCut as error:
-                    raise FsError(Code.STATE_DIFFERS, f"{error}: its data are as they were once, before that") from None
-                await self._pause()
+                    await self._pause()
+            except LogCut as error:
+                raise FsError(Code.STATE_DIFFERS, f"{error}: its data are as they were once, before that") from None
+            finally:
+                self.settled = False  # other tasks run for a moment yet, and an entry may be half applied
 
     def turn(self, now_s: float) -> None:
         """Tick when due, then do everything that is ready."""
