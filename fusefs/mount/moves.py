@@ -38,7 +38,19 @@ class Moves:
 
     def strayed(self, thread: int, parent: int, ino: int) -> bool:
         """Whether the kernel may fail to move what this thread has found."""
+        if self._found:
+            self._give_up()
         return self._whereabouts.elsewhere(ino, parent) and thread != self._looker.pid
+
+    def _give_up(self) -> None:
+        """Who has not come again has met no ESTALE: the kernel has moved what he found. Else programs that make one
+        call each would keep it from believing anything of the parent, for ever."""
+        while self._found:
+            (thread, parent), (name, until_s) = next(iter(self._found.items()))
+            if trio.current_time() < until_s and len(self._found) < THREADS_MAX:
+                return
+            del self._found[thread, parent]
+            self._whereabouts.arrived((parent, name))
 
     def expect(self, thread: int, name: Name) -> None:
         """A thread is told of a directory that has ``strayed``."""
@@ -50,5 +62,5 @@ class Moves:
     async def follow(self, thread: int, parent: int) -> None:
         """A thread that it ``expects`` asks for the attributes of the parent: return when it may go on."""
         name, until_s = self._found.pop((thread, parent))
-        if trio.current_time() < until_s and await self._looker.look_up(parent, name):
+        if trio.current_time() >= until_s or await self._looker.look_up(parent, name):
             self._whereabouts.arrived((parent, name))
