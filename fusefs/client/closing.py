@@ -102,7 +102,7 @@ class Closing:
 
         A ctime from a clock that is ahead of ours would pass for that of a later change, and stay: who compares it, as
         backup tools do, would not find this one. The service is told, or its answers would undo it."""
-        file.mtime_ns = self._now_ns()
+        file.mtime_ns, file.foretold = self._now_ns(), 0
         record = self._session.leases.facts.peek(file.ino) if file.exclusive else None
         if record and record.attr and record.attr.ctime_ns > file.mtime_ns and not (file.committing or file.wishes):
             self._local.set_attr(SetAttr(file.ino, ctime_ns=TIME_NOW))
@@ -148,6 +148,8 @@ class Closing:
         time_ns, growth = told or (self._untold(file), None)
         if time_ns is None:
             return False
+        record = self._session.leases.facts.peek(file.ino)
+        file.foretold = record.attr.version if told and record and record.attr else 0
         self._journal.add_data(file, time_ns, carry=carry, growth=growth)
         return True
 

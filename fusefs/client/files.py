@@ -78,6 +78,7 @@ class File(Struct, eq=False):
     since: int = 0  # the journal's newest entry when the first of them was written
     journaled: int = 0  # entries in the journal that are about the data
     sealed: int = 0  # the generation of the newest that there has been
+    foretold: int = 0  # the version of attributes that have the last write; 0: not known
     reserved: int = 0  # of these, those whose bytes are taken already: up to generation ``taken``
     taken: int = 0
     watched: bool = False  # made here in a directory that others look at
@@ -246,7 +247,8 @@ class Files:
             attr = file.known
         if not file.dirty or file.through:
             return attr
-        if file.journaled and not file.unsealed and attr.size >= file.dirty.end and attr.ctime_ns >= file.mtime_ns:
+        recent = attr.ctime_ns >= file.mtime_ns or 0 < file.foretold <= attr.version  # the clock may be set back
+        if file.journaled and not file.unsealed and attr.size >= file.dirty.end and recent:
             return attr  # what the journal has is in there already, as it is not in a late answer
         size = max(attr.size, file.dirty.end)
         stored = max(attr.stored, min(attr.stored + file.dirty.bytes, size))  # as if it were new, which it mostly is

@@ -336,3 +336,12 @@ async def test_an_overtaken_look_up_leaves_no_hint_at_a_file_that_was_replaced(a
         world.member.after.append(renew)
         await volume.lookup(home, b"f")
         assert volume._holds.hinted(home, b"f") == inos[2]
+
+
+async def test_a_change_after_the_clock_was_set_back_is_not_taken_for_a_late_answer(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        _, _, attr = await linked(volume)
+        world.now_ns -= 10**9
+        assert (await volume.setattr(attr.ino, mtime_ns=5)).mtime_ns == 5
+        assert (await volume.getattr(attr.ino)).mtime_ns == 5
