@@ -36,6 +36,7 @@ class Brought:
         self._newest.clear()
         self._stored.clear()
         self._inexact.clear()
+        self._committed.clear()
 
     def sending(self, ops: Sequence[api.Op], *, foretold: bool) -> int:
         """A part of the journal is sent for the first time; return what ``take`` has to be told as ``sent``.
