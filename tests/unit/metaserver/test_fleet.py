@@ -67,6 +67,33 @@ def test_a_silent_server_lapses_once_and_comes_back() -> None:
     assert not made.heard(1, status(1), 21.0)
 
 
+def test_a_server_arrives_anew_only_after_a_break() -> None:
+    made = fleet(1, 2, 3)
+    for server in (1, 2):
+        made.heard(server, status(server), 1.0, first=server == 2)
+    made.lapse(SERVER_SILENT_S + 0.1)
+    assert made.arrivals() == {(1, 0.0), (2, 1.0)}
+    made.heard(3, status(3), 20.0)
+    assert (3, 20.0) in made.arrivals()
+
+
+def test_only_who_is_alive_and_has_room_takes_blocks() -> None:
+    made = fleet(1)
+    made.heard(2, status(2, state="full"), 1.0)
+    made.heard(3, status(3), 1.0)
+    made.lapse(SERVER_SILENT_S + 0.1)
+    assert [server for server in (1, 2, 3, 4) if made.takes(server)] == [3]
+
+
+def test_a_new_leader_goes_by_what_it_has_heard_itself() -> None:
+    made = Fleet(100.0, replicas=1, expected=0)
+    assert not made.silent(1, 100.0 + SERVER_SILENT_S) and made.silent(1, 100.1 + SERVER_SILENT_S)
+    for server, epoch in ((1, 7), (2, 5)):
+        made.heard(server, msgspec.structs.replace(status(server), pg_epoch=epoch), 100.0 + server)
+    assert made.pg_epoch() == 7
+    assert made.heard_before(1, 2) and made.heard_before(3, 2) and not made.heard_before(2, 1)
+
+
 def test_capacity_is_divided_by_the_copies_and_counts_only_who_can_take() -> None:
     made = fleet(1, 2, replicas=2)
     servers = [record(1), record(2)]

@@ -10,11 +10,12 @@ import trio
 from msgspec.structs import replace
 
 from metadata import api
+from metadata.store.log import LogStore
 from node.host.keys import create_keys, key_path
 from node.rpc.client import Connection
 from node.rpc.security import CurveKeys, Security
 from node.wire.errors import FsError
-from tests.unit.metaserver.world import World, without_a_thread, world
+from tests.unit.metaserver.world import Session, World, without_a_thread, world
 from tests.unit.store.test_backups import at_rest, state_of
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -56,6 +57,31 @@ async def test_no_learner_is_promoted_that_has_died(tmp_path: Path, monkeypatch:
         await made.running[2].crash()
         with pytest.raises(FsError, match="a voter must live"):
             await made.call(1, api.ChangeMembers("promote", "metadata-2"))
+
+
+async def test_no_voter_is_removed_while_one_that_would_be_needed_is_dead(tmp_path: Path, autojump_clock: object) -> None:
+    """Although it has every entry. Nor is the number of who is removed given again."""
+    async with world(tmp_path, 3) as made:
+        leader = await made.leader()
+        await made.add(4)
+        await made.remove(4)
+        await made.add(5)
+        await trio.sleep(1)
+        good, dead = made.running.keys() - {leader}
+        await made.running[dead].crash()
+        await trio.sleep(0.1)
+        with pytest.raises(FsError, match="only 1 of 2 voters would live"):
+            await made.call(leader, api.ChangeMembers("remove", f"metadata-{good}"))
+
+
+async def test_no_member_goes_on_alone_that_has_lost_entries(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    async with world(tmp_path) as made:
+        await Session.open(made)
+        monkeypatch.setattr(LogStore, "damaged", True)
+        with pytest.raises(FsError, match="does not have the whole state itself"):
+            await made.call(1, api.ChangeMembers("recover", "metadata-1"))
 
 
 async def test_no_member_goes_on_alone_that_has_lost_its_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,23 +6,27 @@ import errno
 import os
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
+import trio.testing
 
 from metadata import api
 from metadata.raft.log import RaftLog
 from metadata.raft.messages import ConfState, SnapshotMeta
 from metadata.raft.storage import MemoryStorage
 from metadata.server.snapshots import Receiver, stream_snapshot, wanted
-from metadata.server.wire import CATALOGUE, OfferSnapshot, SnapshotPiece
+from metadata.server.wire import CATALOGUE, OfferSnapshot, SnapshotPiece, SnapshotPosition
 from metadata.state.tables import Engine
 from metadata.store.disk import RealDisk
 from metadata.store.engine_memory import MemoryEngine
+from metadata.store.snapshot import SnapshotName, SnapshotSource
 from node.rpc.client import Connection
 from node.rpc.memory import MemoryClientLink, MemoryTransport
 from node.rpc.server import Call, Server
 from node.wire.errors import Code, FsError
+from node.wire.limits import SNAPSHOT_LOAD_S
 from tests.unit.metaserver.world import Session, make, without_a_thread, world
 
 META = SnapshotMeta(100, 3, ConfState((1, 2, 3)))
@@ -133,6 +137,60 @@ def test_nothing_takes_the_place_of_a_snapshot_that_is_about_to_be_installed() -
     assert not wanted(log, META) and not wanted(log, newer)
     log.stable_snapshot(META.index)
     assert not wanted(log, META) and wanted(log, newer)
+
+
+class Sender:
+    """Speaks to a receiver by hand, of an empty state."""
+
+    def __init__(self, receiver: Receiver, index: int) -> None:
+        self.receiver = receiver
+        self.name = SnapshotName(SnapshotMeta(index, 3, META.conf), b"%016d" % index)
+
+    def offer(self) -> SnapshotPosition:
+        self.receiver.offer(call := mock.Mock(request=OfferSnapshot(1, b"1", b"2", self.name)))
+        return call.reply.call_args.args[0]
+
+    def piece(self) -> None:
+        with MemoryEngine().snapshot() as view:
+            chunk = SnapshotSource(view, self.name).chunk(0)
+        self.receiver.piece(mock.Mock(request=SnapshotPiece(self.name.nonce), data=[chunk]))
+
+
+async def test_what_was_loaded_of_one_snapshot_is_not_taken_for_another(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    monkeypatch.setattr("metadata.server.snapshots.in_thread", without_a_thread)
+    receiver = Pair(tmp_path, MemoryEngine()).receiver
+    await nursery.start(receiver.run)
+    old, new = Sender(receiver, 100), Sender(receiver, 200)
+    old.offer()
+    old.piece()
+    await trio.testing.wait_all_tasks_blocked()
+    with pytest.raises(FsError, match="is being loaded"):
+        new.offer()
+    assert not receiver.discard_abandoned(0.0) and not receiver.discard_abandoned(2 * SNAPSHOT_LOAD_S)
+    await trio.sleep(1)
+    assert receiver.ready == old.name.meta
+    assert not new.offer().loaded and receiver.ready is None
+    with pytest.raises(FsError, match="is on its way"):
+        old.piece()
+    receiver.close()
+
+
+async def test_a_snapshot_that_had_arrived_before_a_restart_is_loaded(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    monkeypatch.setattr("metadata.server.snapshots.in_thread", without_a_thread)
+    sender = Sender(Pair(tmp_path, MemoryEngine()).receiver, 100)
+    sender.offer()
+    sender.piece()
+    sender.receiver.close()
+    sender.receiver = Pair(tmp_path, MemoryEngine()).receiver
+    await nursery.start(sender.receiver.run)
+    assert sender.offer().following == 1
+    await trio.sleep(1)
+    assert sender.offer().loaded
+    sender.receiver.close()
 
 
 async def test_who_needs_none_gets_none(tmp_path: Path, nursery: trio.Nursery) -> None:

@@ -1,0 +1,154 @@
+"""The loop of one member, turned by hand: what it makes durable, applies and tells, and in which order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from metadata.raft.core import RawNode, Role
+from metadata.raft.membership import encode_change
+from metadata.raft.messages import (
+    ConfChange, ConfChangeItem, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Kind, Message,
+)
+from metadata.raft.state import Config
+from metadata.server.node import Hooks, Node
+from metadata.server.stable import Stable
+from metadata.server.trail import Trail
+from metadata.state.machine import Machine
+from metadata.store.disk import RealDisk
+from metadata.store.engine_memory import MemoryEngine
+from metadata.store.log import LogStore
+from node.wire.errors import Code, FsError
+
+CLUSTER = b"c" * 16
+ADD = ConfChange((ConfChangeItem(ConfChangeKind.ADD_LEARNER, 4),))
+ADDED = Entry(3, 1, EntryKind.CONF, encode_change(ADD))
+FIRST = (Entry(1, 1), Entry(2, 1))
+
+
+class One:
+    """Member 1, for which no time passes. ``sent``: what it has sent."""
+
+    def __init__(self, path: Path, voters: tuple[int, ...] = (1, 2, 3), log: tuple[Entry, ...] = (), **config: Any):
+        LogStore.create(RealDisk(), str(path), cluster_id=CLUSTER, conf=ConfState(voters))
+        self.store = LogStore.open(RealDisk(), str(path), cluster_id=CLUSTER, sole_voter=False)
+        self.stable = Stable(self.store, MemoryEngine())
+        if log:
+            self.stable.append(HardState(1), log, True)
+        self.sent: list[Message] = []
+        self.hooks = Hooks(self.sent.extend)
+        core = RawNode(Config(1, async_storage=True, **config), self.store, lambda below: 0)
+        self.node = Node(core, self.stable, Machine(self.stable.engine), self.hooks, clock=lambda: 0.0)
+
+    def hear(self, kind: Kind, term: int = 1, **fields: Any) -> None:
+        """A message of member 2."""
+        self.node.step(Message(kind, 1, 2, term, **fields))
+        self.node.turn(0.0)
+
+    def last(self, kind: Kind) -> Message | None:
+        return next((message for message in reversed(self.sent) if (message.kind, message.to) == (kind, 2)), None)
+
+    def lead(self) -> None:
+        self.node.core.campaign()
+        self.node.turn(0.0)
+        self.hear(Kind.PRE_VOTE_REPLY)
+        self.hear(Kind.VOTE_REPLY)
+        self.confirm()
+        assert self.node.settled
+
+    def confirm(self) -> None:
+        """Member 2 has all entries."""
+        self.node.turn(0.0)
+        self.hear(Kind.APPEND_REPLY, index=self.store.last_index(), session=self.last(Kind.APPEND).session)
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Callable[..., One]]:
+    def one(name: str = "log", **options: Any) -> One:
+        made = One(tmp_path / name, **options)
+        stack.enter_context(closing(made.stable))
+        return made
+
+    with ExitStack() as stack:
+        yield one
+
+
+def test_who_has_lost_entries_votes_for_nobody_who_lacks_them(start: Callable[..., One]) -> None:
+    one = start()
+    one.store._lost = 1, 2
+    one.hear(Kind.VOTE, 2, log_term=1, index=1)
+    assert one.last(Kind.VOTE_REPLY) is None
+    one.hear(Kind.VOTE, 2, log_term=1, index=2)
+    assert not one.last(Kind.VOTE_REPLY).reject
+
+
+def test_a_leader_serves_only_when_it_has_applied_what_earlier_ones_left(start: Callable[..., One]) -> None:
+    one, led_at = start(voters=(1,), log=FIRST, max_apply_bytes=1), []
+    one.hooks.lead = lambda: led_at.append(one.stable.applied)
+    assert not one.node.readable_now
+    one.node.core.campaign()
+    one.node.turn(0.0)
+    assert led_at == [3] and one.node.readable_now
+
+
+def test_who_waits_for_a_leader_that_steps_down_is_told_at_once(start: Callable[..., One]) -> None:
+    one, errors = start(), []
+    one.lead()
+    one.node.propose(b"", lambda outcome, error: errors.append(error.code))
+    one.hear(Kind.HEARTBEAT, 2)
+    assert one.node.role is Role.FOLLOWER and errors == [Code.NOT_LEADER]
+
+
+def test_entries_that_met_a_full_disk_are_confirmed_as_soon_as_there_is_room(start: Callable[..., One]) -> None:
+    one = start()
+    with mock.patch.object(one.store, "sync", side_effect=FsError(Code.NO_SPACE)):
+        one.hear(Kind.APPEND, entries=FIRST)
+        one.node.turn(0.0)
+    assert not one.sent
+    one.node.turn(0.0)
+    assert one.last(Kind.APPEND_REPLY).index == 2
+
+
+def test_a_follower_takes_a_change_of_members_at_once_and_for_good(start: Callable[..., One]) -> None:
+    one, synced = start(), []
+    one.hear(Kind.APPEND, entries=(*FIRST, ADDED))
+    with mock.patch.object(one.store, "sync", lambda: synced.append(one.store.initial_state()[0].commit)):
+        one.hear(Kind.HEARTBEAT, commit=3)
+    assert one.stable.conf.learners == (4,) and synced == [3]
+
+
+def test_a_leader_tells_at_once_that_a_change_of_members_is_committed(start: Callable[..., One]) -> None:
+    one = start()
+    one.lead()
+    one.node.propose_conf(ADD, lambda outcome, error: None)
+    one.confirm()
+    assert one.last(Kind.APPEND).commit == 2
+
+
+def test_a_snapshot_brings_its_members_and_no_older_entry_is_applied_over_it(start: Callable[..., One]) -> None:
+    one, ahead, told = start(), start("ahead"), []
+    ahead.hear(Kind.APPEND, entries=(*FIRST, ADDED), commit=3)
+    ahead.stable.commit()
+    with ahead.stable.view() as (meta, _):
+        loaded = one.stable.engine.load(ahead.stable.engine.range(b"\0", b"\xff" * 8))
+    one.hooks.loaded = lambda meta: loaded
+    one.hooks.members = lambda: told.append((one.stable.conf.learners, one.stable.directory.highest))
+    one.hear(Kind.APPEND, entries=FIRST, commit=2)
+    assert one.stable.applied == 0, "they wait for more"
+    one.hear(Kind.SNAPSHOT, snapshot=meta)
+    one.node.turn(one.node.ticker.next_s)
+    assert one.stable.applied == one.node.machine.applied == 3 and told == [((4,), 4)]
+
+
+def test_large_entries_stay_in_the_log_until_the_state_has_them(start: Callable[..., One]) -> None:
+    one = start()
+    one.stable._trail = Trail(16)
+    one.hear(Kind.APPEND, entries=(*FIRST, Entry(3, 1, data=bytes(100))), commit=2)
+    one.node.turn(one.node.ticker.next_s)
+    one.stable.maintain(60.0)
+    assert (one.store.first_index(), one.store.last_index()) == (3, 3)
