@@ -16,7 +16,7 @@ from node.wire.limits import MIB
 from node.wire.types import ROOT_INO
 from tests.harness import LONG
 
-from .world import World
+from .world import Gate, World
 
 PAGE, RECORDS, RECORD_BYTES = 300, 1000, 16
 APART = MIB // 4
@@ -153,3 +153,40 @@ async def test_a_hole_that_the_service_makes_leaves_the_rest_known(monkeypatch: 
             await table.read(volume, handle, number)
         assert table.questions - before < 8
         await volume.release(handle)
+
+
+async def test_answers_between_which_another_mount_writes_make_one_layout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No extent begins before the end of that before it, and the version is that of the first answer."""
+    monkeypatch.setattr("metadata.state.query.EXTENT_PAGE_MAX", 1)
+    world = World()
+    async with world.mount() as volume, world.mount() as other:
+        theirs, attr = await other.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        for offset in (0, 20):
+            await other.write(theirs, offset, b"x" * 10)
+        await other.fsync(theirs)
+        version = (await volume.getattr(attr.ino)).data_version
+
+        async def overwrite(request: object) -> None:
+            world.member.after.clear()
+            await other.write(theirs, 5, b"y" * 25)
+            await other.fsync(theirs)
+
+        world.member.after.append(overwrite)
+        told, extents = await volume._fileio._reader.committed(attr.ino, 0, 30, volume._session.deadline())
+        assert [(extent.offset, extent.length) for extent in extents] == [(0, 10), (10, 20)]
+        assert told.data_version == version
+
+
+async def test_extents_count_until_the_service_has_the_hole_that_takes_them_away() -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        for offset in (0, 20):
+            await volume.write(handle, offset, b"x" * 10)
+        await volume.fsync(handle)
+        await volume.read(handle, 0, 30)
+        world.member.before.append(journal := Gate(lambda request: isinstance(request, api.Submit)))
+        await volume.allocate(handle, PUNCH_HOLE | KEEP_SIZE, 0, 10)
+        found = await volume._fileio._reader.chunks(attr.ino, [0], volume._session.deadline())
+        journal.opened.set()
+        assert [extent.offset for extent in found[0][1]] == [0, 20]
