@@ -765,6 +765,15 @@ async def test_a_request_id_in_use_is_a_breach(raw: Raw, rig: Rig) -> None:
     assert not rig.held[1].connected
 
 
+@pytest.mark.parametrize("rig", ["memory"], indirect=True)
+async def test_what_was_asked_before_another_hello_has_lost_its_peer(raw: Raw, rig: Rig) -> None:
+    await raw.greet()
+    raw.link.send(request_frame(5, msgspec.msgpack.encode([1]), method=2), ())
+    await rig.holding(1)
+    await raw.greet()
+    assert not rig.held[1].connected
+
+
 async def test_a_request_past_its_deadline_is_not_executed(raw: Raw, rig: Rig) -> None:
     await raw.greet()
     raw.link.send(request_frame(5, msgspec.msgpack.encode([1]), method=2, remaining_ms=0), ())

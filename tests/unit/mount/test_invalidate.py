@@ -12,6 +12,7 @@ import trio
 import trio.testing
 
 from fusefs.mount.calls import KernelCalls
+from fusefs.mount.crossing import Crossings
 from fusefs.mount.invalidate import PageDropper
 
 
@@ -70,3 +71,31 @@ async def test_the_end_waits_for_a_thread_in_the_kernel(monkeypatch: pytest.Monk
         leave.set()
         assert calls.close()
         assert told == [5], "what uses the session after that"
+
+
+async def test_who_waits_for_a_locked_page_takes_no_thread_from_others_and_can_be_cancelled() -> None:
+    inside, leave, left = trio.Event(), threading.Event(), threading.Event()
+    token = trio.lowlevel.current_trio_token()
+
+    def wait_for_a_page() -> None:
+        token.run_sync_soon(inside.set)
+        leave.wait(5)
+        left.set()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(PageDropper().in_thread, wait_for_a_page)
+        await inside.wait()
+        taken = trio.to_thread.current_default_thread_limiter().borrowed_tokens
+        nursery.cancel_scope.cancel()
+    assert not taken and not left.is_set()
+    leave.set()
+
+
+async def test_the_thread_may_wait_for_a_question_that_is_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    order: list[str] = []
+    crossings = Crossings()
+    monkeypatch.setattr(crossings, "awaits", lambda ino: not order)
+    monkeypatch.setattr(crossings, "_let_arrive", lambda ino, in_thread: order.append("answered"))
+    monkeypatch.setattr(pyfuse3, "invalidate_inode", lambda ino: order.append("dropped"))
+    await PageDropper(crossings).drop_now(5)
+    assert order == ["answered", "dropped"]
