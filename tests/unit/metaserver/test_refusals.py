@@ -18,10 +18,8 @@ from node.wire.errors import FsError
 from tests.unit.metaserver.world import Session, World, without_a_thread, world
 from tests.unit.store.test_backups import at_rest, state_of
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 
-
-async def test_only_members_reach_what_members_say_among_themselves(tmp_path: Path) -> None:
+async def test_only_members_reach_what_members_say_among_themselves(tmp_path: Path, autojump_clock: object) -> None:
     own = create_keys(key_path(tmp_path / "cluster.toml", "metadata-1"))
     client, server = CurveKeys.generate(), CurveKeys.generate()
     made = World(tmp_path, 1)
@@ -48,7 +46,9 @@ async def test_only_members_reach_what_members_say_among_themselves(tmp_path: Pa
         made.nursery.cancel_scope.cancel()
 
 
-async def test_no_learner_is_promoted_that_has_died(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_learner_is_promoted_that_has_died(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
     monkeypatch.setattr(trio.to_thread, "run_sync", without_a_thread)
     async with world(tmp_path) as made:
         await made.add(2)
@@ -59,7 +59,7 @@ async def test_no_learner_is_promoted_that_has_died(tmp_path: Path, monkeypatch:
             await made.call(1, api.ChangeMembers("promote", "metadata-2"))
 
 
-async def test_no_voter_is_removed_while_one_that_would_be_needed_is_dead(tmp_path: Path, autojump_clock: object) -> None:
+async def test_no_voter_is_removed_while_one_that_is_needed_is_dead(tmp_path: Path, autojump_clock: object) -> None:
     """Although it has every entry. Nor is the number of who is removed given again."""
     async with world(tmp_path, 3) as made:
         leader = await made.leader()
@@ -84,7 +84,9 @@ async def test_no_member_goes_on_alone_that_has_lost_entries(
             await made.call(1, api.ChangeMembers("recover", "metadata-1"))
 
 
-async def test_no_member_goes_on_alone_that_has_lost_its_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_member_goes_on_alone_that_has_lost_its_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
     monkeypatch.setattr(trio.to_thread, "run_sync", without_a_thread)
     async with world(tmp_path, 3, trailing=5) as made:
         await at_rest(made, 1, 2, 3)
@@ -97,7 +99,9 @@ async def test_no_member_goes_on_alone_that_has_lost_its_state(tmp_path: Path, m
         assert not made[1].is_to_be_alone
 
 
-async def test_a_state_that_was_put_back_from_another_cluster_is_refused(tmp_path: Path) -> None:
+async def test_a_state_that_was_put_back_from_another_cluster_is_refused(
+    tmp_path: Path, autojump_clock: object
+) -> None:
     ours, theirs = World(tmp_path, 1), World(tmp_path / "other", 1)
     theirs.path.mkdir()
     theirs.config = replace(theirs.config, cluster_id="f" * 32)

@@ -13,7 +13,6 @@ from fusefs.mount.mapped import Mappable
 from node.wire.errors import FsError
 
 INO, TIMEOUT_S = 7, 0.5
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 
 class Kernel:
@@ -29,14 +28,14 @@ class Kernel:
             self.handover.came(taken=one)
 
 
-async def test_for_as_long_as_they_come(nursery: trio.Nursery) -> None:
+async def test_for_as_long_as_they_come(nursery: trio.Nursery, autojump_clock: object) -> None:
     kernel = Kernel()
     nursery.start_soon(kernel.sends, *[True] * 6)
     await kernel.handover.everything(TIMEOUT_S)
     assert trio.current_time() >= 3 * TIMEOUT_S
 
 
-async def test_one_that_is_refused_is_told(nursery: trio.Nursery) -> None:
+async def test_one_that_is_refused_is_told(nursery: trio.Nursery, autojump_clock: object) -> None:
     kernel = Kernel()
     nursery.start_soon(kernel.sends, True, False)
     with pytest.raises(FsError, match="IO"):
@@ -44,7 +43,7 @@ async def test_one_that_is_refused_is_told(nursery: trio.Nursery) -> None:
 
 
 @pytest.mark.parametrize("behind", ["requests", "reads", "a truncation"])
-async def test_those_that_may_be_held_up_are_not_vouched_for(behind: str) -> None:
+async def test_those_that_may_be_held_up_are_not_vouched_for(behind: str, autojump_clock: object) -> None:
     kernel = Kernel()
     kernel.idle = behind != "requests"
     for _ in range(BACKGROUND_MAX if behind == "reads" else 0):
@@ -53,7 +52,7 @@ async def test_those_that_may_be_held_up_are_not_vouched_for(behind: str) -> Non
         await kernel.handover.everything(TIMEOUT_S)
 
 
-async def test_a_mount_that_is_never_idle_comes_to_an_end() -> None:
+async def test_a_mount_that_is_never_idle_comes_to_an_end(autojump_clock: object) -> None:
     kernel = Kernel()
     kernel.idle = False
     async with trio.open_nursery() as nursery:
