@@ -156,7 +156,7 @@ def _fork_daemons() -> None:
         fds = {1: how.get("stdout", 1), 2: how.get("stderr", 2), **{fd: fd for fd in how.get("pass_fds", ())}}
         return Process(line, command, fds, env, how.get("cwd", os.getcwd()), new_session="start_new_session" in how)
 
-    subprocess.Popen = popen  # type: ignore[assignment,misc]
+    subprocess.Popen = popen
 
 
 def _of_python(env: Mapping[str, str]) -> dict[str, str]:

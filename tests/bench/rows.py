@@ -235,7 +235,7 @@ def tools(system: Plain, scale: Scale) -> Iterator[Figure]:
 def _in_one_process(job: tuple[str, list[Path]]) -> int:
     call = {"create": create, "create_fsync": create_synced, "stat": os.stat, "read": read_small, "unlink": os.unlink}
     for path in job[1]:
-        call[job[0]](path)  # type: ignore[operator]
+        call[job[0]](path)
     return len(job[1])
 
 

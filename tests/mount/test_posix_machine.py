@@ -54,7 +54,7 @@ class Comparison(RuleBasedStateMachine):
         answers = []
         for top in self.tops:
             try:
-                answers.append(("ok", call(top)))  # type: ignore[operator]
+                answers.append(("ok", call(top)))
             except OSError as error:
                 answers.append(("error", SAME.get(error.errno or 0, error.errno)))
         assert answers[0] == answers[1], f"mount: {answers[0]}, tmpfs: {answers[1]}"

@@ -190,22 +190,22 @@ async def isolated(truth: Truth, first: Volume, second: Volume) -> None:
     assert not await is_there(second, b"n") and not await is_there(second, b"n")
     old = truth.node
     lonely = Lonely(truth)
-    truth.leasing._node = lonely  # type: ignore[assignment]
-    truth.service.node = lonely  # type: ignore[assignment]
+    truth.leasing._node = lonely
+    truth.service.node = lonely
     link = Isolated(truth.links[1], truth.service, truth.leasing)
-    second._session._leader._members[1] = link  # type: ignore[index]
-    second._session.recalls._members[1] = link  # type: ignore[index]
+    second._session._leader._members[1] = link
+    second._session.recalls._members[1] = link
     truth.links[1].connected = False
     truth.node = node = Node(truth)
     node.term = old.term + 1
-    truth.leasing = Leasing(node, truth.world.machine, truth._notify)  # type: ignore[arg-type]
+    truth.leasing = Leasing(node, truth.world.machine, truth._notify)
     truth.leasing.begin()
     truth.leasing.fences(truth.fence)
     truth.service = Service(
-        node,  # type: ignore[arg-type]
+        node,
         truth.world.machine,
-        Duties(truth.world),  # type: ignore[arg-type]
-        None,  # type: ignore[arg-type]
+        Duties(truth.world),
+        None,
         truth.leasing,
         wall_ns=truth.world.clock,
         change_members=lambda call: None,
@@ -253,7 +253,7 @@ async def overtaken(truth: Truth, first: Volume, second: Volume) -> None:
     """B asks for a name; the answer, with a lease, is under way when A makes the name; the recall is there first."""
     await first.syncfs()
     link = Slow(truth.links[1], b"n")
-    second._session._leader._members[1] = link  # type: ignore[index]
+    second._session._leader._members[1] = link
     async with trio.open_nursery() as nursery:
         nursery.start_soon(is_there, second, b"n")
         await link.answered.wait()
@@ -276,7 +276,7 @@ async def asleep(truth: Truth, first: Volume, second: Volume) -> None:
     slept_s = [0.0]  # by how much the world went on while B slept: trio's clock is B's own
     for volume in (first, second):
         volume._session._clock_s = lambda: trio.current_time() + slept_s[0]  # CLOCK_BOOTTIME
-    truth.leasing._node = Awake(truth, slept_s)  # type: ignore[assignment]
+    truth.leasing._node = Awake(truth, slept_s)
     await first.syncfs()
     assert not await is_there(second, b"n") and not await is_there(second, b"n")
     truth.links[1].connected = False

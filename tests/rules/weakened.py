@@ -36,7 +36,7 @@ def names_under_the_lock() -> None:
         ends_s = [until_s.setdefault(parent, now_s + LOCKED_S) for parent in parents]
         return now_s >= max(ends_s) and await real(self, parents)
 
-    KernelNames._void = void  # type: ignore[method-assign]
+    KernelNames._void = void
 
 
 def told_what_others_want() -> None:
@@ -51,8 +51,8 @@ def told_what_others_want() -> None:
     ) -> tuple[float, float]:
         return self.attr_s(attr, thread) if new else 0.0, self.names.name_s(parent, name, attr.ino)
 
-    Wanted.now = lambda *_: False  # type: ignore[method-assign]
-    KernelCache.made_s = made_s  # type: ignore[method-assign]
+    Wanted.now = lambda *_: False
+    KernelCache.made_s = made_s
 
 
 def attributes_for_ever() -> None:
@@ -60,7 +60,7 @@ def attributes_for_ever() -> None:
     import fusefs.mount.interpose  # noqa: F401
     from fusefs.mount.caching import KernelCache
 
-    KernelCache.attr_s = lambda self, attr, thread=0: 3600.0  # type: ignore[method-assign]
+    KernelCache.attr_s = lambda self, attr, thread=0: 3600.0
 
 
 def pages_stay() -> None:
@@ -71,7 +71,7 @@ def pages_stay() -> None:
     async def drop(self: Pages, inos: Collection[int], patience: Patience) -> None:
         await trio.lowlevel.checkpoint()
 
-    Pages.drop = drop  # type: ignore[method-assign]
+    Pages.drop = drop
 
 
 def offset_of_the_kernel() -> None:
@@ -84,7 +84,7 @@ def offset_of_the_kernel() -> None:
     async def write(self: WriteBack, *args: Any, append: bool = False, **named: Any) -> None:
         await real(self, *args, **named)
 
-    WriteBack.write = write  # type: ignore[method-assign]
+    WriteBack.write = write
 
 
 def open_files_are_let_go() -> None:
@@ -92,7 +92,7 @@ def open_files_are_let_go() -> None:
     import fusefs.mount.interpose  # noqa: F401
     from fusefs.client.files import Files
 
-    Files.opened = lambda self, ino: False  # type: ignore[method-assign]
+    Files.opened = lambda self, ino: False
 
 
 def gone_means_missing() -> None:
@@ -109,7 +109,7 @@ def gone_means_missing() -> None:
         except FsError as error:
             raise FsError(Code.NOT_FOUND if error.code is Code.STALE else error.code, error.detail) from None
 
-    Holds.enter = enter  # type: ignore[method-assign]
+    Holds.enter = enter
 
 
 def late_opens() -> None:
@@ -119,7 +119,7 @@ def late_opens() -> None:
     from fusefs.client.holds import Holds
     from fusefs.client.volume import Volume
 
-    Volume.may_open = lambda self, ino: False  # type: ignore[method-assign]  # else most are answered at once
+    Volume.may_open = lambda self, ino: False  # else most are answered at once
     real, opens = Holds.enter, itertools.count()
 
     async def enter(self: Holds, ino: int) -> Any:
@@ -128,7 +128,7 @@ def late_opens() -> None:
             await self._session.renew()
         return await real(self, ino)
 
-    Holds.enter = enter  # type: ignore[method-assign]
+    Holds.enter = enter
 
 
 WEAKENINGS: dict[str, Callable[[], None]] = {

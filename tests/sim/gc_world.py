@@ -205,7 +205,7 @@ class GcWorld(World):
     def reals(self) -> list[RealStore]:
         found = list(self.stores.values())
         assert all(isinstance(store, RealStore) for store in found)
-        return found  # type: ignore[return-value]
+        return found
 
     async def pause(self) -> None:
         if self.random is None:

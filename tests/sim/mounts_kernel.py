@@ -111,7 +111,7 @@ class Request(Call):
         self._wire = wire
 
     @property
-    def expired(self) -> bool:  # type: ignore[override]
+    def expired(self) -> bool:
         return trio.current_time() >= self._deadline
 
     def reply(self, body: Any) -> None:

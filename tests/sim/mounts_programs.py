@@ -71,7 +71,7 @@ class Mount:
         for kind in ("make", "remove", "rename", "link", "set_attr"):
             setattr(local, kind, partial(self._executed, getattr(local, kind)))
         writeback = self.volume._writeback
-        writeback.stays = partial(self._stays, writeback.stays)  # type: ignore[method-assign]
+        writeback.stays = partial(self._stays, writeback.stays)
 
     def _executed(self, execute: Callable[..., Any], op: Any, *more: Any) -> Any:
         """Have the truth told what the mount changes by itself, when it happens."""

@@ -64,7 +64,7 @@ class Sea(Troubled):
             self.counts["crossed"] += not self.leasing.table.free(session, tuple(inos), trio.current_time())
             return grant(session, tuple(inos))
 
-        self.leasing._grant_each = granted  # type: ignore[assignment, method-assign]
+        self.leasing._grant_each = granted
 
     def next_value(self) -> int:
         self.next += 1
@@ -119,7 +119,7 @@ class Sea(Troubled):
             if outcome.reply.code not in (Code.FENCED, Code.UNKNOWN_SESSION):
                 raise Violation("a journal fits", str(outcome.reply))
             return
-        failed = [one for one in outcome.reply.results if isinstance(one, api.Failed)]  # type: ignore[union-attr]
+        failed = [one for one in outcome.reply.results if isinstance(one, api.Failed)]
         if failed:
             raise Violation("a journal fits", str(failed))
 
@@ -203,7 +203,7 @@ class Sea(Troubled):
         self.written.setdefault(session, set()).add(value)
         self.counts["written"] += 1
 
-    def changed_here(self, session: int, op: Any, result: Any) -> None:  # type: ignore[override]
+    def changed_here(self, session: int, op: Any, result: Any) -> None:
         """A mount has answered a change by itself: from now on everybody must see it."""
         self.counts["local"] += 1
         changes: list[tuple[Key, int]] = []

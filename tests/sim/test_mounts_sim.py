@@ -74,7 +74,7 @@ async def test_a_kernel_that_believes_a_name_to_be_missing_shows_that() -> None:
     """As long as the name is being made, so who looks next has it recalled."""
 
     volume = SimpleNamespace(leased=SimpleNamespace(name_left_s=lambda *_: 0.1))
-    kernel = Kernel(None, volume)  # type: ignore[arg-type]
+    kernel = Kernel(None, volume)
     assert kernel.expire((), [(1, b"n")])
     kernel.named(1, b"n", 0)
     assert not kernel.expire((), [(1, b"n")])

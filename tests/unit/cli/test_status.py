@@ -233,7 +233,7 @@ async def test_a_slow_name_server_is_waited_for_and_an_unknown_name_is_told(monk
 ])
 def test_who_has_not_caught_up_is_not_counted_on(changes: dict[str, Any], health: str) -> None:
     answers = healthy()
-    answers.members["metadata-1"] = replace(answers.leader, **changes)  # type: ignore[type-var,assignment]
+    answers.members["metadata-1"] = replace(answers.leader, **changes)
     assert report_of(CONFIG, answers)["health"] == health
 
 

@@ -244,13 +244,13 @@ async def given_back_and_held(truth: Truth, volume: Volume, handle: Handle) -> C
     """Close such a file; the batch that gives it back is not proposed before the result is called."""
     propose = truth.service._propose
     held: list[Any] = []
-    truth.service._propose = lambda *args: held.append(args)  # type: ignore[method-assign]
+    truth.service._propose = lambda *args: held.append(args)
     await volume.flush(handle)
     await trio.sleep(0.1)
     assert len(held) == 1 and truth.leasing.table.counts["given"] == 1
 
     def go_on() -> None:
-        truth.service._propose = propose  # type: ignore[method-assign]
+        truth.service._propose = propose
         propose(*held[0])
 
     return go_on
@@ -355,7 +355,7 @@ def test_what_could_not_be_given_back_is_recalled(monkeypatch: pytest.MonkeyPatc
         handle, attr = await written_where_another_looks(first, second)
         recalls = first._session.recalls
         take = recalls.pushed
-        recalls.pushed = lambda *args: (pushed.append(1), take(*args))  # type: ignore[method-assign, assignment]
+        recalls.pushed = lambda *args: (pushed.append(1), take(*args))
         monkeypatch.setattr(Logged, "check", full)
         monkeypatch.setattr(truth, "check_journal", lambda outcome: None)
         await first.flush(handle)

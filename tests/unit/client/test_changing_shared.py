@@ -33,7 +33,7 @@ def served(truth: Truth, *, journals: bool = False) -> list[Any]:
             seen.extend([*getattr(call.request, "queries", ()), *getattr(call.request, "ops", ())])
         serve(call)
 
-    truth.serve = noting  # type: ignore[method-assign]
+    truth.serve = noting
     return seen
 
 

@@ -45,7 +45,7 @@ def answering(peer: Faults) -> Any:
     async def handle(call: Call) -> None:
         if isinstance(call.request, (api.Settled, api.Unused)):  # one way, and of no use to who recalls nothing
             return
-        reply = await peer.call(call.request, call.data, timeout_s=5.0)  # type: ignore[attr-defined]
+        reply = await peer.call(call.request, call.data, timeout_s=5.0)
         call.reply(reply.body, reply.data)
 
     return handle

@@ -854,7 +854,7 @@ async def test_a_server_that_cannot_read_at_the_moment_is_asked_again(autojump_c
                 return read(request)
             return storage.GetReply((Code.OVERLOADED,) * len(request.ranges)), [b""] * len(request.ranges)
 
-        world.store.get = short  # type: ignore[method-assign]
+        world.store.get = short
         assert bytes(await volume.read(handle, 0, 1 << 20)) == data
         assert len(asked) == 3
         await volume.release(handle)

@@ -52,8 +52,8 @@ class Channel:
 
 def journal_of(channel: Channel) -> Journal:
     """One that is given no data."""
-    journal = Journal(channel)  # type: ignore[arg-type]
-    journal.data = SimpleNamespace()  # type: ignore[assignment]
+    journal = Journal(channel)
+    journal.data = SimpleNamespace()
     return journal
 
 
@@ -131,7 +131,7 @@ async def test_what_was_done_after_a_write_does_not_arrive_without_it(before: bo
     channel = Channel()
     journal = journal_of(channel)
     put = SimpleNamespace(fitted=trio.Event(), error=None, carried_bytes=0, crowded=set(), runs=[])
-    journal.data = SimpleNamespace(  # type: ignore[assignment]
+    journal.data = SimpleNamespace(
         reserve=lambda *_: put, message=lambda *_: api.Commit(5, (), 1, 1, 0), hasten=lambda **_: None,
         landed=lambda *_: None, unreserve=lambda *_: None, next=lambda *_: None, follows=lambda *_: True,
     )  # fmt: skip
@@ -349,7 +349,7 @@ async def test_bytes_that_the_journal_could_not_bring_are_still_owed(autojump_cl
         raise FsError(Code.TIMEOUT, "no chunk server answers")
 
     journal, file = journal_of(Channel()), File(5, 1)
-    journal.data = SimpleNamespace(  # type: ignore[assignment]
+    journal.data = SimpleNamespace(
         reserve=lambda *_: None, flush_for_journal=in_vain, hasten=lambda **_: None, next=lambda *_: None
     )
     file.dirty.write(0, b"x")
@@ -361,7 +361,7 @@ async def test_bytes_that_the_journal_could_not_bring_are_still_owed(autojump_cl
 
 async def test_a_lease_is_not_given_back_before_the_locks_that_this_hands_over(autojump_clock: object) -> None:
     journal, file = journal_of(Channel()), File(5, 1)
-    journal.data = SimpleNamespace(reserve=lambda *_: None)  # type: ignore[assignment]
+    journal.data = SimpleNamespace(reserve=lambda *_: None)
     file.watched = True
     journal.add_data(file, 1)
     batch = list(journal._entries)

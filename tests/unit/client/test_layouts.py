@@ -23,7 +23,7 @@ APART = MIB // 4
 
 
 @pytest.fixture(autouse=True)
-def _smaller(monkeypatch: pytest.MonkeyPatch, autojump_clock: object) -> None:
+def _smaller(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("metadata.state.query.EXTENT_PAGE_MAX", PAGE)
 
 

@@ -181,7 +181,7 @@ class Link:
         async def travel() -> None:
             await trio.sleep(self.lag_s())
             if self.connected and self.truth.rng.random() >= self.truth.loss:
-                self.truth.service.handle(Call(_roundtrip(META, message), self.peer))  # type: ignore[arg-type]
+                self.truth.service.handle(Call(_roundtrip(META, message), self.peer))
 
         self.truth.nursery.start_soon(travel)
         return True
@@ -227,7 +227,7 @@ class Truth:
         self.world = World(servers=replicas, replicas=replicas, log_data=rng.random() < 0.5)
         nursery.start_soon(self.world.mover.run)
         self.node = Node(self)
-        self.leasing = Leasing(self.node, self.world.machine, self._notify)  # type: ignore[arg-type]
+        self.leasing = Leasing(self.node, self.world.machine, self._notify)
         self.leasing.table._cool_s = rng.choice((0.0, 0.0, 0.1, 1.0))
         self.leasing.table._contend_s = rng.choice((0.0, 0.0, 0.05, 0.5))
         self.leasing.begin()
@@ -235,10 +235,10 @@ class Truth:
         if self.TIME_SLICES:
             nursery.start_soon(self.leasing.run)
         self.service = Service(
-            self.node,  # type: ignore[arg-type]
+            self.node,
             self.world.machine,
-            Duties(self.world),  # type: ignore[arg-type]
-            None,  # type: ignore[arg-type]
+            Duties(self.world),
+            None,
             self.leasing,
             wall_ns=self.world.clock,
             change_members=lambda call: None,
@@ -301,7 +301,7 @@ class Truth:
         if isinstance(outcome.reply, FsError):
             assert outcome.reply.code in (Code.FENCED, Code.UNKNOWN_SESSION), outcome.reply
             return
-        failed = [result for result in outcome.reply.results if isinstance(result, api.Failed)]  # type: ignore
+        failed = [result for result in outcome.reply.results if isinstance(result, api.Failed)]
         assert not failed, failed
         assert self.names_now() in self.names
 

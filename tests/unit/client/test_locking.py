@@ -327,7 +327,7 @@ class Unwalked(dict[int, LockRow]):
     def values(self) -> NoReturn:
         raise AssertionError("all tables were looked at")
 
-    items = __iter__ = values  # type: ignore[assignment]
+    items = __iter__ = values
 
 
 def test_a_lock_costs_the_same_however_many_files_are_locked() -> None:

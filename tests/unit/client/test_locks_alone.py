@@ -77,7 +77,7 @@ class Locks(Truth):
             known = machine.session(session)
             self.ended.update(identity(session, fence) for fence in range(FENCES if known is None else known.fence))
         if outcome.journal and not isinstance(outcome.reply, FsError):
-            failed = [result for result in outcome.reply.results if isinstance(result, api.Failed)]  # type: ignore
+            failed = [result for result in outcome.reply.results if isinstance(result, api.Failed)]
             assert not failed, failed
         return outcome
 

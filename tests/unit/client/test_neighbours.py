@@ -356,7 +356,7 @@ async def test_a_file_that_changes_all_the_time_is_not_asked_for_as_a_whole(auto
                 chunk = choice.randrange(1, chunks)
                 assert bytes(await reader.read(theirs, chunk * size, 1)) == (b"%d" % chunk)[:1]
             asked = [request for request in world.member.requests[before:] if isinstance(request, api.Read)]
-            return sum(len(world.machine.query(request.queries)[0].extents) for request in asked)  # type: ignore
+            return sum(len(world.machine.query(request.queries)[0].extents) for request in asked)
 
         assert chunks <= await read_some(50) <= chunks + 1, "all at once"
         told = 0

@@ -130,7 +130,7 @@ async def test_a_chunk_is_rewritten_though_others_replace_it_meanwhile(flags: in
         def without_bytes(query: Any) -> Any:
             return [replace(one, data=()) if isinstance(one, api.Extents) else one for one in answer(query)]
 
-        answer, world.machine.query = world.machine.query, without_bytes  # type: ignore[method-assign, assignment]
+        answer, world.machine.query = world.machine.query, without_bytes
         world.store.before.append(overwrite)
         await first.write(await first.open(attr.ino, flags), size, b"!")
         assert not world.store.before

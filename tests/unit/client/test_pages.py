@@ -226,7 +226,7 @@ def test_a_late_answer_for_a_page_does_not_pass_by_the_recall_of_a_later_lease()
         async def fill() -> None:
             assert bytes(await first.read(handle, 0, 5, held=True)) == b"new"
 
-        first._session._ask = late_and_without_a_lease  # type: ignore[method-assign]
+        first._session._ask = late_and_without_a_lease
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fill)
             await answered.wait()

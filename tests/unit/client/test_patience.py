@@ -195,7 +195,7 @@ def test_bytes_of_a_file_that_was_removed_while_they_found_no_server_are_not_tri
         await first.write(handle, 0, DATA)
         await first.flush(handle)
         await first.release(handle)
-        first._session.leases.unseen = lambda ino: False  # type: ignore[method-assign]  # as of a file that was there
+        first._session.leases.unseen = lambda ino: False  # as of a file that was there
         await first.unlink(ROOT_INO, b"f")
         await trio.sleep(4 * REQUEST_TIMEOUT_S)
         await first.syncfs()

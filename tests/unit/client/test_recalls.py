@@ -89,7 +89,7 @@ def test_a_repeated_change_is_not_answered_before_others_have_forgotten_what_was
         for call in calls:
             truth.serve(call)
             await trio.sleep(1.0)
-        assert truth.world.machine.query([api.GetAttr(attr.ino)])[0].attr.mode & 0o777 == 0o640  # type: ignore
+        assert truth.world.machine.query([api.GetAttr(attr.ino)])[0].attr.mode & 0o777 == 0o640
         assert not any(call.done.is_set() for call in calls)
         truth.lose_recall = lambda: False
         truth.nursery.start_soon(look_after, truth)
@@ -315,7 +315,7 @@ def test_a_leader_that_does_not_hear_an_acknowledgement_holds_nothing_up() -> No
                 raise FsError(Code.TIMEOUT, "no answer")
             return await call(request, timeout_s=timeout_s)
 
-        truth.links[0].call = deaf  # type: ignore[method-assign]
+        truth.links[0].call = deaf
         truth.nursery.start_soon(look_after, truth)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(names_of, second)
@@ -323,7 +323,7 @@ def test_a_leader_that_does_not_hear_an_acknowledgement_holds_nothing_up() -> No
             begin = trio.current_time()
             await first.getattr(ROOT_INO)
             assert trio.current_time() - begin < 3.0
-            truth.links[0].call = call  # type: ignore[method-assign]
+            truth.links[0].call = call
 
     with_two_mounts(scene)
 
@@ -487,7 +487,7 @@ def test_an_answer_that_changes_nothing_waits_for_recalls_of_what_its_names_mean
         await made.done.wait()
         held = made.body.results[1].attr.ino
         for session in (holder, changer):  # two, so that it is nobody's alone
-            truth.leasing.hear(Call(None, b"0"), session, 0)  # type: ignore[arg-type]
+            truth.leasing.hear(Call(None, b"0"), session, 0)
             assert truth.leasing.table.grant(session, (held,), trio.current_time())
         if case == "not empty":
             change = api.Submit(changer, 2, 2, (api.Make(held, b"x", 0o100644, 0, 0),))

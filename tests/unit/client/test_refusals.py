@@ -23,7 +23,7 @@ def three(pauses_s: Sequence[float]) -> World:
     """The first of its servers is full, the second away; they answer after so long."""
     world = World(servers=3, replicas=3)
     for store, pause_s in zip(world.stores.values(), pauses_s, strict=True):
-        store.before.append(lambda _, pause_s=pause_s: trio.sleep(pause_s))  # type: ignore[misc]
+        store.before.append(lambda _, pause_s=pause_s: trio.sleep(pause_s))
     world.stores[1].full = True
     world.stores[2].before.append(always(storage.Put, Code.UNREACHABLE))
     return world

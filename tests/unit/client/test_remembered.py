@@ -186,7 +186,7 @@ async def play(seed: int) -> None:
     rng = random.Random(seed)
     async with trio.open_nursery() as nursery:
         truth = Truth(rng, nursery, rng.choice((0.0, 0.0, 0.03)))
-        truth.check_journal = lambda outcome: None  # type: ignore[method-assign]
+        truth.check_journal = lambda outcome: None
         truth.links.append(Link(truth, 2))
         nursery.start_soon(look_after, truth)
         spared, loss = itertools.cycle((False, False, True)), rng.choice((0.0, 0.4))  # none is lost for ever

@@ -65,7 +65,7 @@ def test_nobody_gets_for_himself_what_a_name_will_mean_to_a_removal_on_its_way()
                 assert error.code in (Code.NOT_FOUND, Code.STALE)
 
         created: list[int] = []
-        truth.node.apply_one = applied_by_hand  # type: ignore[method-assign]
+        truth.node.apply_one = applied_by_hand
         truth.nursery.start_soon(work)
         while not truth.node.proposals:
             await trio.sleep(0.001)

@@ -64,7 +64,7 @@ async def test_a_new_leader_is_found_that_nobody_told_the_mount_of(autojump_cloc
     leader = Leader(members)
     await roster.refresh()
     assert set(members) == {1, 2, 3, 4}
-    assert (await leader.call(object(), 1e9)).body in (3, 4)  # type: ignore[arg-type]
+    assert (await leader.call(object(), 1e9)).body in (3, 4)
 
 
 async def test_only_a_leader_makes_it_forget_a_member(autojump_clock: Any) -> None:
@@ -83,21 +83,21 @@ async def test_a_removed_member_is_not_asked_any_more(autojump_clock: Any) -> No
     first, second = Member(1, "leader", (1, 2)), Member(2, "leader", (2,))
     members, roster = world(first, second)
     leader = Leader(members)
-    assert (await leader.call(object(), 1e9)).body == 1  # type: ignore[arg-type]
+    assert (await leader.call(object(), 1e9)).body == 1
     first.connected = False
     await roster.refresh()
     assert set(members) == {2} and not Leader(members).retries
     assert leader.connected is False
-    assert (await leader.call(object(), 1e9)).body == 2  # type: ignore[arg-type]
+    assert (await leader.call(object(), 1e9)).body == 2
 
 
 async def test_a_member_that_is_silent_does_not_take_all_the_time_there_is(autojump_clock: Any) -> None:
     leader = Leader(world(Member(1, "stopped"), Member(2, "leader"))[0])
-    assert (await leader.call(object(), trio.current_time() + 2 * TRY_TIMEOUT_S)).body == 2  # type: ignore[arg-type]
+    assert (await leader.call(object(), trio.current_time() + 2 * TRY_TIMEOUT_S)).body == 2
 
 
 async def test_late_news_of_an_earlier_election_change_nothing(autojump_clock: Any) -> None:
     leader = Leader(world(Member(1, "leader"), Member(2, "leader"))[0])
     leader.elected(2, term=3)
     leader.elected(1, term=2)
-    assert (await leader.call(object(), 1e9)).body == 2  # type: ignore[arg-type]
+    assert (await leader.call(object(), 1e9)).body == 2

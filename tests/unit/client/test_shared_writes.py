@@ -430,14 +430,14 @@ def test_a_file_is_not_given_away_while_it_is_truncated() -> None:
         async def look() -> None:
             sizes.append((await second.getattr(attr.ino)).size)
 
-        truth.service._propose = hold  # type: ignore[method-assign]
+        truth.service._propose = hold
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(first.setattr, attr.ino, size=4))
             await trio.sleep(0.1)
             nursery.start_soon(look)
             await trio.sleep(0.1)
             assert len(held) == 1 and not sizes
-            truth.service._propose = propose  # type: ignore[method-assign]
+            truth.service._propose = propose
             propose(*held[0])
         assert sizes == [4]
 
@@ -456,7 +456,7 @@ def test_nothing_is_taken_while_a_truncation_waits_for_the_recall() -> None:
         def hold(call: Any, *rest: Any) -> None:
             held.append((call, *rest)) if call.peer == b"0" else propose(call, *rest)
 
-        truth.service._propose = hold  # type: ignore[method-assign]
+        truth.service._propose = hold
         await first.write(handle, 0, b"page", paged=True)
         begin = trio.current_time()
         async with trio.open_nursery() as nursery:
@@ -465,7 +465,7 @@ def test_nothing_is_taken_while_a_truncation_waits_for_the_recall() -> None:
             nursery.start_soon(partial(first.setattr, handle.ino, size=2))
             await trio.sleep(0.001)
             async with recalled(first, second, handle.ino):
-                truth.service._propose = propose  # type: ignore[method-assign]
+                truth.service._propose = propose
                 propose(*held[0])
                 while handle.file.paging:  # noqa: ASYNC110
                     await trio.sleep(0.001)
@@ -516,7 +516,7 @@ def test_what_is_done_with_the_names_of_a_file_that_is_truncated_does_not_tell_i
             await first.setattr(attr.ino, size=4)
             looked.append((await first.getattr(attr.ino)).size)
 
-        truth.service._propose = hold  # type: ignore[method-assign]
+        truth.service._propose = hold
         await first.write(handle, 0, b"some bytes")
         await first.flush(handle)
         async with trio.open_nursery() as nursery:
@@ -525,7 +525,7 @@ def test_what_is_done_with_the_names_of_a_file_that_is_truncated_does_not_tell_i
             nursery.start_soon(first.link, attr.ino, directory, b"g")
             nursery.start_soon(first.rename, directory, b"f", directory, b"h", 0)
             await trio.testing.wait_all_tasks_blocked()
-            truth.service._propose = propose  # type: ignore[method-assign]
+            truth.service._propose = propose
             propose(*held[0])
         assert looked == [4]
         assert (await second.lookup(directory, b"g")).size == (await first.lookup(directory, b"h")).size == 4

@@ -39,7 +39,7 @@ def questions(truth: Truth) -> list[list[type]]:
             asked.append(list(map(type, call.request.queries)))
         serve(call)
 
-    truth.serve = noting  # type: ignore[method-assign]
+    truth.serve = noting
     return asked
 
 

@@ -206,7 +206,7 @@ async def test_who_cannot_read_the_files_soon_stops_asking(tmp_path: Path, why: 
     async with reading(world, tmp_path, known=False) as (volume, handle, short):
         if why == "not here":
             place, elsewhere = storage.Located(1, 64, 100, 100), str(tmp_path / "elsewhere")
-            world.stores[1].locate = lambda request: storage.LocateReply(  # type: ignore[method-assign]
+            world.stores[1].locate = lambda request: storage.LocateReply(
                 elsewhere, bytes(16), tuple([place] * len(request.blocks))
             )
         for at in range(0, SIZE, MIB):

@@ -82,7 +82,7 @@ class Life:
 async def live(number: int) -> None:
     async with trio.open_nursery() as nursery:
         truth = Truth(rng := random.Random(number), nursery, 0.0)
-        truth.check_journal, truth.world.log_data = lambda outcome: None, rng.random() < 0.15  # type: ignore
+        truth.check_journal, truth.world.log_data = lambda outcome: None, rng.random() < 0.15
         through, after_s = rng.random() < 0.7, rng.choice([1.0, 1000.0])
         options = ClientOptions(write_through=through, flush_after_s=after_s, request_timeout_s=3.0)
         volume, other = [await link.mount(options) for link in truth.links]

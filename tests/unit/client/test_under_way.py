@@ -20,7 +20,7 @@ def test_a_batch_that_comes_again_gives_back_no_later_lease() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         truth.leasing.table._cool_s = 1.0
         serve, calls = truth.serve, []
-        truth.serve = lambda call: (calls.append(call), serve(call))  # type: ignore[method-assign, assignment]
+        truth.serve = lambda call: (calls.append(call), serve(call))
         handle, attr = await written_where_another_looks(first, second)
         await first.flush(handle)
         await first.release(handle)
@@ -71,7 +71,7 @@ def test_who_waits_for_what_a_name_means_is_not_overtaken_for_ever(moves: bool) 
         await asking.make(one, b"f", FILE)
         await first.getattr(quiet)
         assert truth.leasing.table.others_own(asking.id)
-        truth.node.apply_one = apply_one  # type: ignore[method-assign]
+        truth.node.apply_one = apply_one
         for maker, parent in zip(makers, (one, two, one, two)):
             truth.nursery.start_soon(make, maker, parent)
             await trio.sleep(0.05)

@@ -91,7 +91,7 @@ async def test_a_long_write_streams_before_it_is_closed() -> None:
             await trio.testing.wait_all_tasks_blocked()
         assert volume.statistics()["write_back"]["dirty_bytes"] < 2 * MIB
         await volume.fsync(handle)
-        assert world.machine.query((api.GetAttr(attr.ino),))[0].attr.size == len(data)  # type: ignore[union-attr]
+        assert world.machine.query((api.GetAttr(attr.ino),))[0].attr.size == len(data)
         await volume.release(handle)
         assert await contents(volume, attr.ino) == data
     blocks = {extent.block for op in world.ops(api.Commit) for extent in op.extents}
@@ -547,7 +547,7 @@ async def test_many_small_overwrites_of_one_chunk_are_rewritten() -> None:
             model[at : at + 100] = data
             await volume.fsync(handle)
             extents = world.machine.query((api.GetExtents(attr.ino, 0, MIB),))[0]
-            assert len(extents.extents) <= extents_max(0)  # type: ignore[union-attr]
+            assert len(extents.extents) <= extents_max(0)
         for at in range(0, MIB, 4096):
             await volume.write(handle, at, b"z" * 100)
             model[at : at + 100] = b"z" * 100
@@ -628,7 +628,7 @@ async def test_many_small_appends_are_rewritten_too() -> None:
             await volume.flush(handle)
             await volume.release(handle)
         extents = world.machine.query((api.GetExtents(attr.ino, 0, MIB),))[0]
-        assert len(extents.extents) <= 64  # type: ignore[union-attr]
+        assert len(extents.extents) <= 64
         assert await contents(volume, attr.ino) == b"".join(b"line %04d\n" % index for index in range(150))
     world.check()
 

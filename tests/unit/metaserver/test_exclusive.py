@@ -280,7 +280,7 @@ def test_what_a_mutation_is_about() -> None:
 def test_who_changes_bytes_waits_for_those_that_others_are_giving_back() -> None:
     """Once: what they are asked for meanwhile is of the same time."""
     node: Any = SimpleNamespace(core=SimpleNamespace(term=1), running_s=0.0, full=False)
-    leasing = Leasing(node, SimpleNamespace(sessions=list), lambda *_: True)  # type: ignore[arg-type]
+    leasing = Leasing(node, SimpleNamespace(sessions=list), lambda *_: True)
     leasing.begin()
     table = leasing.table
     calls: list[tuple[Any, bool]] = []
@@ -307,7 +307,7 @@ def test_who_changes_bytes_waits_for_those_that_others_are_giving_back() -> None
 def test_a_change_that_waited_for_longer_than_its_client_is_not_made() -> None:
     """Its program was told that it failed, and may have gone on in another way."""
     node: Any = SimpleNamespace(core=SimpleNamespace(term=1), running_s=0.0, full=False)
-    leasing = Leasing(node, SimpleNamespace(sessions=list), lambda *_: True)  # type: ignore[arg-type]
+    leasing = Leasing(node, SimpleNamespace(sessions=list), lambda *_: True)
     leasing.begin()
     made: list[Any] = []
     failed: list[FsError] = []

@@ -426,7 +426,7 @@ class FaultyDisk(RealDisk):
         self.full = self.broken = False
 
     def open(self, path: str, *, create: bool = False) -> File:
-        return FaultyFile(super().open(path, create=create), self)  # type: ignore[return-value]
+        return FaultyFile(super().open(path, create=create), self)
 
     def free_bytes(self, path: str) -> int:
         return 0 if self.full else super().free_bytes(path)

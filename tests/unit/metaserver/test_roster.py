@@ -15,7 +15,7 @@ FOUNDERS = ConfState((1, 2, 3))
 
 
 def record(number: int, **changes: bytes) -> MemberRecord:
-    return MemberRecord(number, f"metadata-{number}", f"ipc://m{number}", f"ipc://p{number}", **changes)  # type: ignore
+    return MemberRecord(number, f"metadata-{number}", f"ipc://m{number}", f"ipc://p{number}", **changes)
 
 
 def change(kind: ConfChangeKind, number: int, context: bytes = b"") -> ConfChange:

@@ -33,7 +33,7 @@ class Opened(SimpleNamespace):
     """Like a handle: the same as itself only."""
 
     told_by_close_only = False
-    __hash__ = object.__hash__  # type: ignore[assignment]
+    __hash__ = object.__hash__
 
     def __eq__(self, other: object) -> bool:
         return self is other

@@ -37,7 +37,7 @@ class Followed:
         self.unlocked = trio.Event()
         self.unlocked.set()
         self.volume = FakeVolume(open=Opened(ino=INO, flags=os.O_RDONLY, append=False))
-        self.operations = Operations(self.volume, self)  # type: ignore[arg-type]
+        self.operations = Operations(self.volume, self)
         self.operations.extend = self._extend
         self.operations.void = lambda inos: self.heard.extend("void" for _ in inos)
         self._version = 0
@@ -136,7 +136,7 @@ async def test_a_size_is_not_given_that_a_truncation_has_overtaken(file: Followe
         file.operations.kernel.sizes(INO).cut(10)
         return answers.pop()
 
-    file.volume.getattr = getattr  # type: ignore[attr-defined]
+    file.volume.getattr = getattr
     await file.ask("stat")
     assert ("extended", 100) not in file.heard and file.heard[-1] == ("stat", 10)
 
@@ -472,7 +472,7 @@ async def test_the_kernel_takes_the_end_of_a_write_whatever_was_read_while_that_
 
     await file.open_for_writing(os.O_DIRECT)
     file.becomes(50)
-    file.volume.strip = strip  # type: ignore[method-assign]
+    file.volume.strip = strip
     await file.write(100, 8)
     assert file.operations.kernel.sizes(INO).shown == 101
 
@@ -517,7 +517,7 @@ async def test_no_writes_are_gathered_where_they_may_clear_what_others_appended(
     await file.open_for_writing()
     await file.ask("reader")
     file.operations.follow, file.operations.paged = lambda *what: armed.append(what), lambda: False
-    file.volume.follows, file.volume.leased.size = lambda *what: True, lambda ino: size  # type: ignore[attr-defined]
+    file.volume.follows, file.volume.leased.size = lambda *what: True, lambda ino: size
     file.operations.kernel.sizes(INO).lags = True
     await file.write(0, thread=1)
     assert bool(armed) == gathered
@@ -525,7 +525,7 @@ async def test_no_writes_are_gathered_where_they_may_clear_what_others_appended(
 
 async def test_gathered_writes_leave_pages_that_a_recall_has_to_drop(file: Followed) -> None:
     await file.open_for_writing()
-    file.volume.take = lambda *what: None  # type: ignore[attr-defined]
+    file.volume.take = lambda *what: None
     with file.operations.mappable.emptying(INO):
         pass  # as if the reader had only just come
     file.operations.take(file.writing, [(0, b"y" * 4096)], 1)

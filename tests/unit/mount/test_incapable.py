@@ -61,7 +61,7 @@ class Volume:
 
 def made() -> tuple[Operations, Table, Volume]:
     table, volume = Table(), Volume()
-    operations = Operations(volume, None)  # type: ignore[arg-type]
+    operations = Operations(volume, None)
     operations.incapable = Incapable(table, volume.lacks_s)
     return operations, table, volume
 

@@ -212,7 +212,7 @@ async def test_nothing_else_runs_before_what_was_gathered_is_handed_over() -> No
             for sent in range(50, 601, 50):
                 for number in range(50):
                     session.theirs.send(bytes([number % 6 == 0]))
-                await until(lambda expected=sent: served == expected)  # type: ignore[misc]
+                await until(lambda expected=sent: served == expected)
             nursery.cancel_scope.cancel()
     assert looks
 
@@ -249,7 +249,7 @@ async def test_it_spins_only_while_no_handler_waits(loop: Loop, monkeypatch: pyt
                 gate.set()
             await trio.testing.wait_all_tasks_blocked()
             session.theirs.send(bytes([request]))
-            await until(lambda sent=request: sent in served)  # type: ignore[misc]
+            await until(lambda sent=request: sent in served)
         nursery.cancel_scope.cancel()
     assert spins == [1, 4]
 

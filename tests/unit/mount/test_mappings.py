@@ -61,8 +61,8 @@ async def test_only_what_is_mapped_and_nobody_can_change_is_named(
     files = Mappable()
     handles = [Opened(ino=number, flags=os.O_RDONLY) for number in (ino, ino + 1)]
     for handle in handles:
-        files.opened(handle, os.getpid())  # type: ignore[arg-type]
-    files.opened(Opened(ino=ino + 2, flags=os.O_RDWR), os.getpid())  # type: ignore[arg-type]
+        files.opened(handle, os.getpid())
+    files.opened(Opened(ino=ino + 2, flags=os.O_RDWR), os.getpid())
     assert files.read_only() == [ino, ino + 1] == files.read_only([ino + 2, ino, ino + 1, ino + 3])
     assert await files.mapped([ino, ino + 1]) == [ino, ino + 1], "nobody can tell"
     files.device = device(tmp_path)
@@ -70,7 +70,7 @@ async def test_only_what_is_mapped_and_nobody_can_change_is_named(
     fd = os.open(path, os.O_RDONLY)
     with mmap.mmap(fd, 0, access=mmap.ACCESS_READ):
         assert await files.mapped([ino, ino + 1, ino + 9]) == [ino]
-        files.released(handles[0])  # type: ignore[arg-type]
+        files.released(handles[0])
         assert await files.mapped([ino, ino + 1]) == []
     os.close(fd)
     blocked = threading.Event()

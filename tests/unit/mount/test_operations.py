@@ -89,7 +89,7 @@ class FakeDropper:
 
 def mounted(**answers: Any) -> tuple[Operations, FakeVolume]:
     volume = FakeVolume(**answers)
-    return Operations(volume, FakeDropper()), volume  # type: ignore[arg-type]
+    return Operations(volume, FakeDropper()), volume
 
 
 async def test_lookup_translates_and_counts() -> None:
@@ -373,7 +373,7 @@ async def test_pages_go_where_a_request_fails_after_its_change() -> None:
     operations, _ = mounted(strip=FsError(Code.TIMEOUT))
     with pytest.raises(FsError):
         await operations.strip(handle(5), 0, 0)
-    assert operations._dropper.soon == [5]  # type: ignore[attr-defined]
+    assert operations._dropper.soon == [5]
 
 
 async def test_a_page_is_locked_until_its_write_is_answered() -> None:
@@ -386,7 +386,7 @@ async def test_a_page_is_locked_until_its_write_is_answered() -> None:
         locked.append(operations.mappable.locked(5))
         await strip(*arguments)
 
-    volume.strip = stripped  # type: ignore[method-assign]
+    volume.strip = stripped
     opened = handle(5)
     opened.flags = os.O_RDWR
     assert await operations.write(operations.files.add(opened), 0, b"abc") == 3
@@ -441,7 +441,7 @@ async def test_pages_survive_a_reopen_of_unchanged_data() -> None:
 async def test_pages_that_the_kernel_would_keep_wrongly_are_dropped() -> None:
     volume = FakeVolume(lookup=attr(5, version=1), open=handle(5))
     dropper = FakeDropper()
-    operations = Operations(volume, dropper)  # type: ignore[arg-type]
+    operations = Operations(volume, dropper)
     await operations.lookup(1, b"f", CTX)
     await operations.open(5, os.O_RDONLY, CTX)
     volume.answers["getattr"] = attr(5, version=2)
@@ -484,7 +484,7 @@ async def list_all(operations: Operations, fh: int) -> list[bytes]:
     at = 0
     while True:
         token: list[tuple[bytes, int]] = []
-        await operations.readdir(fh, at, token)  # type: ignore[arg-type]
+        await operations.readdir(fh, at, token)
         if not token:
             return names
         names += [name for name, _ in token]
@@ -500,7 +500,7 @@ async def test_a_directory_is_listed_whole_whatever_fits(room: int, monkeypatch:
     assert await list_all(operations, fh) == [b".", b"..", *directory.names]
     assert operations.kernel.statistics()["references"] == 11, "neither dot counts, and nothing that did not fit"
     token: list[tuple[bytes, int]] = []
-    await operations.readdir(fh, 5, token)  # type: ignore[arg-type]
+    await operations.readdir(fh, 5, token)
     assert token[0] == (b"n3", 6), "seekdir"
     await operations.releasedir(fh)
 
@@ -513,11 +513,11 @@ async def test_the_last_entry_says_that_nothing_follows(monkeypatch: pytest.Monk
     operations, _ = mounted(opendir=opened, readdir=directory.readdir)
     fh = await operations.opendir(1, CTX)
     token: list[tuple[bytes, int]] = []
-    await operations.readdir(fh, 0, token)  # type: ignore[arg-type]
+    await operations.readdir(fh, 0, token)
     assert [position for _, position in token] == [1, 2, 3, 4, 5, 6, 7 | END]
     assert END < 1 << 31, "programs of 32 bits take no more"
     again: list[tuple[bytes, int]] = []
-    await operations.readdir(fh, 7 | END, again)  # type: ignore[arg-type]
+    await operations.readdir(fh, 7 | END, again)
     assert again == [], "where the extension does not answer it"
 
 
@@ -528,7 +528,7 @@ async def test_what_is_listed_does_not_wait_for_the_next_page(monkeypatch: pytes
     operations, volume = mounted(opendir=handle(1), readdir=directory.readdir)
     fh = await operations.opendir(1, CTX)
     token: list[tuple[bytes, int]] = []
-    await operations.readdir(fh, 0, token)  # type: ignore[arg-type]
+    await operations.readdir(fh, 0, token)
     assert [name for name, _ in token] == [b".", b"..", *directory.names[: directory.page]]
     assert [call[0] for call in volume.calls] == ["opendir", "readdir"]
 
@@ -541,9 +541,9 @@ async def test_more_entries_than_positions_are_an_error(monkeypatch: pytest.Monk
 
     operations, _ = mounted(opendir=handle(1), readdir=page)
     fh = await operations.opendir(1, CTX)
-    await operations.readdir(fh, END - 2, [])  # type: ignore[arg-type]
+    await operations.readdir(fh, END - 2, [])
     with pytest.raises(pyfuse3.FUSEError) as caught:
-        await operations.readdir(fh, END - 1, [])  # type: ignore[arg-type]
+        await operations.readdir(fh, END - 1, [])
     assert caught.value.errno == errno.EFBIG
 
 
@@ -554,10 +554,10 @@ async def test_an_error_behind_delivered_entries_waits_for_the_next_call(monkeyp
     operations, _ = mounted(opendir=handle(1), readdir=directory.readdir)
     fh = await operations.opendir(1, CTX)
     token: list[tuple[bytes, int]] = []
-    await operations.readdir(fh, 0, token)  # type: ignore[arg-type]
+    await operations.readdir(fh, 0, token)
     assert [name for name, _ in token][2:] == directory.names[:4]
     with pytest.raises(pyfuse3.FUSEError) as caught:
-        await operations.readdir(fh, token[-1][1], token)  # type: ignore[arg-type]
+        await operations.readdir(fh, token[-1][1], token)
     assert caught.value.errno == errno.EIO
 
 
@@ -581,7 +581,7 @@ async def test_unknown_attributes_are_refused_rather_than_ignored() -> None:
         operations.removexattr(5, b"system.", CTX),
     ):
         with pytest.raises(pyfuse3.FUSEError) as caught:
-            await call  # type: ignore[misc]
+            await call
         assert caught.value.errno == errno.EOPNOTSUPP
     with pytest.raises(pyfuse3.FUSEError) as caught:
         await operations.setxattr(5, b"foo.bar", b"", CTX)
@@ -642,8 +642,8 @@ async def test_only_of_new_inodes_a_change_may_tell_attributes() -> None:
     """The kernel does not compare them with what was recalled since it asked."""
     proven: list[int] = []
     shown: list[int] = []
-    operations = Operations(FakeVolume(mkdir=attr(5), link=attr(5)), FakeDropper())  # type: ignore[arg-type]
-    operations.cache = SimpleNamespace(  # type: ignore[assignment]
+    operations = Operations(FakeVolume(mkdir=attr(5), link=attr(5)), FakeDropper())
+    operations.cache = SimpleNamespace(
         names=SimpleNamespace(creating=lambda *_: None, proven=proven.append),
         made_s=lambda *_, new: (5.0 if new else 0.0, 4.0), show=lambda ino, thread: shown.append(ino),
     )  # fmt: skip
@@ -727,7 +727,7 @@ class QuickVolume(FakeVolume):
 
 async def test_the_first_open_brings_a_small_file_along() -> None:
     volume = QuickVolume(**at_hand(b"data"))
-    operations = Operations(volume, FakeDropper())  # type: ignore[arg-type]
+    operations = Operations(volume, FakeDropper())
     pages = Pages(operations)
     await operations.lookup(1, b"f", CTX)
     info = await operations.open(5, os.O_RDONLY, CTX)
@@ -746,7 +746,7 @@ async def test_what_is_not_brought_along(why: str) -> None:
     volume = QuickVolume(**at_hand(None if why == "not at hand" else b"data"))
     if why == "large":
         volume.answers["lookup"] = attr(5, size=STORED_BYTES_MAX + 1, version=3)
-    operations = Operations(volume, FakeDropper())  # type: ignore[arg-type]
+    operations = Operations(volume, FakeDropper())
     pages = Pages(operations, takes=why != "not taken")
     if why == "off":
         operations.store = None
@@ -763,7 +763,7 @@ async def test_what_is_not_brought_along(why: str) -> None:
 def made_for(flags: int, *, maps_direct: bool = True) -> tuple[Operations, Pages]:
     """A mount on which ``create`` makes that file, empty."""
     volume = QuickVolume(create=(handle_of(flags), attr(5)), **at_hand(b"data"))
-    operations = Operations(volume, FakeDropper())  # type: ignore[arg-type]
+    operations = Operations(volume, FakeDropper())
     operations.maps_direct = lambda: maps_direct
     return operations, Pages(operations)
 

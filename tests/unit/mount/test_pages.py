@@ -52,7 +52,7 @@ class Kernel(Notifier):
     def forget_pages(self, ino: int, start: int = 0, end: Optional[int] = None) -> None:
         for page in range(start // PAGE, PAGES if end is None else end // PAGE):
             with self._unlocked:
-                self._unlocked.wait_for(lambda page=page: (ino, page) not in self._locked)  # type: ignore[misc]
+                self._unlocked.wait_for(lambda page=page: (ino, page) not in self._locked)
             self.shown[ino].discard(page)
 
 
@@ -80,7 +80,7 @@ async def test_one_file_does_not_wait_for_another() -> None:
 async def test_all_around_what_is_locked_goes(fills: bool) -> None:
     """Who fills the page has to read anew, or what was taken before others changed it would be shown."""
     pages, kernel, mapped = made(5)
-    mapped.opened(Opened(ino=5, flags=os.O_RDWR), 0)  # type: ignore[arg-type]
+    mapped.opened(Opened(ino=5, flags=os.O_RDWR), 0)
     held = [mapped.holds(5, start, end, fills=fills) for start, end in ((PAGE + 1, PAGE + 2), (3 * PAGE, 5 * PAGE))]
     with kernel.locking(5, 1, 3, 4):
         await pages.drop([5], CHANGED)
@@ -182,7 +182,7 @@ async def test_what_was_read_anew_is_waited_for_longer(again: int, autojump_cloc
 
 async def test_a_write_that_waits_ends_no_drop_that_gets_on() -> None:
     pages, kernel, mapped = made(5)
-    mapped.opened(Opened(ino=5, flags=os.O_RDWR), 1)  # type: ignore[arg-type]
+    mapped.opened(Opened(ino=5, flags=os.O_RDWR), 1)
     mapped.holds(5, PAGES * PAGE, (PAGES + 1) * PAGE, fills=False)
     async with trio.open_nursery() as nursery:
         with kernel.locking(5, 3):  # as while it is written back

@@ -98,12 +98,12 @@ async def test_who_does_not_come_is_not_waited_for_for_ever(
 ) -> None:
     files = Files()
     files.open_s = open_s
-    kept = reopening.Reopening(files, trio.current_time)  # type: ignore[arg-type]
+    kept = reopening.Reopening(files, trio.current_time)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(kept.run)
         for count in (1, 2):
             kept.stale(7)
-            assert await kept.keeps(7, SimpleNamespace(ino=5, mode=0o100600))  # type: ignore[arg-type]
+            assert await kept.keeps(7, SimpleNamespace(ino=5, mode=0o100600))
             await trio.sleep(reopening.KEPT_S - 1)
             assert files.released == count - 1 and kept
             await trio.sleep(reopening.LOOK_S + 2)
@@ -115,14 +115,14 @@ async def test_threads_without_a_number_do_not_give_back_each_others_files(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     files = Files()
-    kept = reopening.Reopening(files, trio.current_time)  # type: ignore[arg-type]
+    kept = reopening.Reopening(files, trio.current_time)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(kept.run)
         kept.stale(0)
         for ino in range(reopening.UNSEEN_MAX + 1):
             await kept.opened(0)
             assert not files.released
-            assert await kept.keeps(0, SimpleNamespace(ino=ino, mode=0o100600))  # type: ignore[arg-type]
+            assert await kept.keeps(0, SimpleNamespace(ino=ino, mode=0o100600))
         assert files.released == 1
         await trio.sleep(reopening.KEPT_S + 3 * reopening.LOOK_S)
         assert files.released == reopening.UNSEEN_MAX + 1 and not kept

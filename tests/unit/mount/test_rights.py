@@ -43,7 +43,7 @@ async def test_who_comes_second_to_make_a_file_gets_it_only_if_he_may(
     async with world.mount() as first, world.mount() as second:
         await first.setattr(ROOT_INO, mode=directory)
         made = await first.mknod(ROOT_INO, b"f", mode, 0, uid, gid)
-        operations = Operations(second, FakeDropper())  # type: ignore[arg-type]
+        operations = Operations(second, FakeDropper())
         creating = operations.create(ROOT_INO, b"f", 0o600, os.O_RDWR | os.O_TRUNC, USER)
         if opens:
             info, entry = await creating
@@ -60,7 +60,7 @@ async def test_setuid_goes_before_anything_is_written(flags: int, monkeypatch: p
     world = World()
     async with world.mount() as first, world.mount(leases=False) as second:
         ino = (await first.mknod(ROOT_INO, b"f", FILE | 0o4777, 0, 0, 0)).ino
-        operations = Operations(second, FakeDropper())  # type: ignore[arg-type]
+        operations = Operations(second, FakeDropper())
         operations.paged = lambda: False
         await operations.lookup(ROOT_INO, b"f", USER)
         info = await operations.open(ino, os.O_RDWR | flags, USER)
@@ -92,7 +92,7 @@ async def test_a_sticky_directory_keeps_what_the_kernel_has_not_seen(
         kind = stat.S_IFDIR if call == "rmdir" else FILE
         theirs = await volume.mknod(top, b"x", kind | 0o700, 0, USER.uid if right == "file" else 7, 7)
         await volume.mknod(top, b"mine", FILE | 0o600, 0, USER.uid, USER.gid)
-        operations = Operations(volume, FakeDropper())  # type: ignore[arg-type]
+        operations = Operations(volume, FakeDropper())
         if call in ("unlink", "rmdir"):
             calling = getattr(operations, call)(top, b"x", USER)
         else:
@@ -112,7 +112,7 @@ async def test_a_sticky_directory_keeps_what_the_kernel_has_not_seen(
 async def test_the_kernel_takes_no_directory_for_dead_that_has_only_moved(call: str, moved: int) -> None:
     world = World()
     async with world.mount() as first, world.mount() as second:
-        operations = Operations(second, FakeDropper())  # type: ignore[arg-type]
+        operations = Operations(second, FakeDropper())
         await operations.mkdir(ROOT_INO, b"made", 0o777, USER)
         await operations.mkdir(ROOT_INO, b"new", 0o777, USER)
         await operations.rename(ROOT_INO, b"made", ROOT_INO, b"d", 0, USER)
@@ -147,7 +147,7 @@ async def test_two_may_take_capabilities_at_once() -> None:
 
 async def test_a_truncation_is_under_way_until_capabilities_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     async with World().mount() as volume:
-        operations = Operations(volume, FakeDropper())  # type: ignore[arg-type]
+        operations = Operations(volume, FakeDropper())
         ino = (await operations.mknod(ROOT_INO, b"f", FILE | 0o644, 0, USER)).st_ino
         getxattr, cutting = volume.getxattr, []
 
@@ -185,7 +185,7 @@ async def test_rights_that_were_changed_elsewhere_are_checked_again(
     world = World()
     async with world.mount() as first, world.mount() as second:
         ino = (await first.mknod(ROOT_INO, b"f", FILE | 0o777, 0, 7, 4_000_000)).ino
-        operations = Operations(second, FakeDropper())  # type: ignore[arg-type]
+        operations = Operations(second, FakeDropper())
         await operations.lookup(ROOT_INO, b"f", USER)
         if named:
             rest = [acl.Entry(tag, 0, 0) for tag in (acl.USER_OBJ, acl.GROUP_OBJ, acl.MASK, acl.OTHER)]

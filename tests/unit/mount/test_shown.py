@@ -102,7 +102,7 @@ async def test_all_is_hidden_before_names_are_waited_for(leased: Leased, kernel:
     table = Table()
     cache = made(leased, table)
     cache.show(5)
-    cache.names.forget_all = trio.sleep_forever  # type: ignore[method-assign]
+    cache.names.forget_all = trio.sleep_forever
     with trio.move_on_after(0):
         await cache.forget_all()
     assert not table.shown

@@ -93,7 +93,7 @@ async def test_a_disk_that_says_nothing(file: SystemFile, monkeypatch: pytest.Mo
     pipe = Pipe()
     async with reads() as disk:
         with pytest.raises(trio.TooSlowError):
-            await disk.read(pipe, [(3, 0)], 0.001)  # type: ignore[arg-type]
+            await disk.read(pipe, [(3, 0)], 0.001)
         forget(file)
         assert await disk.read(file, [(5, 7)], TIMEOUT_S) == [DATA[7:12]]  # the loop goes on at once
         now_s[0] += IMPATIENT * DISK_READ_PATIENCE_S
@@ -108,7 +108,7 @@ async def test_a_reader_that_gives_up(file: SystemFile) -> None:
     pipe = Pipe()
     async with reads() as disk:
         with trio.move_on_after(0.05) as scope:
-            await disk.read(pipe, [(3, 0), (3, 0)], TIMEOUT_S)  # type: ignore[arg-type]
+            await disk.read(pipe, [(3, 0), (3, 0)], TIMEOUT_S)
         assert scope.cancelled_caught
         assert await disk.read(file, [(5, 7)], TIMEOUT_S) == [DATA[7:12]]
         assert disk._ring is not None and disk._ring.under_way == 2
@@ -127,7 +127,7 @@ async def test_a_reader_that_outlives_the_loop() -> None:
         async with reads() as disk:
 
             async def read() -> None:
-                answers.append(await disk.read(pipe, [(3, 0)], TIMEOUT_S))  # type: ignore[arg-type]
+                answers.append(await disk.read(pipe, [(3, 0)], TIMEOUT_S))
 
             nursery.start_soon(read)
             await trio.testing.wait_all_tasks_blocked()

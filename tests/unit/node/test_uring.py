@@ -88,7 +88,7 @@ def test_one_that_is_waited_for(ring: Ring, file: SystemFile, pipe: Pipe) -> Non
     tokens = ring.begin(file, [(9, 5), (70_000, 1000)], 5.0)
     assert {one.token: bytes(one.data) for one in ring.done()} == dict(zip(tokens, (DATA[5:14], DATA[1000:71_000])))
     began_s = time.monotonic()
-    (token,) = ring.begin(pipe, [(1, 0)], 0.01)  # type: ignore[arg-type]
+    (token,) = ring.begin(pipe, [(1, 0)], 0.01)
     assert 0.009 < time.monotonic() - began_s < 2 and not ring.done()
     time.sleep(0.02)
     (other,) = ring.begin(file, [(5, 3)], 60.0)  # one is slow: nothing is waited for
@@ -129,7 +129,7 @@ def test_what_the_kernel_refuses_is_never_read(
 
 def test_the_number_of_reads_is_bounded(ring: Ring, file: SystemFile, pipe: Pipe) -> None:
     for _ in range(READS_MAX - 1):
-        ring.begin(pipe, [(1, 0)])  # type: ignore[arg-type]
+        ring.begin(pipe, [(1, 0)])
     with pytest.raises(OSError, match="too many"):
         ring.begin(file, [(1, 0), (1, 1)])
     (token,) = ring.begin(file, [(7, 1)])
@@ -147,7 +147,7 @@ def test_no_read_is_begun_where_a_full_queue_would_keep_the_caller(ring: Ring, f
 
 def test_closing_leaves_the_memory_to_what_is_under_way(file: SystemFile, pipe: Pipe, ring: Ring) -> None:
     before = len(uring._unfinished)
-    ring.begin(pipe, [(1, 0)])  # type: ignore[arg-type]
+    ring.begin(pipe, [(1, 0)])
     ring.close()
     ring.close()
     assert uring._unfinished[before:] == [ring]

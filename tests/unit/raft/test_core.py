@@ -49,7 +49,7 @@ def state(one: Member, other: int) -> State:
 )
 def test_impossible_configurations_are_refused(wrong: dict[str, int]) -> None:
     with pytest.raises(ValueError):
-        Config(**{"id": 1, **wrong})  # type: ignore[arg-type]
+        Config(**{"id": 1, **wrong})
 
 
 # --- incarnations -------------------------------------------------------------------------------------------------
@@ -525,7 +525,7 @@ def test_groups_survive_churn(seed: int) -> None:
         except ProposalDropped:
             pass
         loss = rng.choice([0, 0, 0.1, 0.3])
-        group.stabilize(lambda m, loss=loss: rng.random() >= loss)  # type: ignore[misc]
+        group.stabilize(lambda m, loss=loss: rng.random() >= loss)
         group.tick(rng.randrange(4))
     group.tick(80)
     leader = group.leader()

@@ -29,7 +29,7 @@ def world() -> World:
 
 def lock(ino: int, owner: int, low: int = 0, high: int = END, **more: object) -> api.Lock:
     options = {"flock": False, "exclusive": True, "pid": owner, **more}
-    return api.Lock(ino, owner, low=low, high=high, **options)  # type: ignore[arg-type]
+    return api.Lock(ino, owner, low=low, high=high, **options)
 
 
 def unlock(ino: int, owner: int, low: int = 0, high: int = END, *, flock: bool = False) -> api.Unlock:

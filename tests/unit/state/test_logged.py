@@ -262,7 +262,7 @@ def test_a_replay_and_a_loaded_state_are_the_same() -> None:
     world.apply(b"")
     assert machine.digest() == world.machine.digest()
     other = Machine(MemoryEngine())
-    other._tables.replace(copy.range(b"\0", b"\xff" * 8))  # type: ignore[attr-defined]
+    other._tables.replace(copy.range(b"\0", b"\xff" * 8))
     other.reload()
     assert other.logged_blocks == machine.logged_blocks
 

@@ -222,7 +222,7 @@ def test_inode_numbers_from_a_range_are_used_once(world: World) -> None:
     world.do(api.Remove(ROOT, b"%d" % given.first, not_held=(given.first,)))
     assert world.fail(api.Make(ROOT, b"f", FILE, 0, 0, ino=given.first)) == Code.INVALID
     assert world.make(b"next") == given.first + 10
-    assert world.machine.session(1).unused == 6  # type: ignore[union-attr]
+    assert world.machine.session(1).unused == 6
     assert world.fail(api.AllocateInos(0)) == Code.INVALID
     assert world.fail(api.AllocateInos(1 << 17)) == Code.INVALID
 

@@ -141,7 +141,7 @@ def test_extents_of_what_a_look_up_has_found(world: World) -> None:
     results = world.machine.query(queries)
     extents = [getattr(one, "extents", one) for query, one in zip(queries, results) if query == found]
     assert extents[1:4] == [(extent(0, 5, 1),), (extent(0, 5, 1),), (extent(0, 7, 2),)]
-    assert [one.code for one in (extents[0], *extents[4:])] == [Code.NOT_FOUND] * 4  # type: ignore[union-attr]
-    assert results[2].attr.ino == a  # type: ignore[union-attr]
-    assert world.machine.query([found])[0].code == Code.NOT_FOUND  # type: ignore[union-attr]
+    assert [one.code for one in (extents[0], *extents[4:])] == [Code.NOT_FOUND] * 4
+    assert results[2].attr.ino == a
+    assert world.machine.query([found])[0].code == Code.NOT_FOUND
     assert spoken_of(queries[1:3], results[1:3]) == [ROOT, a]

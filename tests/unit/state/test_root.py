@@ -111,7 +111,7 @@ def test_nothing_goes_before_the_format() -> None:
         assert isinstance(reply, FsError) and reply.code == Code.INVALID
     unknown = machine.apply(7, 1, encode_command(CommandKind.SUBMIT, 0, api.Submit(1, 1, 1, ()))).reply
     assert isinstance(unknown, FsError) and unknown.code == Code.UNKNOWN_SESSION
-    assert machine.query((api.GetAttr(1), api.StatVolume()))[0].code == Code.STALE  # type: ignore[union-attr]
+    assert machine.query((api.GetAttr(1), api.StatVolume()))[0].code == Code.STALE
     assert machine.apply(8, 1, encode_command(CommandKind.FORMAT, 5, Format(b"c", 3, 7, 8, 0o700))).freed == []
     (root,) = machine.query((api.GetAttr(1),))
     assert isinstance(root, api.AttrResult)

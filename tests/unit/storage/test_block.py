@@ -43,7 +43,7 @@ SIZES = [1, 2, 15, 16, 17, 4096, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 
 @pytest.mark.parametrize("make", [text, noise, mixed, bytes])
 @pytest.mark.parametrize("size", SIZES)
 def test_round_trip(make: object, size: int) -> None:
-    plain = make(size)  # type: ignore[operator]
+    plain = make(size)
     name, encoded = block.encode(plain)
     assert name == blake3(plain).digest() == block.name(plain)
     assert len(encoded) <= BLOCK_STORED_BYTES_MAX
@@ -56,7 +56,7 @@ def test_round_trip(make: object, size: int) -> None:
 @pytest.mark.parametrize("size", SIZES)
 def test_with_and_without_the_extension(make: object, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert block.packing is not None, "it is built here"
-    plain = make(size)  # type: ignore[operator]
+    plain = make(size)
     quick = block.encode(plain)
     monkeypatch.setattr(block, "packing", None)
     name, encoded = block.encode(plain)
@@ -218,7 +218,7 @@ def test_swapped_pieces_are_noticed() -> None:
 @pytest.mark.parametrize("size", [1, 100, 40_000, 150_000])
 @pytest.mark.parametrize("make", [text, noise])
 def test_every_truncation_and_extension(make: object, size: int) -> None:
-    plain = make(size)  # type: ignore[operator]
+    plain = make(size)
     name, encoded = block.encode(plain)
     cuts = {*range(300), *range(300, len(encoded), 997), len(encoded) - 1}
     for cut in sorted(cut for cut in cuts if cut < len(encoded)):

@@ -103,7 +103,7 @@ async def test_what_waits_is_grouped_up_to_a_bound(nursery: trio.Nursery) -> Non
     half = STORE_GROUP_BYTES_MAX // 2
     done: list[int] = []
     for at, size_bytes in enumerate((10, 10, half, half, 10, STORE_GROUP_BYTES_MAX + 5, 10)):
-        committer.submit([operation(size_bytes)], lambda at=at: done.append(at))  # type: ignore[misc]
+        committer.submit([operation(size_bytes)], lambda at=at: done.append(at))
     await nursery.start(committer.run)
     await committer.flush()
     assert [count for _, count in store.groups] == [3, 2, 1, 1]

@@ -218,7 +218,7 @@ async def test_a_group_is_not_dropped_while_somebody_knows_a_newer_table() -> No
                 await trio.sleep(0.01)
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert one.finished == 2, "those that it is not back in"
-        assert {group(name) for name in NAMES if one.store.find(name).state == 1} == {0, 1}  # type: ignore[union-attr]
+        assert {group(name) for name in NAMES if one.store.find(name).state == 1} == {0, 1}
 
 
 async def test_what_is_put_while_a_group_is_dropped_stays() -> None:
@@ -230,7 +230,7 @@ async def test_what_is_put_while_a_group_is_dropped_stays() -> None:
         listed, go_on = trio.Event(), trio.Event()
 
         async def stopped(*arguments: object, **options: object) -> object:
-            found = await trio.to_thread.run_sync(*arguments, **options)  # type: ignore[arg-type]
+            found = await trio.to_thread.run_sync(*arguments, **options)
             if not listed.is_set():
                 listed.set()
                 await go_on.wait()

@@ -209,7 +209,7 @@ async def test_a_source_that_answers_with_an_error_of_a_newer_release(monkeypatc
 
         def newer(store: Any, *arguments: Any) -> bytes:
             if store is one.store:
-                raise FsError(999)  # type: ignore[arg-type]
+                raise FsError(999)
             return real(store, *arguments)
 
         monkeypatch.setattr(type(one.store), "fetch", newer)
@@ -271,7 +271,7 @@ async def test_damage_found_later_is_mended_from_the_sources() -> None:
             flip(two, name)
         codes = await get(two.client, *map(api.BlockRange, names))
         assert codes[:5] == [Code.CORRUPT_BLOCK] * 5 and codes[5:] == datas[5:]
-        await until(lambda: all(two.store.find(name)[-1] == State.LIVE for name in names))  # type: ignore[index]
+        await until(lambda: all(two.store.find(name)[-1] == State.LIVE for name in names))
         assert await get(two.client, *map(api.BlockRange, names)) == datas
 
 
@@ -285,7 +285,7 @@ async def test_a_full_server_says_what_it_lacks() -> None:
         lacking: dict[int, int] = {}
 
         def heard() -> bool:
-            lacking.update({report.group: report.missing for report in two.reports()})  # type: ignore[union-attr]
+            lacking.update({report.group: report.missing for report in two.reports()})
             return sum(lacking.values()) + two.store.block_count == len(datas) and two.store.block_count > 3
 
         await until(heard)
@@ -300,7 +300,7 @@ async def test_a_full_server_pulls_nothing_that_it_cannot_keep() -> None:
         await fill(one, datas)
         two.store.options.capacity_bytes = 1
         two.healing.take(api.SyncGroup(1, 0, 1, 5, (1,)))
-        await until(lambda: [report.missing for report in two.reports()] == [len(datas)])  # type: ignore[union-attr]
+        await until(lambda: [report.missing for report in two.reports()] == [len(datas)])
         assert one.store.statistics()["fetched"] == 0
         two.store.options.capacity_bytes = 0
         await until(lambda: two.store.block_count == len(datas))

@@ -52,7 +52,7 @@ async def get(client: Connection, *ranges: api.BlockRange) -> list[bytes | int]:
 
 async def refused(client: Connection, request: object, data: Sequence[bytes] = ()) -> Code:
     with pytest.raises(FsError) as failure:
-        await client.call(request, data)  # type: ignore[arg-type]
+        await client.call(request, data)
     return failure.value.code
 
 

@@ -227,7 +227,7 @@ def test_a_missing_segment_is_noticed(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def damage_payload(disk: FaultDisk, store: object, name: bytes, at: int = 50) -> None:
-    entry = store.locate(name)  # type: ignore[attr-defined]
+    entry = store.locate(name)
     disk.flip(segment_name(entry.segment), 8 * (entry.offset + at))
 
 

@@ -179,9 +179,9 @@ def test_no_room_here() -> None:
     core = GroupSync([2, 3])
     page = [GroupBlock(name(1), 1, 100, 100)]
     for action in core.actions(0):
-        core.digested(action.server, digest({name(1): 1}), digest({}))  # type: ignore[union-attr]
+        core.digested(action.server, digest({name(1): 1}), digest({}))
     for action in core.actions(0):
-        core.listed(action.server, page, False, {}.get)  # type: ignore[union-attr]
+        core.listed(action.server, page, False, {}.get)
     (pull,) = core.actions(0)
     assert isinstance(pull, Pull)
     core.pulled(pull, (), refused={name(1)})

@@ -25,7 +25,7 @@ class Truth:
     def change(self, groups: object = None) -> None:
         """Another epoch."""
         epoch = self.table.epoch + 1
-        chosen = list(groups) if groups is not None else self.rng.sample(  # type: ignore[call-overload]
+        chosen = list(groups) if groups is not None else self.rng.sample(
             range(GROUPS), self.rng.choice((0, 1, 1, 2, 5, GROUPS)))
         rows = tuple([self.row(group, epoch) for group in chosen])
         base = place_of(epoch - 1)

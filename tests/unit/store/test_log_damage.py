@@ -368,7 +368,7 @@ def test_a_lost_base_does_not_resurrect_what_was_cut_before_it() -> None:
     log.append(None, [Entry(2, 1)])
     log.sync()
     log.append(None, [Entry(3, 1)])  # never synced; the next life puts another entry there
-    log._writer.flush()  # type: ignore[union-attr]
+    log._writer.flush()
     before = segment_numbers(disk, "/log")[-1]
     disk.write(segment_path("/log", before), disk.read(segment_path("/log", before)))
     log = reopen(disk)
