@@ -340,6 +340,10 @@ class Worker(Sharing, Changing):
         if not self.checked or self.rng.random() < 0.2:
             if not where.exists():
                 os.mkdir(where)
+            if not self.checked:  # git appends to these, and would be told of their loss however late it gets there
+                for reflog in filter(Path.is_file, where.glob(".git/logs/**/*")):
+                    with contextlib.suppress(OSError), reflog.open("ab") as file:
+                        os.fsync(file.fileno())
             self.run("find", where, "-name", "*.lock", "-delete")
             self.run("git", "init", "-q", where)
             head = subprocess.run(["git", "-C", where, "rev-parse", "-q", "--verify", "HEAD"], capture_output=True)
