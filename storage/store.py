@@ -406,7 +406,7 @@ class BlockStore:
 
         Only by records of ``epoch`` or before: at the first younger one the list ends. With it comes the place to
         confirm, and whether there is more now. At most ``limit`` blocks, and a bounded stretch of the segments;
-        fewer when it is ``late``, for each header may be a seek.
+        fewer when it is ``late``, for each header may be a seek. Nobody may ``confirm`` meanwhile.
         """
         end = self.journal.end()
         place = settle(self._segments, self._at.confirmed, end)

@@ -86,6 +86,7 @@ class Service:
         self._fetching = trio.CapacityLimiter(_FETCH_THREADS)
         self._batching = trio.CapacityLimiter(_BATCH_THREADS)  # apart, so that no reader waits behind those who heal
         self._finding = trio.CapacityLimiter(1)  # likewise
+        self._listing = trio.CapacityLimiter(1)  # one that confirms lets segments go, which another might be reading
         self._pending_bytes = 0  # payload of puts that are not answered yet
         self._unfinished = 0
         self._usual_get_s = 0.0  # how long small gets took to read lately
@@ -257,7 +258,7 @@ class Service:
             return *store.unconfirmed(request.epoch, request.limit, late), store.unconfirmed_bytes
 
         try:
-            blocks, place, more, left_bytes = await self._in_thread(look, limiter=self._fetching)
+            blocks, place, more, left_bytes = await self._in_thread(look, limiter=self._listing)
         except OSError as error:
             if error.errno not in PASSING:
                 raise

@@ -22,6 +22,7 @@ from node.wire.limits import (
     GET_RANGES_MAX, LOCATE_BLOCKS_MAX, PUT_BLOCKS_MAX, ROW_SERVERS_MAX, STORE_PENDING_BYTES_MAX,
 )
 from storage import api
+from storage.cleaning import Cleaner
 from storage.order import group_of
 from storage.records import SEGMENT_HEADER_BYTES
 from storage.segments import Segments, segment_name
@@ -86,6 +87,35 @@ async def test_a_server_that_lacks_descriptors_lists_its_blocks_later() -> None:
         with mock.patch.object(Segments, "read", side_effect=OSError(errno.EMFILE, os.strerror(errno.EMFILE))):
             assert await refused(server.client, request) is Code.OVERLOADED
         assert (await server.client.call(request)).body.blocks == (api.name_block(plain(1)),)
+
+
+async def test_a_list_that_is_slow_keeps_its_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next leader lists the same and confirms it, which is what compaction waits for."""
+    read, reading, go_on = Segments.read_around, trio.Event(), threading.Event()
+
+    def slow(segments: Segments, number: int, length: int, offset: int) -> bytes:
+        monkeypatch.undo()
+        trio.from_thread.run_sync(reading.set)
+        go_on.wait(10)
+        return read(segments, number, length, offset)
+
+    async with chunk_servers(quarantine_s=0) as (server,):
+        store, cleaner = server.store, Cleaner(server.store, clock=time.time)
+        await send(server.client, [plain(1)])
+        await server.client.call(api.Delete((api.name_block(plain(1)),), 1))
+        store.journal.roll()
+        request = api.ListUnconfirmed(store.identity, 1, 10)
+        place = (await server.client.call(request)).body.place
+        monkeypatch.setattr(Segments, "read_around", slow)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(server.client.call, request)
+            await reading.wait()
+            nursery.start_soon(server.client.call, api.ListUnconfirmed(store.identity, 1, 10, confirm=place))
+            await trio.testing.wait_all_tasks_blocked(0.05)
+            cleaner.step()
+            go_on.set()
+        cleaner.step()
+        assert cleaner.statistics()["compacted"] == 1
 
 
 async def test_a_disk_that_seeks_lists_what_it_can_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
