@@ -191,6 +191,11 @@ class Service:
         operations = [Operation(Kind.TOUCH, block, request.touch_epoch) for block in request.blocks]
         for at in self._table.stale(request.blocks, request.pg_epoch):
             operations[at].code = Code.STALE_EPOCH
+        self._begin(self._touch, call, operations)
+
+    async def _touch(self, call: Call, operations: list[Operation]) -> None:
+        if call.request.server:  # he has the bytes; for a leader a copy that seems bad may be the last one
+            await self._in_thread(self._store.check_copies, operations, limiter=self._fetching)
         self._committer.submit(operations, partial(self._touch_done, call, operations))
 
     def _touch_done(self, call: Call, operations: list[Operation]) -> None:

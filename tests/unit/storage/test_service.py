@@ -272,6 +272,19 @@ async def test_touch() -> None:
         assert server.store.locate(name).epoch == 7
 
 
+@pytest.mark.parametrize("counted", [False, True])
+async def test_a_touch_of_what_has_rotted_in_quarantine(counted: bool) -> None:
+    """A writer has the bytes, and puts them. The leader has none: what is left of them must not be forgotten."""
+    async with chunk_servers() as (server,):
+        await send(server.client, [plain(1), plain(2)])
+        names = api.name_block(plain(1)), api.name_block(plain(2))
+        await server.client.call(api.Delete(names, 1))
+        server.disk.flip(segment_name(1), 8 * (server.store.locate(names[0]).offset + 500))
+        reply = await server.client.call(api.Touch(names, 2, server=int(counted)))
+        assert reply.body.missing == ((0,) if counted else ())
+        assert server.store.block_count == (1 if counted else 2)
+
+
 async def test_delete() -> None:
     async with chunk_servers() as (server,):
         await send(server.client, [plain(1)], epoch=3)
