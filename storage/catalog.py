@@ -28,7 +28,7 @@ from node.host.lmdbfile import allocate_lock, is_cut_off, read_through
 from node.host.seal import seal, unseal
 from node.wire.errors import FatalDiskError
 from node.wire.limits import CATALOG_MAP_BYTES
-from storage.entry import Entry, Usage, counts, unpack_entry
+from storage.entry import Entry, State, Usage, counts, unpack_entry
 from storage.order import BUCKETS, bucket_of, key_of
 from storage.tally import Tally, add_row, delta
 
@@ -304,21 +304,25 @@ class LmdbCatalog:
 
         Keys are random: one large transaction would copy nearly every page, and the file would be twice as long. After
         a crash in between, some entries are newer than the position: applying the records behind it once more changes
-        nothing, and the number of blocks, the usage and the tally are kept right for what is in.
+        nothing, and the number of blocks, the usage and the tally are kept right for what is in. Marks of damage go
+        with the new position: a deletion that is applied once more would forget a block that has one.
         """
         blocks, usage = self._summary.blocks, Usage(self._summary.usage)
-        steps = len(order) > _STEP_ENTRIES
-        for at in range(0, len(order), _STEP_ENTRIES):
-            last = at + _STEP_ENTRIES >= len(order)
+        marked = {key for key in order if (value := self._old[key]) and unpack_entry(value).state == State.DAMAGED}
+        rest = [key for key in order if key not in marked]
+        steps = [rest[at : at + _STEP_ENTRIES] for at in range(0, len(rest), _STEP_ENTRIES)] or [[]]
+        steps[-1] += sorted(marked)
+        for step in steps:
+            last = step is steps[-1]
             with self._environment.begin(write=True) as transaction:
                 entries, groups = transaction.cursor(self._blocks), transaction.cursor(self._groups)
-                for key in order[at : at + _STEP_ENTRIES]:
+                for key in step:
                     value = self._old[key]
                     before = lmdbrows.get(entries, key)
                     old = unpack_entry(before) if before else None
                     new = unpack_entry(value) if value else None
                     blocks += counts(new) - counts(old)
-                    if steps:
+                    if not last:
                         usage.change(old, new)
                     if (change := delta(key_of(key), old, new)) is not None:
                         lmdbrows.put(groups, key[:2], add_row(lmdbrows.get(groups, key[:2]), change))
@@ -329,10 +333,6 @@ class LmdbCatalog:
                 reached = summary if last else replace(self._summary, blocks=blocks, usage=usage.snapshot())
                 self._put_summary(transaction, reached)
             self._summary = reached
-        if not order:
-            with self._environment.begin(write=True) as transaction:
-                self._put_summary(transaction, summary)
-            self._summary = summary
 
     def clear(self) -> None:
         with self._flushing:

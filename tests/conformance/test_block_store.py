@@ -475,6 +475,32 @@ def test_a_crash_between_the_steps_of_a_flush(tmp_path: Path, monkeypatch: pytes
     store.close()
 
 
+def test_a_mark_of_damage_is_never_ahead_of_the_position(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A deletion that is applied again would forget its block, which was touched since and may be whole."""
+    monkeypatch.setattr("storage.catalog._STEP_ENTRIES", 2)
+    disk, catalog = FaultDisk(), LmdbCatalog(tmp_path, map_bytes=1 << 24)
+    store = BlockStore(disk, catalog, CLUSTER, clock=clock(), random=randomness())
+    names = sorted(store_all(store, [plain(seed) for seed in range(6)]), key=key_of)
+    store.checkpoint()
+    commit(store, *(delete(each, 1) for each in names))
+    commit(store, *(touch(each, 5) for each in names))
+    store.damaged(names[0], store.locate(names[0]), "the disk was away")
+    real, before = catalog._put_summary, catalog.summary().sequence
+
+    def crash(transaction: Any, reached: Summary) -> None:
+        if reached.sequence != before:
+            raise PowerLoss
+        real(transaction, reached)
+
+    monkeypatch.setattr(catalog, "_put_summary", crash)
+    with pytest.raises(PowerLoss):
+        store.checkpoint()
+    catalog.close()
+    store = BlockStore(disk, LmdbCatalog(tmp_path, map_bytes=1 << 24), CLUSTER, clock=clock(), random=randomness())
+    assert not store.recovery.rebuilt and all(map(store.intact, names))
+    store.close()
+
+
 def test_the_steps_of_a_flush_count_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("storage.catalog._STEP_ENTRIES", 3)
     catalog = LmdbCatalog(tmp_path / "catalog", map_bytes=1 << 24)
