@@ -109,11 +109,12 @@ class Compactor:
             end = run[-1].offset + run[-1].length
             plain.append(await self._reader.assemble((), run, run[0].offset, end, deadline))
         encoded = await self._codec.encode(plain)
+        incarnation = self._session.incarnation  # the epochs of one session say nothing in the next
         touched = await self._writer.put(encoded, deadline)
         merged = [Extent(run[0].offset, one.length, one.block, 0, one.length) for run, one in zip(runs, encoded)]
         version, pg_epoch = attr.data_version, touched.pg_epoch
         commit = Commit(ino, tuple(merged), 0, 0, touched.epoch, base_version=version, pg_epoch=pg_epoch, merge=True)
-        (result,) = await self._session.submit(commit, deadline=deadline)
+        (result,) = await self._session.submit(commit, incarnation=incarnation, deadline=deadline)
         read_bytes = sum(one.length for one in encoded)
         if isinstance(result, Failed):
             raise FsError(Code.VERSION_MISMATCH, result.detail)

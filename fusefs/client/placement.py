@@ -2,6 +2,7 @@
 
 The map comes from the metadata service, whole at first, then what changed. A chunk server that knows a newer table
 says what changed since ours with its answer, so that a writer learns of new replicas from whoever refused him.
+Each session asks for all of it anew: a service that has lost entries gives their epochs to other changes.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ class Placement:
         self._dial = dial
         self._map: Optional[ClusterMap] = None
         self._table = PlacementTable()
+        self._incarnation = 0  # of the session under which the table was asked for
         self._records: dict[int, ServerRecord] = {}
         self._replaced: set[int] = set()  # lost, and another store answers at their address
         self._callers: dict[int, tuple[str, Caller]] = {}
@@ -43,6 +45,10 @@ class Placement:
     @property
     def pg_epoch(self) -> int:
         return self._table.epoch
+
+    @property
+    def _usable(self) -> bool:
+        return bool(self._table) and self._incarnation == self._session.incarnation
 
     @property
     def durable_min(self) -> int:
@@ -86,10 +92,10 @@ class Placement:
     async def ready(self, deadline: float) -> None:
         """Return once the map is as new as the session knows of and names servers; UNREACHABLE at the deadline."""
         pause_s = 0.02
-        while not self._table or self.pg_epoch < self._session.pg_epoch:
+        while not self._usable or self.pg_epoch < self._session.pg_epoch:
             before = self.pg_epoch
             await self.refresh(deadline)
-            if self._table:
+            if self._usable:
                 return
             if trio.current_time() + pause_s >= deadline:
                 raise FsError(Code.UNREACHABLE, f"no chunk server is registered (map epoch {before})")
@@ -102,8 +108,11 @@ class Placement:
         with trio.move_on_at(deadline):
             async with self._refresh_lock:
                 if self._refreshes == seen:
-                    answer = await self._session.call(GetClusterMap(self.pg_epoch), deadline)
+                    incarnation, known = self._session.incarnation, self.pg_epoch if self._usable else 0
+                    answer = await self._session.call(GetClusterMap(known), deadline)
                     self._refreshes += 1
+                    if incarnation != self._incarnation:
+                        self._table, self._incarnation = PlacementTable(), incarnation
                     self._take(answer.body)
                 return
         raise FsError(Code.TIMEOUT, "the cluster map did not come in time")

@@ -207,7 +207,8 @@ class Registration(ABC):
         self.leases.renounce()
         self.incarnation += 1
         self._orphans_after = 0
-        self.gc_epoch = 0  # a service that has lost entries is behind, and refuses what is touched in a later epoch
+        # A service that has lost entries is behind, and refuses what is touched in a later epoch
+        self.gc_epoch = self.pg_epoch = 0
         self.take_epochs(reply.gc_epoch, reply.pg_epoch)
         self._window.restart()
         self._opened.set()

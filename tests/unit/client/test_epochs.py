@@ -280,6 +280,30 @@ async def test_a_wrong_epoch_from_the_future_harms_nobody() -> None:
     assert len(commits(world)) == 1
 
 
+@pytest.mark.parametrize("changes", [0, 1, 2])
+async def test_a_row_that_the_service_has_lost_is_forgotten(changes: int, autojump_clock: object) -> None:
+    """Only the mount has heard of it. The member that goes on alone gives its epoch to another change."""
+    world, survivor = World(servers=3), World(servers=3)
+    move(world, (1,))
+    move(survivor, (1,))
+    async with survivor.mount():
+        pass  # it has known the session, and ended it
+    move(world, (2,))
+    async with world.mount() as volume:
+        await volume._placement.ready(volume._session.deadline())
+        world.machine = survivor.machine
+        items = (TableItem(0, (3,)),)
+        for _ in range(changes):
+            world.apply(CommandKind.SET_TABLE, SetTable(world.machine.pg_epoch, items))
+        await volume._session.renew()
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+        await volume.write(handle, 0, b"data")
+        await volume.fsync(handle)
+        assert holders(world, b"data") == [1]
+        assert volume._session.pg_epoch == volume._placement.pg_epoch == world.machine.pg_epoch
+        await volume.release(handle)
+
+
 async def test_a_commit_of_several_groups_is_as_old_as_the_oldest_put(autojump_clock: object) -> None:
     world = World()
     async with world.mount() as volume:
