@@ -6,6 +6,7 @@ import contextlib
 import functools
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import click
 import msgspec
@@ -102,7 +103,9 @@ def _warn_of_dead_servers(layout: Layout, output: Output) -> None:
 
 def _without_learners(layout: Layout, config: ClusterConfig) -> ClusterConfig:
     """cluster.toml does not say who votes. A learner that lives says so itself, and a leader knows all."""
-    answers = trio.run(ask_all, config, client_keys(config, layout.config_path, None), ASK_S)
+    keys = client_keys(config, layout.config_path, None)
+    with ThreadPoolExecutor(1) as thread:  # ``up`` comes here with a loop of its own running
+        answers = thread.submit(lambda: trio.run(ask_all, config, keys, ASK_S)).result()
     replies = [reply for reply in answers.members.values() if isinstance(reply, StatusReply)]
     learners = {one.name for reply in replies for one in (reply.status, *reply.members) if one.role == "learner"}
     return msgspec.structs.replace(config, members=tuple(one for one in config.members if one.name not in learners))

@@ -25,9 +25,10 @@ from metadata.api import MemberStatus, StatusReply
         (["leader", "learner", "learner"], [1], [1]),
     ],
 )
-def test_learners_are_neither_missed_nor_counted_on(
+async def test_learners_are_neither_missed_nor_counted_on(
     roles: list[str], dead: list[int], warned: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Inside a running loop, as when ``up`` is stopped."""
     layout = layout_of(tmp_path / "d")
     create_cluster(layout, Flags(members=len(roles)))
     layout.run.mkdir(exist_ok=True)
