@@ -14,7 +14,7 @@ import os
 import shutil
 import struct
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn, Optional, Protocol
@@ -107,6 +107,9 @@ class Catalog(Protocol):
 
         As they were at the start; any of what is set meanwhile may be among them. Any thread."""
 
+    def damaged(self, buckets: Sequence[int]) -> Iterator[tuple[bytes, Entry]]:
+        """As ``scan``, of the damaged entries in these buckets, which rise. It may be left waiting for long."""
+
     def tally(self) -> Tally:
         """Return what the entries add up to. Right after opening or ``clear``, before anything is set."""
 
@@ -158,6 +161,10 @@ class MemoryCatalog:
             (key_of(key), entry) for key, entry in found if bucket_of(key) in buckets and key > key_of(after)
         ])
 
+    def damaged(self, buckets: Sequence[int]) -> Iterator[tuple[bytes, Entry]]:
+        for bucket in buckets:
+            yield from (item for item in self.scan(buckets=range(bucket, bucket + 1)) if item[1].state == State.DAMAGED)
+
     def tally(self) -> Tally:
         tally = Tally()
         for block, entry in self._now.items():
@@ -172,6 +179,12 @@ class MemoryCatalog:
         self._frozen = None
         self._now = dict(self._durable[1])
         self._changed.clear()
+
+
+def _keys_of(buckets: range, after: bytes = b"") -> tuple[bytes, Optional[bytes]]:
+    """Return the lowest key of these buckets behind a name, and the first beyond them; None where there is none."""
+    low = max(buckets.start.to_bytes(2, "big"), key_of(after) + b"\0" if after else b"")
+    return low, buckets.stop.to_bytes(2, "big") if buckets.stop < BUCKETS else None
 
 
 def discard(directory: Path) -> None:
@@ -342,22 +355,30 @@ class LmdbCatalog:
             self._open()
 
     def scan(self, after: bytes = b"", buckets: range = EVERYTHING) -> Iterator[tuple[bytes, Entry]]:
-        low = max(buckets.start.to_bytes(2, "big"), key_of(after) + b"\0" if after else b"")
-        high = buckets.stop.to_bytes(3, "big")[1:] if buckets.stop < BUCKETS else None
+        low, high = _keys_of(buckets, after)
         updates = self._updates(low, high)  # before the transaction begins: what leaves them is in it
-        try:
-            yield from self._merged(low, high, updates)
-        except _DAMAGE as error:
-            self._distrust(error)
+        yield from self._merged(low, high, updates)
+
+    def damaged(self, buckets: Sequence[int]) -> Iterator[tuple[bytes, Entry]]:
+        updates: dict[int, dict[bytes, Optional[bytes]]] = {bucket: {} for bucket in buckets}
+        for key, value in self._updates(b"", None).items() if buckets else ():  # once: there may be very many of both
+            if bucket_of(key) in updates:
+                updates[bucket_of(key)][key] = value
+        for bucket, theirs in updates.items():
+            found = self._merged(*_keys_of(range(bucket, bucket + 1)), theirs)
+            yield from [(block, entry) for block, entry in found if entry.state == State.DAMAGED]
 
     def _merged(
         self, low: bytes, high: Optional[bytes], updates: dict[bytes, Optional[bytes]]
     ) -> Iterator[tuple[bytes, Entry]]:
-        with self._environment.begin(db=self._blocks) as transaction, transaction.cursor() as cursor:
-            kept = (row for row in lmdbrows.rising(cursor, low, high) if row[0] not in updates)
-            newer = sorted((key, value) for key, value in updates.items() if value is not None)
-            for key, value in heapq.merge(kept, newer):
-                yield key_of(key), unpack_entry(value)
+        try:
+            with self._environment.begin(db=self._blocks) as transaction, transaction.cursor() as cursor:
+                kept = (row for row in lmdbrows.rising(cursor, low, high) if row[0] not in updates)
+                newer = sorted((key, value) for key, value in updates.items() if value is not None)
+                for key, value in heapq.merge(kept, newer):
+                    yield key_of(key), unpack_entry(value)
+        except _DAMAGE as error:
+            self._distrust(error)
 
     def _updates(self, low: bytes, high: Optional[bytes]) -> dict[bytes, Optional[bytes]]:
         """Return what is not yet in LMDB of a range of keys."""

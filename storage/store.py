@@ -468,9 +468,7 @@ class BlockStore:
 
     def damaged_blocks(self) -> Iterator[tuple[bytes, Entry]]:
         """Yield the blocks that count as damaged. The store may change meanwhile."""
-        for bucket in self._at.tally.with_damage():
-            found = self._catalog.scan(buckets=range(bucket, bucket + 1))
-            yield from [(block, entry) for block, entry in found if entry.state == State.DAMAGED]
+        yield from self._catalog.damaged(self._at.tally.with_damage())
 
     @property
     def doubtful(self) -> bool:

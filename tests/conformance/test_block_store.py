@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -63,6 +64,22 @@ def summary(sequence: int) -> Summary:
 
 
 # -- catalogs
+
+
+def test_the_damaged_are_found_with_one_look_at_the_updates(reopen: OpenCatalog, monkeypatch: Any) -> None:
+    catalog = reopen()
+    bad = entry(1)._replace(state=State.DAMAGED)
+    for number in (1, 2, 3, 0xFFFF):
+        catalog.set(name(number), bad)
+    catalog.freeze(summary(1))
+    catalog.flush()
+    for number, now in (2, None), (3, entry(3)), (4, bad), (5, bad):
+        catalog.set(name(number), now)
+    looks = Mock(wraps=getattr(catalog, "_updates", None))
+    monkeypatch.setattr(catalog, "_updates", looks, raising=False)
+    buckets = sorted(bucket_of(key_of(name(number))) for number in (1, 2, 3, 4, 0xFFFF))
+    assert list(catalog.damaged(buckets)) == [(name(number), bad) for number in (4, 1, 0xFFFF)]
+    assert looks.call_count <= 1
 
 
 def test_an_empty_catalog(reopen: OpenCatalog) -> None:
