@@ -86,6 +86,7 @@ class Service:
         self._fetching = trio.CapacityLimiter(_FETCH_THREADS)
         self._batching = trio.CapacityLimiter(_BATCH_THREADS)  # apart, so that no reader waits behind those who heal
         self._finding = trio.CapacityLimiter(1)  # likewise
+        self._naming_damage = trio.CapacityLimiter(1)  # likewise
         self._listing = trio.CapacityLimiter(1)  # one that confirms lets segments go, which another might be reading
         self._pending_bytes = 0  # payload of puts that are not answered yet
         self._unfinished = 0
@@ -282,7 +283,7 @@ class Service:
         """List what is damaged here."""
         if not 0 < call.request.limit <= UNCONFIRMED_MAX:
             raise ProtocolError(f"a list of {call.request.limit} blocks")
-        self._begin(self._list_blocks, call)
+        self._begin(self._look_in_turn, call, list_of, self._naming_damage)
 
     async def _list_blocks(self, call: Call) -> None:
         call.reply(await self._in_thread(list_of, self._store, call.request, limiter=self._fetching))
@@ -291,12 +292,12 @@ class Service:
         """Say which of some blocks are here."""
         request: api.FindBlocks = call.request
         _check_names(request.blocks, UNCONFIRMED_MAX)
-        self._begin(self._find_blocks, call)
+        self._begin(self._look_in_turn, call, found_in, self._finding)
 
-    async def _find_blocks(self, call: Call) -> None:
-        async with self._finding:
+    async def _look_in_turn(self, call: Call, look: Callable[..., Any], turn: trio.CapacityLimiter) -> None:
+        async with turn:
             if not _late(call):
-                call.reply(await self._in_thread(found_in, self._store, call.request))
+                call.reply(await self._in_thread(look, self._store, call.request))
 
     def group_digests(self, call: Call) -> None:
         """Say what groups add up to."""

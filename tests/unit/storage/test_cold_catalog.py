@@ -77,6 +77,25 @@ async def test_searches_that_were_given_up_do_not_pile_up(monkeypatch: pytest.Mo
         assert len(noted) <= 1
 
 
+async def test_nor_do_lists_of_damage_and_readers_keep_their_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    listed, begun = threading.Event(), []
+
+    def listing(store: BlockStore) -> list[Any]:
+        begun.append(store)
+        listed.wait(10)
+        return []
+
+    async with chunk_servers() as (server,):
+        monkeypatch.setattr(BlockStore, "damaged_blocks", listing)
+        for _ in range(5):
+            with suppress(FsError):
+                await server.client.call(api.ListDamaged(1), timeout_s=0.05)
+        await trio.sleep(0.2)
+        listed.set()
+        await server.service.finish()
+        assert len(begun) <= 1
+
+
 async def test_a_group_has_no_more_seeks_than_a_disk_that_does_not_hang(nursery: trio.Nursery) -> None:
     store = Store()
     committer = Committer(cast(BlockStore, store))
