@@ -97,6 +97,7 @@ class Compactor:
         """Put one chunk together; return how much was read."""
         deadline = trio.current_time() + STEP_TIMEOUT_S
         start = chunk * BLOCK_BYTES_MAX
+        incarnation = self._session.incarnation  # versions and epochs of one session say nothing in the next
         # Not by a lease: a version that is foretold may be ahead, and be just that of a write that comes meanwhile
         attr, extents = await self._reader.committed(ino, start, start + BLOCK_BYTES_MAX, deadline)
         extents = [extent for extent in extents if chunking.chunk_of(extent.offset) == chunk]
@@ -109,7 +110,6 @@ class Compactor:
             end = run[-1].offset + run[-1].length
             plain.append(await self._reader.assemble((), run, run[0].offset, end, deadline))
         encoded = await self._codec.encode(plain)
-        incarnation = self._session.incarnation  # the epochs of one session say nothing in the next
         touched = await self._writer.put(encoded, deadline)
         merged = [Extent(run[0].offset, one.length, one.block, 0, one.length) for run, one in zip(runs, encoded)]
         version, pg_epoch = attr.data_version, touched.pg_epoch

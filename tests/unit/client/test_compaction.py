@@ -16,7 +16,7 @@ from metadata.api import Extent
 from node.wire.errors import FsError
 from node.wire.limits import BLOCK_BYTES_MAX, COMPACT_EXTENTS_MIN, COMPACT_FOUND_S, COMPACT_QUIET_S, KIB
 from node.wire.types import ROOT_INO
-from storage.api import Put
+from storage.api import Get, Put
 
 from .world import Gate, World, contents, own_directory, submits
 
@@ -219,3 +219,26 @@ async def test_a_version_that_was_foretold_wrongly_lets_no_merge_undo_a_write(au
         await trio.sleep(1)
         assert merges(world) and bytes(await volume.read(handle, 700, 6)) == b"SYNCED"
         await volume.release(handle)
+
+
+async def test_what_was_read_under_another_session_is_not_committed(autojump_clock: object) -> None:
+    """A member that goes on alone has lost writes, and gives their versions to others."""
+    world, survivor = World(), World()
+    async with survivor.mount() as volume:
+        handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        expected = await scatter(volume, handle, 20, 700, 700, seed=2)
+        await volume.release(handle)
+    world.store.blocks.update(survivor.store.blocks)
+    async with world.mount(cache_bytes_max=0) as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await scatter(volume, handle, 20, 700, 700)
+        await volume.release(handle)
+        gate = Gate(lambda request: isinstance(request, Get))
+        world.store.before.append(gate)
+        await gate.reached.wait()
+        world.machine = survivor.machine
+        await volume._session.renew()
+        await volume._session.ready(volume._session.deadline())
+        gate.opened.set()
+        await trio.sleep(1.0)
+        assert await contents(volume, attr.ino) == expected
