@@ -153,6 +153,7 @@ class Volume:
         unwritten.on_lost = self._given_up
         self.losses = unwritten.losses
         self._tell_loss: Callable[[int], None] = lambda ino: None
+        self.on_ended: Callable[[], None] = lambda: None  # is told when a session has: versions may come again
         self.times_lost = 0  # sessions that ended, and changes that the service refused after they had returned
         self._session.journal.data = Reserving(
             self._files, committer, parcels, unwritten, flushing, closing, Crowding(committer, nursery, flushing)
@@ -213,6 +214,7 @@ class Volume:
             self._unwritten.end(file, FsError(Code.IO, "the session that had this file open has expired"))
         self._holds.lost()
         self.locking.lost()
+        self.on_ended()
         return closed
 
     # --- names and attributes -----------------------------------------------------------------------------------

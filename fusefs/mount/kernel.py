@@ -243,6 +243,13 @@ class KernelView:
             if known is not None:
                 known.pages = 0
 
+    def forget_versions(self) -> None:
+        """A session has ended. A service that has lost entries gives their versions to other changes, so none that was
+        told so far is equal to one that is told from now on."""
+        for known in self._inodes.values():
+            known.version = known.pages = known.listed = 0
+            known.acls = known.acls and -1
+
     def emptied(self, ino: int) -> None:
         """The pages are gone for a recall, and what is read from now on is asked for: there is nothing to doubt."""
         known = self._inodes.get(ino)

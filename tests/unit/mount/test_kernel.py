@@ -49,6 +49,17 @@ def test_pages_of_a_version_that_comes_back_are_not_kept() -> None:
     assert not view.opened(7)
 
 
+def test_a_version_of_the_next_session_may_be_of_other_bytes() -> None:
+    view = KernelView()
+    view.looked_up(attr(7, version=2))
+    view.opened(7)
+    view.forget_versions()
+    assert not view.plain(attr(7, version=2))
+    assert view.told(attr(7, version=2)), "size and mtime are the same: the kernel would keep its pages"
+    assert not view.opened(7)
+    assert view.opened(7) and not view.told(attr(7, version=2))
+
+
 def test_an_unknown_inode_keeps_nothing() -> None:
     view = KernelView()
     assert not view.opened(7)
