@@ -159,7 +159,9 @@ class KernelView:
             return False
         known.disputed |= known.access != _access(attr)
         if known.opened and known.version != attr.data_version and not _notices(known, attr):
-            return False
+            if reads or known.version:
+                return False
+            known.stale = next(self._findings)  # only ``forget_versions`` speaks against the pages: they go next time
         if not (reads or voids or known.doubted or known.stale):
             if not self._crossings.crossed(attr.ino, asked_s):
                 known.access = known.offered = _access(attr)

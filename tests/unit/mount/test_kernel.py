@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
+
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from fusefs.mount.kernel import KEPT_READS, KernelView
 from node.wire.types import ROOT_INO
@@ -58,6 +61,16 @@ def test_a_version_of_the_next_session_may_be_of_other_bytes() -> None:
     assert view.told(attr(7, version=2)), "size and mtime are the same: the kernel would keep its pages"
     assert not view.opened(7)
     assert view.opened(7) and not view.told(attr(7, version=2))
+
+
+def test_a_mode_that_was_changed_between_two_sessions_counts_at_once() -> None:
+    view = KernelView()
+    view.looked_up(attr(7, version=2))
+    view.opened(7)
+    view.forget_versions()
+    changed = replace(attr(7, version=2), mode=0o100751)
+    assert view.takes(changed, 1, math.inf, reads=False), "dropping pages would make the answer void"
+    assert view.told(changed) and view.told(changed), "they are still to go"
 
 
 def test_an_unknown_inode_keeps_nothing() -> None:
