@@ -6,28 +6,22 @@ import contextlib
 import functools
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 
 import click
-import msgspec
-import trio
 
 from fusefs.cli.layout import MEMBER_PREFIX, SERVER_PREFIX, Layout, can_do_without, check_entry, layout_of, names_of
 from fusefs.cli.options import client_keys, output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Ending, started
-from fusefs.cli.query import ask_all
 from fusefs.cli.unmounting import Busy, LocalMount, MountedElsewhere, detach, mounts_here, synced, unmount, users
 from fusefs.mount import table
 from fusefs.mount.state import take_failures
-from metadata.api import StatusReply
-from node.host.cluster import ClusterConfig, load_cluster
+from node.host.cluster import load_cluster
 from node.host.exitcodes import ConfigError, Exit
 from node.wire.errors import FsError
 from node.wire.limits import STOP_FLUSH_S
 
 WAIT_S = STOP_FLUSH_S + 15.0  # a server gives up by itself before
-ASK_S = 0.5  # a member that is dead is waited for so long
 
 
 @click.command(short_help="Unmount and stop a cluster on this host.")
@@ -93,22 +87,14 @@ def _warn_of_dead_servers(layout: Layout, output: Output) -> None:
     living = layout.living()
     dead = [name for name in names_of(config) if name not in living and layout.pid(name).exists()]
     if any(member.name in dead for member in config.members):
+        from fusefs.cli.query import without_learners  # only here: it takes longer to load than the rest
+
         with contextlib.suppress(FsError, ConfigError, OSError):
-            config = _without_learners(layout, config)
+            config = without_learners(config, client_keys(config, layout.config_path, None))
     if not can_do_without(config, dead):
         for name in [name for name in names_of(config) if name in dead]:
             output.warning(f"{name} has ended: what mounts have not stored yet is lost, unless it is started within "
                            f"{STOP_FLUSH_S:g}s: {layout.start_command(name)}")
-
-
-def _without_learners(layout: Layout, config: ClusterConfig) -> ClusterConfig:
-    """cluster.toml does not say who votes. A learner that lives says so itself, and a leader knows all."""
-    keys = client_keys(config, layout.config_path, None)
-    with ThreadPoolExecutor(1) as thread:  # ``up`` comes here with a loop of its own running
-        answers = thread.submit(lambda: trio.run(ask_all, config, keys, ASK_S)).result()
-    replies = [reply for reply in answers.members.values() if isinstance(reply, StatusReply)]
-    learners = {one.name for reply in replies for one in (reply.status, *reply.members) if one.role == "learner"}
-    return msgspec.structs.replace(config, members=tuple(one for one in config.members if one.name not in learners))
 
 
 def end_mount(mount: LocalMount, output: Output) -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
 import trio
 
 from metadata.api import CATALOGUE as METADATA
@@ -21,6 +23,7 @@ from storage.api import CATALOGUE as STORAGE
 from storage.api import GetServerStatus, ServerStatus
 
 ASK_TIMEOUT_S = 2.0
+ROLES_TIMEOUT_S = 0.5  # ``down`` waits so long for a member that is dead
 REACHED_TIMES = 2.5  # as long where somebody is there: connection, handshake and question take seven round trips
 NAME_S = 12.0  # a resolver waits 5 s for each name server that is dead
 # What a peer says of us rather than of itself: the same will be true of the next attempt.
@@ -116,3 +119,12 @@ async def ask_one(connection: Connection, request: Any, timeout_s: float) -> Any
                 answer = error
         nursery.cancel_scope.cancel()
     return answer
+
+
+def without_learners(config: ClusterConfig, keys: CurveKeys | None) -> ClusterConfig:
+    """cluster.toml does not say who votes. A learner that lives says so itself, and a leader knows all. Blocks."""
+    with ThreadPoolExecutor(1) as thread:  # ``up`` comes here with a loop of its own running
+        answers = thread.submit(lambda: trio.run(ask_all, config, keys, ROLES_TIMEOUT_S)).result()
+    replies = [reply for reply in answers.members.values() if isinstance(reply, StatusReply)]
+    learners = {one.name for reply in replies for one in (reply.status, *reply.members) if one.role == "learner"}
+    return msgspec.structs.replace(config, members=tuple(one for one in config.members if one.name not in learners))

@@ -42,7 +42,7 @@ async def test_learners_are_neither_missed_nor_counted_on(
     async def ask_all(*_: object) -> Answers:
         return Answers(dict(replies))
 
-    monkeypatch.setattr(cmd_down, "ask_all", ask_all)
+    monkeypatch.setattr("fusefs.cli.query.ask_all", ask_all)
     monkeypatch.setattr(Layout, "living", lambda _: dict.fromkeys(replies, 0))
     said: list[str] = []
     output: Any = SimpleNamespace(warning=said.append)
