@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import mmap
 import stat
 import threading
@@ -239,10 +240,10 @@ class Handlers(pyfuse3.Operations):
         # A smaller one it needs where the file can be read: copy_file_range(2) goes by it. See ``_shortens``
         return attr.size > sizes.least or (attr.size < sizes.shown and not self.mappable.readable(attr.ino))
 
-    def _shortens(self, attr: Attr, thread: int, shown: int) -> None:
+    def _shortens(self, attr: Attr, thread: int, shown: float = math.inf) -> None:
         """A thread is given these attributes now; 0: any. The kernel may make the file shorter by them, also where
         something seems to have crossed the question: that may have come before. But not for what has grown beyond
-        ``shown``, which is of a moment after it has asked: that has made the reply void."""
+        ``shown``, the size from before a wait: that has made the reply void."""
         ino = attr.ino
         if self.mappable.written(ino) and not self.mappable.cutting(ino):
             sizes = self.kernel.sizes(ino)

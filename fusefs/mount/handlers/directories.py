@@ -124,7 +124,7 @@ class DirectoryHandlers(Handlers):
             self._drop_soon(attr)
         if counted or self._resizes(attr):
             self._void(attr.ino)
-        self._shortens(attr, 0, self.kernel.sizes(attr.ino).shown)
+        self._shortens(attr, 0)
         if self.cache is not None:
             self.cache.listed(attr, min(attr_s, name_s))
         return True
