@@ -26,7 +26,6 @@ def test_threads_find_those_that_have_changed_places(work: Path, other: Path) ->
         list(threads.map(os.stat, [other / new for _, new in moves]))
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="the process that looks them up takes root")
 @pytest.mark.parametrize("by_path", [True, False])
 def test_one_is_moved_on_before_anybody_has_looked_at_it(work: Path, other: Path, by_path: bool) -> None:
     """Without a path the kernel asks for no name before it locks, and for no attributes that it believes."""
