@@ -122,6 +122,13 @@ class Healing:
         self._told.pop(key, None)
         self._enqueue(key)
 
+    def forget(self) -> None:
+        """Abandon all orders."""
+        for key, job in list(self._jobs.items()):
+            self._abandon(key)
+            if isinstance(job, _Sync):
+                job.changed.set()
+
     def _sync(self, order: api.SyncGroup) -> _Sync:
         sources = [server for server in order.sources[:SYNC_SOURCES_MAX] if server != self._own()]
         return _Sync(order, GroupSync(sources), trio.Event())

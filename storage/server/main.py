@@ -95,6 +95,7 @@ class Registration:
 
     def heartbeat(self) -> api.Heartbeat:
         """Return the next heartbeat."""
+        self._table.unanswered += 1
         reports = self.orders.reports() if self.orders is not None else ()
         reached, founded_ns = self._table.table.reached, self._store.founded_ns
         bad_blocks = self._store.bad_blocks(BAD_BLOCKS_MAX)
@@ -104,7 +105,13 @@ class Registration:
         """Take the answer to a heartbeat."""
         self._store.joined(reply.founded_ns)
         self._store.reported(sent.bad_blocks)
-        self._table.server = reply.server
+        self._table.server, self._table.unanswered = reply.server, 0
+        if reply.founded_ns != sent.founded_ns and sent.reached != (0, 0):  # it gives epochs out a second time
+            self._table.forget()
+            if self.orders is not None:
+                self.orders.forget()
+            self.again()
+            return
         if self._table.take(reply.table):
             self.again()
         if reply.servers is not None:

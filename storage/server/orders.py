@@ -25,6 +25,10 @@ class Orders:
             else:
                 self._healing.take(order)
 
+    def forget(self) -> None:
+        """Give up what was ordered by a table that counts no more."""
+        self._healing.forget()
+
     def reports(self) -> tuple[api.Report, ...]:
         """Return what changed since the leader acknowledged it last."""
         scrub = self._scrubbing.report()

@@ -26,6 +26,7 @@ class KnownTable:
         self.table = PlacementTable()
         self.behind = behind
         self.server = 0  # this one's number, 0: not yet registered
+        self.unanswered = 0  # heartbeats since a leader answered, with the one that is on its way
         self._told = 0  # the newest epoch that anybody told of
         self._changed = trio.Event()
         self._counts = {"stale_blocks": 0, "differences_sent": 0, "differences_taken": 0}
@@ -38,6 +39,10 @@ class KnownTable:
         self._changed.set()
         self._changed = trio.Event()
         return not difference.last
+
+    def forget(self) -> None:
+        """Know no table, as at the start."""
+        self.table, self._told = PlacementTable(), 0
 
     def heard(self, pg_epoch: int) -> None:
         """A request was made by this table."""
@@ -61,8 +66,9 @@ class KnownTable:
             raise FsError(Code.RETRY, f"this is chunk server {self.server}, not {server}")
 
     def news(self, pg_epoch: int) -> Optional[TableDifference]:
-        """Return what one who knows the table of ``pg_epoch`` lacks, None where he lacks nothing, or too much."""
-        if not 0 < pg_epoch < self.table.epoch:
+        """Return what one who knows the table of ``pg_epoch`` lacks, None where he lacks nothing, or too much.
+        Nor while no leader answers: the next one may have lost this table, and would take commits by it."""
+        if not 0 < pg_epoch < self.table.epoch or self.unanswered > 1:
             return None
         found = self.table.difference(place_of(pg_epoch), TABLE_REPLY_ROWS_MAX)
         if found is None or not found.last:
