@@ -47,6 +47,7 @@ from node.wire.limits import (
     ROOM_BYTES_MAX,
     ROOM_MARGIN_BYTES,
     SESSION_EXPIRY_S,
+    SESSION_LEASE_S,
     TIME_AHEAD_MAX_NS,
 )
 from storage.api import Heartbeat, HeartbeatReply, Order, Report, ServerAddress, ServerStatus
@@ -198,8 +199,10 @@ class Leader:
         return proposed
 
     def expires(self, session: int) -> bool:
-        """Whether the entry that ends a session is on its way."""
-        return ("expire", session) in self._pending
+        """Whether the entry that ends a session is on its way, or may be before a lease that begins now has ended."""
+        now_s = self._node.running_s
+        silent_s = now_s - self._sessions.get(session, now_s)
+        return ("expire", session) in self._pending or silent_s > SESSION_EXPIRY_S - SESSION_LEASE_S
 
     def fence(self, session: int) -> None:
         """Break a session's leases in the log (rule 1)."""

@@ -48,7 +48,7 @@ class Leasing:
     def __init__(self, node: Node, machine: Machine, notify: Notify) -> None:
         self.table = LeaseTable(SESSION_LEASE_S, LEASE_MARGIN_S, LEASES_PER_SESSION_MAX)
         self._fence: Callable[[int], None] = lambda session: None
-        self.expires: Callable[[int], bool] = lambda session: False  # its end is on its way into the log
+        self.expires: Callable[[int], bool] = lambda session: False  # it may end before a lease of now would
         self._awaited = Awaited()
         self._followed = Followed()
         self._node = node
