@@ -166,7 +166,9 @@ class Service:
         told = self.leasing.table.may_hold(request.session)
 
         def settled(call: Call, *, late: bool = False) -> None:
-            if not request.lease or (late and not told):
+            known = self.machine.session(request.session)
+            fenced = known is not None and known.fence > request.fence  # since: what he did by a lease would be refused
+            if not request.lease or (late and not told) or fenced:
                 call.reply(reply)
                 return
             call.reply(self.leasing.submitted(request, reply.results, outcome.touched, late=late))

@@ -24,3 +24,26 @@ async def test_no_lease_outlasts_its_session(tmp_path: Path, autojump_clock: tri
         assert (await made.ask(look(session))).lease_term == 0
         await made.ask(api.RenewSession(session.ident))
         assert (await made.ask(look(session))).lease_term == 1
+
+
+async def test_an_answer_that_a_fence_has_overtaken_grants_nothing(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
+    """The mount knows of no fence yet: what it changed by right of such a lease would be refused."""
+    async with world(tmp_path) as made, trio.open_nursery() as nursery:
+        fenced, slow, parts = await Session.open(made), await Session.open(made), made.parts(1)
+        table = parts.leasing.table
+        for session in (fenced, slow):
+            assert table.grant(session.ident, [1], parts.node.running_s)
+
+        async def overtake() -> None:
+            await made.until(table.owed)
+            parts.leader.fence(fenced.ident)
+            await made.until(lambda: table.counts["fenced"])
+            ((_, number, _),) = table.outstanding(slow.ident)
+            await made.ask(api.Recalled(slow.ident, number))
+
+        nursery.start_soon(overtake)
+        reply = await made.ask(replace(fenced.request(make(b"a")), lease=True))
+        assert isinstance(reply.results[0], api.Made)
+        assert (reply.lease_term, reply.shared) == (0, None)
