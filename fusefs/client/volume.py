@@ -153,7 +153,7 @@ class Volume:
         unwritten.on_lost = self._given_up
         self.losses = unwritten.losses
         self._tell_loss: Callable[[int], None] = lambda ino: None
-        self.on_ended: Callable[[], None] = lambda: None  # is told when a session has: versions may come again
+        self._tell_end: Callable[[], None] = lambda: None
         self.times_lost = 0  # sessions that ended, and changes that the service refused after they had returned
         self._session.journal.data = Reserving(
             self._files, committer, parcels, unwritten, flushing, closing, Crowding(committer, nursery, flushing)
@@ -214,7 +214,7 @@ class Volume:
             self._unwritten.end(file, FsError(Code.IO, "the session that had this file open has expired"))
         self._holds.lost()
         self.locking.lost()
-        self.on_ended()
+        self._tell_end()
         return closed
 
     # --- names and attributes -----------------------------------------------------------------------------------
@@ -549,6 +549,10 @@ class Volume:
         """Have ``tell`` called with each inode whose dirty bytes were discarded, for example because the disks are
         full. Caches must drop those bytes: no other mount ever saw them."""
         self._tell_loss = tell
+
+    def on_ended(self, tell: Callable[[], None]) -> None:
+        """Have ``tell`` called when a session has ended: its versions may come again, for other changes."""
+        self._tell_end = tell
 
     def pushed(self, member: int, message: object) -> None:
         """Handle a message that a metadata member sent unasked: granted locks, an election or a recall."""

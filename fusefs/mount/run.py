@@ -214,7 +214,7 @@ class _Kernel:
         volume.locking.on_lost = self._operations.misled.lost
         gaps = self._operations.complaints.gaps
         volume.losses.on_unheard, gaps.on_told = gaps.lost, volume.losses.told
-        volume.on_ended = self._operations.kernel.forget_versions
+        volume.on_ended(self._operations.kernel.forget_versions)
         volume.on_data_lost(self._dropper.drop)
         volume.on_unlinked(self._operations.kernel.unlinked)
         self._notifier: Notifier | None = None
