@@ -7,7 +7,6 @@ Each session asks for all of it anew: a service that has lost entries gives thei
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Optional
 
@@ -19,8 +18,6 @@ from metadata.api import ClusterMap, GetClusterMap, ServerRecord
 from metadata.placement import write_quorum
 from node.wire.errors import Code, FsError
 from storage.api import GroupRow, PlacementTable, TableDifference, place_of
-
-log = logging.getLogger(__name__)
 
 PAUSE_S_MAX = 0.5
 
