@@ -91,8 +91,6 @@ from metadata.results import changed, gone, named, no_inode, shown, told
 from node.wire.catalogue import Catalogue, Method
 from storage.api import Heartbeat, HeartbeatReply, MemberAddress
 
-FORMAT_VERSION = 1
-
 __all__ = [  # what the outside may use
     "ATTR_ACCESS_ACL", "ATTR_DEFAULT_ACL", "FOUND", "RENAME_EXCHANGE", "STRATEGIES", "RENAME_NOREPLACE", "TIME_NOW",
     "XATTR_CREATE", "XATTR_REPLACE", "AllocateInos", "Attr", "AttrResult", "CancelLock", "Changes", "CloneRange",
@@ -100,7 +98,7 @@ __all__ = [  # what the outside may use
     "GetChanges", "GetExtents", "GetLock", "GetXattr", "Held", "InoRange", "Link", "ListXattr", "Lock", "Locked",
     "LockRow", "LockState", "Lookup", "Made", "Make", "Names", "Op", "PunchHole", "PutLocks", "Query", "ReadDir",
     "ReadLink", "Release", "Remove", "RemoveXattr", "Removed", "Rename", "Renamed", "Result", "SetAttr", "SetXattr",
-    "StatVolume", "Target", "Unlock", "Value", "VolumeStat", "Walk", "Xattrs", "acl", "lockset", "FORMAT_VERSION",
+    "StatVolume", "Target", "Unlock", "Value", "VolumeStat", "Walk", "Xattrs", "acl", "lockset",
     "Submit", "SubmitReply", "Read", "ReadReply", "OpenSession", "OpenSessionReply", "RenewSession",
     "RenewSessionReply", "Recall", "Recalled", "RecalledReply", "Settled", "LocksGranted", "Elected", "CloseSession",
     "CloseSessionReply", "ServerRecord", "TableRow", "GetClusterMap", "ClusterMap", "GetStatus", "MemberStatus",

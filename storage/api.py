@@ -24,7 +24,7 @@ from storage.table import GroupRow, Place, PlacementTable, TableDifference, plac
 
 __all__ = [
     "decode_block", "encode_block", "group_of", "name_block", "order_key", "partial_block", "place_of", "verify_block",
-    "BlockInfo", "BlockRange", "CATALOGUE", "Delete", "DeleteReply", "DropGroup", "DropReport", "FORMAT_VERSION",
+    "BlockInfo", "BlockRange", "CATALOGUE", "Delete", "DeleteReply", "DropGroup", "DropReport",
     "FindBlocks", "FindBlocksReply", "Get", "GetReply", "GetServerStatus", "GroupBlock", "GroupBlocks", "GroupDigest",
     "GroupDigests", "GroupDigestsReply", "GroupReport", "GroupRow", "Heartbeat", "HeartbeatReply", "ListBlocks",
     "ListBlocksReply", "ListGroup", "ListUnconfirmed", "Locate", "LocateReply", "Located", "METADATA_FOR_SERVERS",
@@ -32,8 +32,6 @@ __all__ = [
     "SegmentReader", "ServerAddress", "ServerStatus", "StoredBlock", "Suspect", "SuspectReply", "SyncGroup",
     "TableDifference", "Touch", "TouchReply", "Unconfirmed", "ListDamaged", "LIVE", "QUARANTINED",
 ]
-
-FORMAT_VERSION = 1
 
 
 class BlockInfo(msgspec.Struct, frozen=True, array_like=True, gc=False):
