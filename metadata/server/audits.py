@@ -28,21 +28,10 @@ Tell = Callable[[int, int, bytes], None]
 class Audits:
     """Digests of one member, and of all of them while it leads."""
 
-    def __init__(
-        self,
-        node: Node,
-        machine: Machine,
-        tell: Tell,
-        *,
-        every_s: float = AUDIT_S,
-        idle_s: float = AUDIT_IDLE_S,
-        rows: int = AUDIT_ROWS,
-    ) -> None:
+    def __init__(self, node: Node, machine: Machine, tell: Tell, *, rows: int = AUDIT_ROWS) -> None:
         self._node = node
         self._machine = machine
         self._tell = tell
-        self._every_s = every_s
-        self._idle_s = idle_s
         self._rows = rows
         self._about = 0  # the entry that digests are gathered for, 0: none
         self._got: dict[int, bytes] = {}
@@ -82,8 +71,8 @@ class Audits:
             return None
         idle = self._machine.applied == self._about
         unsettled = len(set(self._got.values())) > 1
-        idle_s = AUDIT_REST_S if self._rest_at <= self._place else self._idle_s
-        if now_s - self._last_s < (idle_s if idle and not unsettled else self._every_s):
+        idle_s = AUDIT_REST_S if self._rest_at <= self._place else AUDIT_IDLE_S
+        if now_s - self._last_s < (idle_s if idle and not unsettled else AUDIT_S):
             return None
         self._last_s = now_s
         verdict = majority(self._got, conf)
