@@ -378,7 +378,7 @@ class RawNode(Core):
     def status(self) -> Status:
         log = self.log
         status = Status(
-            self.id, self.role, self.term, self.vote, self.leader, log.committed, log.applied, log.last, self.conf,
+            self.id, self.role, self.term, self.vote, self.leader, log.committed, log.applied, log.last,
             self.transferee, self.uncommitted_bytes,
         )  # fmt: skip
         if self.role == Role.LEADER:

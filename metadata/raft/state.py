@@ -10,7 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from metadata.raft.log import RaftLog
-from metadata.raft.membership import Configuration, restore
+from metadata.raft.membership import restore
 from metadata.raft.messages import HardState, Message
 from metadata.raft.progress import Inflights, Progress
 from metadata.raft.readindex import ReadIndex
@@ -113,7 +113,6 @@ class Status:
     commit: int
     applied: int
     last: int
-    configuration: Configuration
     transferee: int
     uncommitted_bytes: int
     progress: dict[int, Progress] = field(default_factory=dict)
