@@ -39,15 +39,13 @@ class Damaged(FsError):
     ``first_lost_index``: the first entry of the log that cannot be told any more. ``last``: term and index of its last
     entry, as far as the rest tells; zeros where it does not."""
 
-    def __init__(  # noqa: B042 (never pickled)
-        self, file: str, offset: int, first_lost_index: int, last: tuple[int, int] = (0, 0)
-    ) -> None:
+    def __init__(self, file: str, offset: int, first_lost_index: int) -> None:  # noqa: B042 (never pickled)
         what = "missing" if offset < 0 else f"damaged at offset {offset}"
         super().__init__(Code.STATE_DAMAGED, f"{file}: {what}: the log is lost from entry {first_lost_index} on")
         self.file = file
         self.offset = offset
         self.first_lost_index = first_lost_index
-        self.last = last
+        self.last = 0, 0
 
 
 class State:
