@@ -46,7 +46,7 @@ from storage.server.committer import Committer
 from storage.server.disks import check_mounted
 from storage.server.forward import Peers
 from storage.server.healing import Healing
-from storage.server.heartbeat import BAD_BLOCKS_MAX, Heartbeats
+from storage.server.heartbeat import BAD_BLOCKS_MAX, HEARTBEAT_TIMEOUT_S, Heartbeats
 from storage.server.orders import Orders
 from storage.server.scrubbing import Scrubbing
 from storage.server.service import Service
@@ -106,6 +106,7 @@ class Registration:
         self._store.joined(reply.founded_ns)
         self._store.reported(sent.bad_blocks)
         self._table.server, self._table.unanswered = reply.server, 0
+        self._table.due_s = trio.current_time() + reply.interval_s + HEARTBEAT_TIMEOUT_S
         if reply.founded_ns != sent.founded_ns and sent.reached != (0, 0):  # it gives epochs out a second time
             self._table.forget()
             if self.orders is not None:

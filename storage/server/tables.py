@@ -9,6 +9,7 @@ waits for the table that it was made from, and a group is not dropped while some
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Optional
 
@@ -27,6 +28,7 @@ class KnownTable:
         self.behind = behind
         self.server = 0  # this one's number, 0: not yet registered
         self.unanswered = 0  # heartbeats since a leader answered, with the one that is on its way
+        self.due_s = math.inf  # of the next answer: one that was frozen, or whose disk hung, has sent no heartbeats
         self._told = 0  # the newest epoch that anybody told of
         self._changed = trio.Event()
         self._counts = {"stale_blocks": 0, "differences_sent": 0, "differences_taken": 0}
@@ -68,7 +70,7 @@ class KnownTable:
     def news(self, pg_epoch: int) -> Optional[TableDifference]:
         """Return what one who knows the table of ``pg_epoch`` lacks, None where he lacks nothing, or too much.
         Nor while no leader answers: the next one may have lost this table, and would take commits by it."""
-        if not 0 < pg_epoch < self.table.epoch or self.unanswered > 1:
+        if not 0 < pg_epoch < self.table.epoch or self.unanswered > 1 or trio.current_time() > self.due_s:
             return None
         found = self.table.difference(place_of(pg_epoch), TABLE_REPLY_ROWS_MAX)
         if found is None or not found.last:

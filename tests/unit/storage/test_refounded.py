@@ -6,6 +6,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import trio
+
 from node.host import cluster
 from storage import api
 from storage.server.main import Place, Registration
@@ -58,6 +60,18 @@ async def test_no_writer_is_told_of_its_table_while_no_leader_answers() -> None:
         registration = registered(one)
         registration.heartbeat()
         assert (await put(one, 1)).table is not None, "the answer is on its way"
+        registration.heartbeat()
+        assert (await put(one, 1)).table is None
+        answer(registration, 1, 2, everywhere(2, 3))
+        assert (await put(one, 1)).table is not None
+
+
+async def test_nor_after_a_time_in_which_it_could_send_no_heartbeat(mock_clock: trio.testing.MockClock) -> None:
+    """Its disk has hung, or it was frozen, and it answers what has waited before it hears of the next leader."""
+    mock_clock.rate = 1.0
+    async with chunk_servers() as (one,):
+        registration = registered(one)
+        mock_clock.jump(60)
         registration.heartbeat()
         assert (await put(one, 1)).table is None
         answer(registration, 1, 2, everywhere(2, 3))
