@@ -209,8 +209,8 @@ class Leasing:
         peer = self._peers.get(session)
         return peer is not None and self._notify(peer, message)
 
-    def grant(self, session: int, inos: Sequence[int]) -> Grant:
-        """Lease inodes to a session that is answered now: all of them, or none."""
+    def grant(self, session: int, inos: Sequence[int], *, journal: bool = False) -> Grant:
+        """Lease inodes to a session that is answered now: all of them, or none. ``journal``: it has changed them."""
         table, now_s = self.table, self._node.running_s
         if self._machine.session(session) is None or self.expires(session):
             return NOTHING  # it has ended, or is about to: no fence would ever take back what it got now
@@ -219,24 +219,26 @@ class Leasing:
         locked = self._machine.locked(inos)
         if locked:
             table.interrupted(self._machine.locked(locked, but=session), now_s)
-        # A full member takes no journal beyond what was promised
-        shared = None if self._node.full else table.own(session, inos, now_s)
+        # A full member takes no journal beyond what was promised. What one has made was: its mount may have locks and
+        # bytes of it, which only the recall of an exclusive lease brings in time
+        full = self._node.full
+        shared = table.own(session, inos, now_s) if journal or not full else None
         surplus = table.surplus(session)
         if surplus:
             self._send(*table.recall(session, surplus))
-        return Grant(table.term, shared, locked)
+        return Grant(table.term, None if full else shared, locked)
 
     def _grant_each(self, session: int, inos: Sequence[int]) -> Grant:
         """The same for what a journal has changed, each by itself: programs and kernel believe what it has made, so
         that needs a lease even while its directory is being recalled. On what is not free the session has had a lease
         before, which ends by a recall like any other; until then that counts as shared. What it has made is free:
         nobody gets a lease on a number that is no inode's yet."""
-        grant = self.grant(session, inos)
+        grant = self.grant(session, inos, journal=True)
         if grant is not NOTHING:
             return grant
         now_s = self._node.running_s
         taken = {ino for ino in inos if not self.table.free(session, (ino,), now_s)}
-        grant = self.grant(session, [ino for ino in inos if ino not in taken])
+        grant = self.grant(session, [ino for ino in inos if ino not in taken], journal=True)
         return grant if grant.shared is None else grant._replace(shared=(*grant.shared, *taken))
 
     def submitted(
