@@ -448,6 +448,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True):
     table: Optional[TableDifference] = None  # what lies behind Heartbeat.reached, at most TABLE_ROWS_MAX rows of it
     lists: int = 0  # a number for what ``servers`` and ``members`` say, or would say; any other answer has another
     founded_ns: int = 0  # tells this volume from others of the same cluster
+    went_back: bool = False  # the table of Heartbeat.reached is lost for certain: the state is of a copy
 
 
 CATALOGUE = Catalogue(

@@ -50,7 +50,7 @@ from node.wire.limits import (
     SESSION_LEASE_S,
     TIME_AHEAD_MAX_NS,
 )
-from storage.api import Heartbeat, HeartbeatReply, Order, Report, ServerAddress, ServerStatus
+from storage.api import Heartbeat, HeartbeatReply, Order, Report, ServerAddress, ServerStatus, place_of
 
 log = get_logger(__name__)
 
@@ -344,6 +344,18 @@ class Leader:
             blocks = [block.hex() for block in request.bad_blocks]
             log.error("chunk server lacks blocks, or has damaged copies", server=server, blocks=blocks)
         self.reported(server, request.reports)
+        if not self._is_behind(request):
+            self._answer(call, server, request)
+            return
+        try:  # a deposed leader is behind too: only a read tells that the later table is lost
+            self._node.read(lambda error: call.fail(error) if error else self._answer(call, server, request))
+        except FsError as deposed:  # while the registration was on its way
+            call.fail(deposed)
+
+    def _is_behind(self, request: Heartbeat) -> bool:
+        return request.reached > place_of(self._machine.pg_epoch)
+
+    def _answer(self, call: Call, server: int, request: Heartbeat) -> None:
         machine = self._machine
         addresses = tuple([
             ServerAddress(known.server, known.address, known.public_key)
@@ -365,6 +377,7 @@ class Leader:
                 table=self._tables.behind(request.reached),
                 lists=lists,
                 founded_ns=machine.foundings[-1],
+                went_back=self._is_behind(request),
             )
         )
 

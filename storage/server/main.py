@@ -107,7 +107,8 @@ class Registration:
         self._store.reported(sent.bad_blocks)
         self._table.server, self._table.unanswered = reply.server, 0
         self._table.due_s = trio.current_time() + reply.interval_s + HEARTBEAT_TIMEOUT_S
-        if reply.founded_ns != sent.founded_ns and sent.reached != (0, 0):  # it gives epochs out a second time
+        refounded = reply.founded_ns != sent.founded_ns and sent.reached != (0, 0)
+        if refounded or reply.went_back:  # it gives epochs out a second time
             self._table.forget()
             if self.orders is not None:
                 self.orders.forget()

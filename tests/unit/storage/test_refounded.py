@@ -1,4 +1,4 @@
-"""A chunk server that runs on while a member goes on alone, with an older placement table than the server has known."""
+"""A chunk server that runs on while a member goes on alone, or is put back from a copy, with an older table."""
 
 from __future__ import annotations
 
@@ -25,13 +25,19 @@ def registered(one: ChunkServer) -> Registration:
     return registration
 
 
-def answer(registration: Registration, founded_ns: int, epoch: int, rows: dict[int, Any], *orders: api.Order) -> None:
+def answer(
+    registration: Registration, founded_ns: int, epoch: int, rows: dict[int, Any], *orders: api.Order,
+    went_back: bool = False,
+) -> None:
     """A heartbeat to a leader whose rows have all changed in its epoch."""
     table, sent = api.PlacementTable(), registration.heartbeat()
     changed = tuple([api.GroupRow(number, epoch, servers) for number, servers in rows.items()])
     table.take(api.TableDifference((0, 0), api.place_of(epoch), epoch, GROUPS, changed))
     lacking = table.difference(sent.reached, GROUPS)
-    registration.take(sent, api.HeartbeatReply(1, 1, epoch, 1.0, orders=orders, table=lacking, founded_ns=founded_ns))
+    reply = api.HeartbeatReply(
+        1, 1, epoch, 1.0, orders=orders, table=lacking, founded_ns=founded_ns, went_back=went_back
+    )
+    registration.take(sent, reply)
 
 
 async def test_it_takes_puts_by_the_older_table_and_still_says_that_it_has_known_a_later_one() -> None:
@@ -39,6 +45,18 @@ async def test_it_takes_puts_by_the_older_table_and_still_says_that_it_has_known
         registration = registered(one)
         for _ in range(2):
             answer(registration, 2, 1, everywhere(1, 2))
+        reply = await put(one, 1)
+        assert set(reply.codes) == {0} and reply.table is None
+        assert registration.status().pg_epoch == 2
+
+
+async def test_an_older_table_of_the_same_founding_is_taken_only_where_the_leader_has_made_sure() -> None:
+    async with chunk_servers() as (one,):
+        registration = registered(one)
+        answer(registration, 1, 1, everywhere(1, 2))
+        assert one.table.table.epoch == 2, "that leader may be a deposed one"
+        answer(registration, 1, 1, everywhere(1, 2), went_back=True)
+        answer(registration, 1, 1, everywhere(1, 2))
         reply = await put(one, 1)
         assert set(reply.codes) == {0} and reply.table is None
         assert registration.status().pg_epoch == 2
