@@ -118,8 +118,8 @@ class _Told(Struct, frozen=True, gc=False):
 
 class KernelCache:
     """The kernel's caches of one mount. Where ``notifier`` cannot take names back they are never cached there.
-    ``clock_s`` is the one that leases go by, ``busy`` tells which directories the kernel has locked. ``run`` is a task
-    that it needs."""
+    ``clock_s`` stands still while the machine sleeps, as time-outs do: by that of leases they would seem to be over,
+    and not be taken back. ``busy`` tells which directories the kernel has locked. ``run`` is a task that it needs."""
 
     def __init__(
         self,

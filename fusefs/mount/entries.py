@@ -61,7 +61,7 @@ def _life_s(granted_s: float) -> float:
 
 class KernelNames:
     """The names of one mount. Where ``notifier`` cannot take them back they are never kept. ``clock_s`` is the one that
-    leases go by, ``busy`` tells which directories the kernel has locked, ``wanted`` which others are likely to ask
+    time-outs go by, ``busy`` tells which directories the kernel has locked, ``wanted`` which others are likely to ask
     for."""
 
     def __init__(

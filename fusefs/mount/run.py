@@ -13,6 +13,7 @@ import os
 import shutil
 import signal
 import socket
+import time
 from collections.abc import Callable
 from importlib.metadata import version
 from pathlib import Path
@@ -52,7 +53,6 @@ from fusefs.mount.requests import KernelRequests
 from fusefs.mount.statahead import Lister, Statahead
 from fusefs.mount.state import MountState, Receipt, claim
 from fusefs.mount.wakeup import Wakeup
-from node.host.clock import boottime_s
 from node.host.cluster import ClusterConfig
 from node.host.daemon import Lifecycle
 from node.host.exitcodes import describe
@@ -378,7 +378,7 @@ class _Kernel:
                 self._volume.leased,
                 operations.kernel,
                 self._notifier,
-                boottime_s,
+                time.monotonic,
                 operations.busy,
                 limits.kernel_names_bytes,
                 operations.mappable,

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from node.wire.limits import SESSION_LEASE_S
+from tests.fault.hosts import CLOCKWORK, Clock
 from tests.harness import LONG, Cluster, cluster, need_fuse, spread, wait_for
 
 TRIALS = 1000 if LONG else 30
@@ -298,6 +299,27 @@ def test_a_stopped_mount_delays_others_for_one_lease_only(pair: tuple[Cluster, P
         assert sorted(os.listdir(b)) == ["f", "new"]
     finally:
         os.close(fd)
+
+
+def test_the_kernel_forgets_what_it_was_told_before_its_machine_slept(
+    volume: Cluster, work: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its time-outs stand still meanwhile: they are not over when the leases are."""
+    clock = Clock(tmp_path / "clock")
+    with monkeypatch.context() as patched:
+        patched.setenv("FUSEFS_TEST_CLOCK", str(clock.path))
+        patched.setenv("PYTHONPATH", str(CLOCKWORK), prepend=os.pathsep)
+        laptop = volume.mount(tmp_path / "laptop") / work.name
+    try:
+        (work / "f").touch(0o600)
+        (work / "gone").touch()
+        assert mode(laptop / "f") == 0o600 and (laptop / "gone").exists()
+        clock.sleep(3 * SESSION_LEASE_S)
+        (work / "f").chmod(0o400)
+        (work / "gone").rename(work / "new")
+        assert (mode(laptop / "f"), (laptop / "gone").exists()) == (0o400, False)
+    finally:
+        volume.umount(laptop.parent)
 
 
 def test_the_only_member_is_killed_and_comes_back(pair: tuple[Cluster, Path, Path]) -> None:
