@@ -373,7 +373,7 @@ class Healing:
         while self._jobs.get(key) is job:
             if not allowed():  # somebody puts here by a newer table, or this server is back in the row
                 assert self._nursery is not None
-                self._nursery.start_soon(self._drop_later, key, job)
+                self._nursery.start_soon(self._drop_later, key, job, self._table.changed)
                 return
             look = partial(
                 self._store.group_blocks, order.group, order.groups, b"", DROP_BATCH_BLOCKS, _DROPPABLE
@@ -400,8 +400,8 @@ class Healing:
                 return
         self._finished()
 
-    async def _drop_later(self, key: Key, job: _Drop) -> None:
-        await self._table.wait_changed()
+    async def _drop_later(self, key: Key, job: _Drop, changed: trio.Event) -> None:
+        await changed.wait()
         if self._jobs.get(key) is job:
             self._enqueue(key)
 

@@ -30,7 +30,7 @@ class KnownTable:
         self.unanswered = 0  # heartbeats since a leader answered, with the one that is on its way
         self.due_s = math.inf  # of the next answer: one that was frozen, or whose disk hung, has sent no heartbeats
         self._told = 0  # the newest epoch that anybody told of
-        self._changed = trio.Event()
+        self.changed = trio.Event()  # set when the next difference is taken
         self._counts = {"stale_blocks": 0, "differences_sent": 0, "differences_taken": 0}
 
     def take(self, difference: Optional[TableDifference]) -> bool:
@@ -38,8 +38,8 @@ class KnownTable:
         if difference is None or not self.table.take(difference):
             return False
         self._counts["differences_taken"] += 1
-        self._changed.set()
-        self._changed = trio.Event()
+        self.changed.set()
+        self.changed = trio.Event()
         return not difference.last
 
     def forget(self) -> None:
@@ -82,7 +82,7 @@ class KnownTable:
         """Return whether this server knows that table, or a newer one, within the time."""
         with trio.move_on_after(timeout_s):
             while self.table.epoch < pg_epoch:
-                await self._changed.wait()
+                await self.changed.wait()
         return self.table.epoch >= pg_epoch
 
     def is_member(self, block: bytes) -> bool:
@@ -104,10 +104,6 @@ class KnownTable:
             return False
         row = self.table.rows[group]
         return row.changed > pg_epoch and (self.server not in row.servers or self.server in row.leaving)
-
-    async def wait_changed(self) -> None:
-        """Return when a difference was taken."""
-        await self._changed.wait()
 
     def statistics(self) -> dict[str, int]:
         """Return the epoch that is known, and counters since the start."""

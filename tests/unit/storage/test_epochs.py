@@ -221,6 +221,29 @@ async def test_a_group_is_not_dropped_while_somebody_knows_a_newer_table() -> No
         assert {group(name) for name in NAMES if one.store.find(name).state == 1} == {0, 1}
 
 
+async def test_a_drop_goes_on_when_its_table_comes_before_it_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The answer to a heartbeat is taken in the same turn of the loop. No other change of the table may ever come."""
+    async with chunk_servers() as (one,):
+        tell(one, 1, everywhere(2, 3))
+        one.table.heard(2)
+
+        class Heartbeat(trio.abc.Instrument):
+            def after_task_step(self, task: trio.lowlevel.Task) -> None:
+                trio.lowlevel.remove_instrument(self)
+                tell(one, 2, {1: (3, 4)})
+
+        def not_yet(*order: int) -> bool:
+            monkeypatch.undo()
+            trio.lowlevel.add_instrument(Heartbeat())
+            return one.table.may_drop(*order)
+
+        monkeypatch.setattr(one.table, "may_drop", not_yet)
+        one.healing.take(api.DropGroup(1, 0, GROUPS, 1))
+        with trio.fail_after(10):
+            while not one.finished:  # noqa: ASYNC110
+                await trio.sleep(0.01)
+
+
 async def test_what_is_put_while_a_group_is_dropped_stays() -> None:
     """The put comes after the server has looked what there is to drop, and before it deletes."""
     async with chunk_servers() as (one,):
