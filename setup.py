@@ -5,7 +5,7 @@ import subprocess
 
 from setuptools import Extension, setup
 
-PARTS = ("request", "quiet", "listing", "origin", "shown", "agreed", "gather", "lazy", "plain", "stat")
+PARTS = ("request", "quiet", "listing", "origin", "shown", "agreed", "gather", "lazy", "plain", "stat", "timeouts")
 
 
 def fuse(what: str) -> list[str]:

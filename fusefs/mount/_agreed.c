@@ -5,6 +5,7 @@
 #define PY_SSIZE_T_CLEAN
 #include "_agreed.h"
 #include "_gather.h"
+#include "_timeouts.h"
 
 #include <linux/fuse.h>
 #include <stdbool.h>
@@ -39,7 +40,8 @@ static ssize_t io_read(int fd, void *buffer, size_t size, void *userdata)
     } else if (got >= (ssize_t)(sizeof *header + sizeof(struct fuse_access_in)) && header->opcode == FUSE_SYNCFS) {
         header->opcode = FUSE_ACCESS;
         ((struct fuse_access_in *)(header + 1))->mask = MASK_SYNCFS;
-    }
+    } else if (got >= (ssize_t)sizeof *header)
+        timeouts_asked(header);
     return got;
 }
 
@@ -62,6 +64,7 @@ static ssize_t io_writev(int fd, struct iovec *iov, int count, void *userdata)
         }
         offered = 0;
     }
+    timeouts_shorten(iov, count);
     return writev(fd, iov, count);
 }
 

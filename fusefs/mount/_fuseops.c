@@ -1,6 +1,7 @@
 /* The requests that pyfuse3 has no handler for: locks, fallocate, lseek, copy_file_range, syncs, and who flushes; what
  * needs no handler (_quiet.c, _shown.c, _gather.c, _lazy.c, _plain.c); what pyfuse3 cannot say (_listing.c) or does not
- * hand on (_origin.c); and what libfuse 3.14 does not know how to ask the kernel for (_agreed.c).
+ * hand on (_origin.c); what libfuse 3.14 does not know how to ask the kernel for (_agreed.c); and time-outs that count
+ * from the request (_timeouts.c).
  *
  * Loaded with RTLD_GLOBAL before pyfuse3, this library's fuse_session_new is the one that pyfuse3 calls: it adds to the
  * table of operations and calls libfuse's. fuse_session_destroy likewise, because a request must not be answered after
@@ -29,6 +30,7 @@
 #include "_quiet.h"
 #include "_request.h"
 #include "_shown.h"
+#include "_timeouts.h"
 
 #define IOCTL_TYPE 0xF5 /* of those in syncing.py */
 
@@ -208,6 +210,7 @@ static struct fuse_lowlevel_ops extended(const struct fuse_lowlevel_ops *op, siz
     lazy_before(&ops);
     agreed_begin();
     gather_begin();
+    timeouts_begin();
     ops.init = op_init;
     if (with_locks) { /* else the kernel keeps them itself */
         ops.getlk = op_getlk;
