@@ -274,6 +274,7 @@ class Leasing:
         recall = session, number, inos = table.give(request.session, request.gives, self._node.running_s)
 
         def became(call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
+            then(call, outcome, error)  # first: who waits would else find what it has made before that is its alone
             if table.term == term:
                 # One that changes nothing was executed before: the session may have got them again since
                 reply = outcome.reply if outcome is not None and outcome.touched else None
@@ -282,7 +283,6 @@ class Leasing:
                     table.given(session, number, inos)
                 else:
                     self._send(*recall)
-            then(call, outcome, error)
 
         return became
 

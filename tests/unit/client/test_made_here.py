@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 
 import pytest
 import trio
@@ -10,6 +11,7 @@ import trio
 from fusefs.client.handles import Handle
 from fusefs.client.locking import END
 from fusefs.client.volume import Volume
+from metadata.api import GetAttr, Lookup
 from node.wire.errors import FsError
 
 from .test_locks_alone import Locks, flock, scene
@@ -44,5 +46,33 @@ def test_its_bytes_are_seen_though_it_came_to_a_full_leader() -> None:
         one = await made_as_the_disk_runs_full(truth, first)
         await first.write(one, 0, b"new")
         assert await contents(second, one.ino) == b"new"
+
+    scene(play)
+
+
+def test_its_locks_hold_though_it_came_with_a_file_that_a_listing_has_waited_for() -> None:
+    """That file is given back, so the listing goes on: it finds the new one, and has precedence for it."""
+
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        directory = await own_directory(first)
+        await trio.sleep(2)
+        given, _ = await first.create(directory, b"g", 0o644, os.O_RDWR, 0, 0)
+        await first.syncfs()
+        await second.lookup(directory, b"first")
+        notify = truth.leasing._notify
+        truth.leasing._notify = lambda peer, recall: recall.inos == (given.ino,) or notify(peer, recall)  # it is lost
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(second.readdir, second.opendir(directory), 0, plus=True))
+            await trio.sleep(1)
+            await first._session.read(GetAttr(directory), Lookup(directory, b"f"), own=True)
+            one, _ = await first.create(directory, b"f", 0o644, os.O_RDWR, 0, 0)
+            await flock(first, one)
+            given.file.watched = True
+            await first.write(given, 0, b"given")
+            await first.flush(given)
+        assert truth.leasing.table.counts["given"] == 1
+        two = await second.open(one.ino, os.O_RDWR)
+        with pytest.raises(FsError, match="holds a lock"):
+            await second.locking.lock(two, 1, flock=True, low=0, high=END, exclusive=False, pid=7, wait=None)
 
     scene(play)
