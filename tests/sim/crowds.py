@@ -6,7 +6,7 @@ import os
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 from unittest import mock
 
 import trio
@@ -17,7 +17,7 @@ from fusefs.client.volume import Volume
 from metadata import api
 from metadata.state.command import CommandKind, Reclaim
 from metadata.state.machine import Outcome
-from node.wire.errors import Code
+from node.wire.errors import Code, FsError
 from node.wire.limits import DIRTY_BYTES_MAX, LEASE_CACHE_BYTES, MIB, RECLAIM_ROWS
 from tests.harness import LONG, seed
 from tests.sim.checkers import require
@@ -43,6 +43,19 @@ class Leader(Truth):
     def check_journal(self, outcome: Outcome) -> None:
         failed = [one for one in getattr(outcome.reply, "results", ()) if isinstance(one, api.Failed)]
         require(not failed or failed[0].code in (Code.BUSY, Code.OVERLOADED), "what is foretold happens", failed)
+
+    async def fill(self) -> None:
+        """Its disk is full about half of the time."""
+        while True:
+            await trio.sleep(self.rng.choice((0.1, 2.0)) * self.rng.random())
+            self.node.full = not self.node.full
+
+    def _serve(self, call: Any) -> None:
+        """What a full disk refuses is asked again: programs here know what has become of each change."""
+        try:
+            super()._serve(call)
+        except FsError as error:
+            raise FsError(Code.RETRY, error.detail) if error.code is Code.NO_SPACE else error from None
 
     async def reclaim(self) -> None:
         while True:
@@ -85,6 +98,8 @@ async def _play(number: int, scene: Scene) -> None:
     async with trio.open_nursery() as background:
         truth = Leader(rng, background, rng.choice((0.0, 0.0, 0.05)))
         background.start_soon(truth.reclaim)
+        if number % 3 == 2:
+            background.start_soon(truth.fill)
         options = ClientOptions(
             flush_after_s=rng.choice((0.05, 1.0)),
             lease_bytes_max=rng.choice((LEASE_CACHE_BYTES, LEASE_CACHE_BYTES, 2000)),
@@ -95,7 +110,7 @@ async def _play(number: int, scene: Scene) -> None:
 
 
 def play(number: int, scene: Scene) -> None:
-    """One schedule; every other one within narrow limits. Raises Violation."""
+    """One schedule; every other one within narrow limits, every third with a disk that runs full. Raises Violation."""
     with mock.patch.object(codec, "THREAD_BYTES_MIN", 1 << 30):  # the clock would jump ahead of a thread
         with narrowed(number) if number % 2 else nullcontext():
             judged(number, _play, number, scene)

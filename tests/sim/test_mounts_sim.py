@@ -104,8 +104,13 @@ def without_a_cover(learn: Callable[..., bool]) -> Callable[..., bool]:
     return learn_any
 
 
+def without_a_lease_on_each(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Leasing, "_grant_each", Leasing.grant)
+    patch.setattr("tests.sim.troubles.check_made", lambda *_: None)  # programs are to notice it
+
+
 WEAKENINGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
-    "lease what a journal has made": lambda patch: patch.setattr(Leasing, "_grant_each", Leasing.grant),
+    "lease what a journal has made": without_a_lease_on_each,
     "bring before the acknowledgement": lambda patch: patch.setattr(Exclusive, "recalled", nothing),
     "forget before the acknowledgement": lambda patch: patch.setattr(Kernel, "forget", nothing),
     "recall before showing": lambda patch: patch.setattr(LeaseTable, "seize", lambda *_, **__: []),

@@ -17,9 +17,10 @@ import trio
 from fusefs.client.handles import Handle
 from fusefs.client.locking import END
 from fusefs.client.volume import Volume
+from metadata.server.leasing import Leasing
 from node.wire.limits import MIB
-from tests.sim.checkers import require
-from tests.sim.crowds import Crowd, Leader, bytes_at, play_many
+from tests.sim.checkers import Violation, require
+from tests.sim.crowds import Crowd, Leader, bytes_at, play, play_many
 from tests.unit.client.test_overtaken import hand_lock_over
 from tests.unit.client.world import contents, own_directory
 
@@ -125,6 +126,9 @@ async def scene(truth: Leader, volumes: Sequence[Volume]) -> None:
     await trio.sleep(1.0)
     handle, attr = await first.create(home, b"f", 0o600, os.O_RDWR, 0, 0)
     life = Life(truth.rng, home, Open(first, handle))
+    if truth.rng.random() < 0.5:  # so the mount keeps bytes of it before the service has heard of it
+        life.sizes = [10]
+        await first.write(handle, 0, bytes_at(0, 10))
     if life.elsewhere:
         await second.lookup(home, b"f")
         life.mounts.append(Open(second, await second.open(attr.ino, os.O_RDWR)))
@@ -140,3 +144,11 @@ async def scene(truth: Leader, volumes: Sequence[Volume]) -> None:
 @pytest.mark.timeout(3600)
 def test_each_look_shows_what_the_file_was_meanwhile() -> None:
     play_many("one file", scene)
+
+
+def test_it_is_noticed_where_a_full_leader_only_shares_what_was_made(monkeypatch: pytest.MonkeyPatch) -> None:
+    grant = Leasing.grant
+    monkeypatch.setattr(Leasing, "grant", lambda self, session, inos, **_: grant(self, session, inos))
+    with pytest.raises(Violation):
+        for number in range(2, 200, 3):
+            play(number, scene)

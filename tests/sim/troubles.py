@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, TypeVar
 from unittest import mock
 
 import trio
 
+from metadata import api
+from metadata.leases import LeaseTable
+from metadata.server.leasing import Leasing
 from tests.seeded import run_seeded
-from tests.sim.checkers import Violation
+from tests.sim.checkers import Violation, require
 from tests.sim.mounts_kernel import Wire
 from tests.unit.client.test_leases import Truth
 
 TICK_S = 0.25
+_SUBMITTED = Leasing.submitted
 
 T = TypeVar("T")
 
@@ -85,13 +89,33 @@ def _time_sliced() -> Iterator[None]:
         yield
 
 
+def check_made(table: LeaseTable, request: api.Submit, results: Sequence[api.Result]) -> None:
+    """A mount may have bytes and locks of what it has made. Programs seldom meet that, for its next batch mends it."""
+    session = request.session
+    if session in table._doubtful or session in table._condemned:
+        return  # nobody is answered before it has brought all, or it is fenced
+    for ino in [one.attr.ino for one in results if type(one) is api.Made and one.attr.ino not in request.gives]:
+        recalled = table._exclusive.get(ino) == session or ino in table._unsaid
+        require(recalled, "what a journal has made is recalled before others see it", session, ino)
+
+
+def _submitted(
+    leasing: Leasing, request: api.Submit, results: tuple[api.Result, ...], touched: tuple[int, ...], *, late: bool
+) -> api.SubmitReply:
+    reply = _SUBMITTED(leasing, request, results, touched, late=late)
+    if request.journal and touched:  # else it was executed before
+        check_made(leasing.table, request, results)
+    return reply
+
+
 def judged(seed: int, main: Callable[..., Awaitable[T]], *arguments: Any) -> T:
     """Run on simulated time, every fifth seed with time slices. Raises the first Violation, in whichever task it was
     found."""
     violations: list[Violation] = []
     try:
         with _time_sliced() if seed % 5 == 4 else nullcontext():
-            return run_seeded(seed, main, *arguments)
+            with mock.patch.object(Leasing, "submitted", _submitted):
+                return run_seeded(seed, main, *arguments)
     except* Violation as group:
         found: BaseException = group
         while isinstance(found, BaseExceptionGroup):
