@@ -156,6 +156,7 @@ async def play(schedule: int, kind: type[Program], elections: bool) -> None:
             volumes.append(volume)
         directory = (await volumes[0].mkdir(ROOT_INO, b"d", 0o755, 0, 0)).ino
         inos = [(await volumes[0].mknod(directory, name, 0o100600, 0, 0, 0)).ino for name in NAMES[:2]]
+        await volumes[0].syncfs()  # no other mount could know their numbers sooner
         for volume in volumes:
             mapped = await volume.open(inos[0], os.O_RDWR)
             volume.caches(Kernel(rng, inos[0], partial(volume.write, mapped, 100, b"of a page", paged=True)))
