@@ -17,9 +17,11 @@ from metadata.server.leasing import Leasing
 from tests.seeded import run_seeded
 from tests.sim.checkers import Violation, require
 from tests.sim.mounts_kernel import Wire
+from tests.sim.quorum import Quorum
 from tests.unit.client.test_leases import Truth
 
 TICK_S = 0.25
+QUORUM = (1, 5)  # of seven seeds
 _SUBMITTED = Leasing.submitted
 
 T = TypeVar("T")
@@ -92,7 +94,7 @@ def _time_sliced() -> Iterator[None]:
 def check_made(table: LeaseTable, request: api.Submit, results: Sequence[api.Result]) -> None:
     """A mount may have bytes and locks of what it has made. Programs seldom meet that, for its next batch mends it."""
     session = request.session
-    if session in table._doubtful or session in table._condemned:
+    if not table.term or session in table._doubtful or session in table._condemned:
         return  # nobody is answered before it has brought all, or it is fenced
     for ino in [one.attr.ino for one in results if type(one) is api.Made and one.attr.ino not in request.gives]:
         recalled = table._exclusive.get(ino) == session or ino in table._unsaid
@@ -109,12 +111,13 @@ def _submitted(
 
 
 def judged(seed: int, main: Callable[..., Awaitable[T]], *arguments: Any) -> T:
-    """Run on simulated time, every fifth seed with time slices. Raises the first Violation, in whichever task it was
-    found."""
+    """Run on simulated time, every fifth seed with time slices, and two of seven with three members. Raises the first
+    Violation, in whichever task it was found."""
+    node = Quorum if seed % 7 in QUORUM else Truth.NODE
     violations: list[Violation] = []
     try:
         with _time_sliced() if seed % 5 == 4 else nullcontext():
-            with mock.patch.object(Leasing, "submitted", _submitted):
+            with mock.patch.object(Leasing, "submitted", _submitted), mock.patch.object(Truth, "NODE", node):
                 return run_seeded(seed, main, *arguments)
     except* Violation as group:
         found: BaseException = group

@@ -57,12 +57,13 @@ SHORT_S = (0.0, 0.001, 0.01, 0.1)
 class Node:
     """What the service asks of a node. What is proposed is applied in order, a little later."""
 
+    waiting = 0
+
     def __init__(self, truth: Truth) -> None:
         self.truth = truth
         self.core = self
         self.term = 1
         self.role = Role.LEADER
-        self.waiting = 0
         self.full = False
         self.readable_now = True
         self.proposals: deque[tuple[bytes, Callable[[Outcome | None, FsError | None], None]]] = deque()
@@ -84,15 +85,20 @@ class Node:
             data, done = self.proposals.popleft()
             done(self.truth.apply(data), None)
 
-    def elect(self) -> None:
-        """Some of what was proposed is in the log of the next leader, and whoever waits is told nothing of it."""
+    def fail_proposals(self) -> list[bytes]:
+        """Return what is in the log of the next leader; whoever waits is told nothing of it."""
         proposals, self.proposals = self.proposals, deque()
         kept = self.truth.rng.randint(0, len(proposals))
-        for number, (data, done) in enumerate(proposals):
+        for _, done in proposals:
             done(None, self.not_leader())
-            if number < kept:
-                self.truth.apply(data)
+        return [data for data, _ in proposals][:kept]
+
+    def elect(self) -> None:
+        self.truth.leasing.end()
+        for data in self.fail_proposals():
+            self.truth.apply(data)
         self.term += 1
+        self.truth.leasing.begin()
 
 
 class Duties:
@@ -135,6 +141,7 @@ class Call:
         self.done.set()
 
     def fail(self, error: FsError) -> None:
+        assert not self.done.is_set()
         self.error = error
         self.done.set()
 
@@ -221,12 +228,13 @@ class Truth:
     """The leader, what was ever true, and what everybody must see by now."""
 
     TIME_SLICES = False
+    NODE = Node
 
     def __init__(self, rng: random.Random, nursery: trio.Nursery, loss: float, replicas: int = 1) -> None:
         self.rng, self.nursery, self.loss = rng, nursery, loss
         self.world = World(servers=replicas, replicas=replicas, log_data=rng.random() < 0.5)
         nursery.start_soon(self.world.mover.run)
-        self.node = Node(self)
+        self.node = self.NODE(self)
         self.leasing = Leasing(self.node, self.world.machine, self._notify)
         self.leasing.table._cool_s = rng.choice((0.0, 0.0, 0.1, 1.0))
         self.leasing.table._contend_s = rng.choice((0.0, 0.0, 0.05, 0.5))
@@ -255,9 +263,7 @@ class Truth:
 
     def elect(self) -> None:
         """Another leader, who knows nothing of leases."""
-        self.leasing.end()
         self.node.elect()
-        self.leasing.begin()
 
     def fence(self, session: int) -> None:
         if session not in self.fencing:

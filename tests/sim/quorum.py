@@ -1,0 +1,86 @@
+"""A leader among three members, as the service sees it (``metadata.server.node``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Optional
+
+import trio
+
+from metadata.raft.core import Role
+from metadata.server.waiting import Reads
+from node.wire.errors import FsError
+from node.wire.limits import METADATA_WAITING_MAX, READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX
+from tests.unit.client.test_leases import SHORT_S, Node, Truth
+
+SILENT_S = 0.5  # now and then the others are late: by more than a round's patience, and less than a program's
+
+
+class Quorum(Node):
+    """Queries and renewals wait for a round, while entries are applied and leaders change. A new leader takes requests
+    before it knows what the last one has acknowledged. Some requests find too many others waiting."""
+
+    def __init__(self, truth: Truth) -> None:
+        super().__init__(truth)
+        self.readable_now = False
+        self._rng = truth.rng
+        self._reads = Reads(READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX)
+        self._refusing = self._rng.choice((0.0, 0.02, 0.1))
+        self._silences = self._rng.choice((0.0, 0.0, 0.01))
+        self._silent_until_s = 0.0
+        self._settled = trio.Event()
+        self._settled.set()
+
+    @property
+    def waiting(self) -> int:
+        return METADATA_WAITING_MAX if self._rng.random() < self._refusing else 0
+
+    async def _heard(self) -> None:
+        """Return when a majority has answered."""
+        if self._rng.random() < self._silences:
+            self._silent_until_s = trio.current_time() + SILENT_S * self._rng.random()
+        await trio.sleep_until(self._silent_until_s)
+        await trio.sleep(self._rng.choice(SHORT_S) * self._rng.random())
+
+    def read(self, done: Callable[[Optional[FsError]], None]) -> None:
+        self._reads.add(done)
+        self.truth.nursery.start_soon(self._ask)
+
+    async def _ask(self) -> None:
+        """What is committed is applied at once here, so no read waits for its index."""
+        while (context := self._reads.begin(trio.current_time())) is not None:
+            await self._settled.wait()
+            await self._heard()
+            self._reads.confirmed(context, 0)
+            while self._reads.applied(0, lambda: self._rng.random() < 0.2):
+                await trio.lowlevel.checkpoint()
+
+    async def apply_one(self, term: int) -> None:
+        await self._settled.wait()
+        await self._heard()
+        if term == self.term and self.proposals:
+            self._apply_oldest()
+
+    def _apply_oldest(self) -> None:
+        data, done = self.proposals.popleft()
+        done(self.truth.apply(data), None)
+
+    def elect(self) -> None:
+        """Who waits is told while the leases still stand."""
+        self.role = Role.FOLLOWER
+        kept = self.fail_proposals()
+        self._reads.fail(self.not_leader())
+        self.truth.leasing.end()
+        for data in kept:
+            self.truth.apply(data)
+        self.role, self.term, self._settled = Role.LEADER, self.term + 1, trio.Event()
+        self.truth.nursery.start_soon(self._settle, self.term, self._settled)
+
+    async def _settle(self, term: int, settled: trio.Event) -> None:
+        """The first entry of the term is applied, and with it perhaps some that were proposed since."""
+        await self._heard()
+        if term == self.term:
+            for _ in range(self._rng.randint(0, len(self.proposals))):
+                self._apply_oldest()
+            self.truth.leasing.begin()
+        settled.set()
