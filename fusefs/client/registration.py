@@ -32,7 +32,7 @@ from node.wire.limits import LEASE_MARGIN_S, ORPHANS_PAGE_MAX, SESSION_LEASE_S, 
 log = logging.getLogger(__name__)
 
 NEXT_PAGE_S = 0.5  # of removed inodes: they are let go as fast as another mount removes them
-WATCH_S = 0.25  # how often to look whether the connection to the leader still stands
+WATCH_S = 0.25  # how often to look whether the connection to the leader still stands, and whether the leases do
 CLOSE_TIMEOUT_S = 2.0
 LEASE_S = SESSION_LEASE_S - LEASE_MARGIN_S  # by our clock, which may run slow
 
@@ -121,6 +121,7 @@ class Registration(ABC):
         await self.renew()  # learns the leader's term
         if self._options.process:
             self._nursery.start_soon(end_dead_sessions, self, self._gone)
+        self._nursery.start_soon(self._watch)
         task_status.started()
         while True:
             await self._pause()
@@ -139,6 +140,13 @@ class Registration(ABC):
                 log.warning("session of %s: %s", self._mount, error)
                 await trio.sleep(PAUSE_S_MAX)
 
+    async def _watch(self) -> None:
+        """Notice that leases have ended, or that the machine has slept, also while a renewal waits for its answer: the
+        kernel does not ask about what it believes."""
+        while not self._closed:
+            await trio.sleep(WATCH_S)
+            self.leases.held(self.now_s())
+
     async def _pause(self) -> None:
         """Wait until it is time for a renewal: a lost connection is one, because a new leader waits to hear from us."""
         end = trio.current_time() + (NEXT_PAGE_S if self._orphans_after else SESSION_RENEW_S)
@@ -147,7 +155,6 @@ class Registration(ABC):
             connected = self._leader.connected
             with trio.move_on_after(WATCH_S):
                 await self._wake.wait()
-            self.leases.held(self.now_s())
         if self._leader.connected < connected:
             self.leases.drop_all()
         self._wake = trio.Event()
