@@ -258,6 +258,7 @@ class RenewSessionReply(msgspec.Struct, frozen=True, array_like=True):
     log_room_bytes: int = -1  # what commits may bring along at the moment (Commit.data); -1: a service that cannot
     sessions: int = 1  # how many there are: an inode that is removed is kept for each
     standing: bytes = b""  # to be said in the hello of later connections (metadata.server.lineage)
+    lapsed: int = 0  # another number each time that this leader has ended the session's leases by time; 0: it has not
 
 
 class Recall(msgspec.Struct, frozen=True, array_like=True):

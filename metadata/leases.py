@@ -83,6 +83,7 @@ class LeaseTable:
         self._doubtful: set[int] = set()  # sessions that may hold leases of an earlier leader
         self.holdings = Holdings()
         self._until_s: dict[int, float] = {}  # session -> when its leases have ended for certain
+        self.lapsed: dict[int, int] = {}  # session -> RenewSessionReply.lapsed
         self._owed: dict[int, set[Debt]] = {}  # inode -> debts
         self._recalls: dict[Debt, tuple[int, ...]] = {}  # debt -> inodes
         self._again: dict[Debt, tuple[float, float]] = {}  # debt -> when its recall is sent again, and the pause then
@@ -125,7 +126,7 @@ class LeaseTable:
         """The leadership is over; those who wait are answered by whoever failed them."""
         self.term = 0
         self.holdings = Holdings()
-        for table in (self._until_s, self._owed, self._recalls, self._waiting):
+        for table in (self._until_s, self.lapsed, self._owed, self._recalls, self._waiting):
             table.clear()
         self._again.clear()
         self._exclusive.clear()
@@ -528,6 +529,7 @@ class LeaseTable:
         owed = {debt for debts in self._unsaid.values() for debt in debts if debt[0] == session}
         if mine or owed:
             self._silent.add(session)
+        self.lapsed[session] = self._number = self._number + 1
         self._drop(session, mine, owed)
 
     def unfenced(self) -> list[int]:
@@ -545,6 +547,7 @@ class LeaseTable:
     def ended(self, session: int) -> None:
         """The session holds nothing any more, of no leader."""
         self._condemned.discard(session)
+        self.lapsed.pop(session, None)
         self.drop(session)
         self.clear(session)
 

@@ -85,7 +85,7 @@ class Registration(ABC):
         self._leader.on_elected = lambda: self._wake.set()  # it waits to hear from us
         self._relied = 0  # the last session with which locks ended, or changes that were not brought
         self._orphans_after = 0
-        self._fence = 0
+        self._fence = self._lapsed = 0
         self.room_bytes = 0
         self.log_room_bytes = -1  # as in RenewSessionReply
         self.id = self.incarnation = 0
@@ -180,6 +180,9 @@ class Registration(ABC):
             return
         self.room_bytes, self.log_room_bytes = reply.room_bytes, reply.log_room_bytes
         self.journal.sessions, self._leader.known = reply.sessions, reply.standing
+        if reply.lapsed not in (0, self._lapsed):  # no clock here may tell: all stand still in a paused virtual machine
+            self._lapsed = reply.lapsed
+            self.leases.drop_all()
         self.leases.prolonged(tickets[-1], reply.lease_term, self.now_s())
         self.leases.adopt(reply.lease_term)
         self._renewed()

@@ -294,7 +294,8 @@ class Service:
         rooms = self.leader.room_bytes(), self.leader.log_room_bytes()
         epochs = machine.gc_epoch, machine.pg_epoch
         volume = machine.session_count, standing(machine)
-        call.reply(api.RenewSessionReply(SESSION_LEASE_S, *epochs, orphans, term, *rooms, *volume))
+        lapsed = self.leasing.table.lapsed.get(request.session, 0)
+        call.reply(api.RenewSessionReply(SESSION_LEASE_S, *epochs, orphans, term, *rooms, *volume, lapsed))
 
     def _answer_map(self, call: Call) -> None:
         request: api.GetClusterMap = call.request

@@ -11,6 +11,7 @@ import trio
 from fusefs.client.registration import LEASE_S, WATCH_S
 from fusefs.client.volume import Volume
 from metadata import api
+from node.wire.limits import SESSION_LEASE_S, SESSION_RENEW_S
 from node.wire.types import ROOT_INO
 
 from .test_leases import Truth, with_two_mounts
@@ -37,5 +38,28 @@ def test_the_kernel_is_made_to_forget_also_while_a_renewal_waits(slept_s: float,
         await trio.sleep(awake_s + 1.1 * WATCH_S)
         kernel.forget_all.assert_awaited_once()
         del truth.links[1].call
+
+    with_two_mounts(scene)
+
+
+def test_a_renewal_does_not_prolong_what_has_ended_while_all_clocks_stood_still() -> None:
+    """As in a virtual machine that is paused, or whose host sleeps."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 1000.0
+        ino = (await first.mknod(ROOT_INO, b"f", 0o100600, 0, 0, 0)).ino
+        await first.syncfs()
+        for mode in (0o400, 0o440):
+            await second.getattr(ino)
+            await first.getattr(ino)  # so nobody has it exclusively
+            await second.getattr(ino)
+            truth.leasing.table.lapse(trio.current_time() + 2 * SESSION_LEASE_S)
+            first._session.leases.drop_all()  # its clock went on
+            await first.setattr(ino, mode=mode)
+            await trio.sleep(SESSION_RENEW_S + 1.0)
+            assert (await second.getattr(ino)).mode & 0o777 == mode
+        drops = second._session.leases.drops
+        await trio.sleep(SESSION_LEASE_S)
+        assert second._session.leases.drops == drops, "once is enough"
 
     with_two_mounts(scene)
