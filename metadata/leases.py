@@ -157,13 +157,17 @@ class LeaseTable:
         while it has not named this term nothing is granted to anybody, so nobody else can have them."""
         if session not in self._doubtful:
             return False
+        self.keep(session, inos, now_s)
+        self.counts["reclaimed"] += 1
+        return True
+
+    def keep(self, session: int, inos: Iterable[int], now_s: float) -> None:
+        """The session has these exclusively without a grant. Nobody else has a lease on them."""
         for ino in inos:
             if ino not in self._exclusive:
                 self.holdings.add(session, (ino,))
                 self._possess(session, ino)
-        self.counts["reclaimed"] += 1
         self.prolong(session, now_s)
-        return True
 
     @property
     def in_grace(self) -> bool:

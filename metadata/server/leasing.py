@@ -164,7 +164,8 @@ class Leasing:
         if outcome.touched:
             self._awaited.changed(outcome.touched)
             self._followed.changed(outcome.touched, outcome.session, self._node.running_s)
-            settled = outcome.settled if outcome.journal else (*outcome.settled, *_made(outcome))
+            results = outcome.reply.results if isinstance(outcome.reply, api.SubmitReply) else ()
+            settled = outcome.settled if outcome.journal else (*outcome.settled, *_made(results))
             for recall in table.change(
                 outcome.touched, outcome.session, outcome.sequence, journal=outcome.journal, settled=settled
             ):
@@ -257,7 +258,15 @@ class Leasing:
         grant = NOTHING if outdated else lease(session, list(shown))
         if request.journal:  # their leases stand: its kernel may still show what others have open, and change
             self.table.holdings.unused(session, api.gone(results))
+            if grant is NOTHING and touched:  # else it was executed before
+                self._keep(session, [ino for ino in _made(results) if ino in shown])
         return api.SubmitReply(results, grant.term, touched, grant.shared, grant.locked)
+
+    def _keep(self, session: int, made: Sequence[int]) -> None:
+        """A journal has made these, and is granted nothing because a fence or expiry is on its way. That may be lost
+        with this leader: then the mount's locks and bytes stand, so they are recalled before others see the files."""
+        if made and self.table.term and not self.table.in_grace:
+            self.table.keep(session, made, self._node.running_s)
 
     def _current(self, attr: api.Attr) -> bool:
         (now,) = self._machine.query((api.GetAttr(attr.ino),))
@@ -464,9 +473,8 @@ def concerned(ops: Sequence[api.Op], child: Callable[[int, bytes], int]) -> Conc
     return Concerned(tuple(inos), tuple(guessed), tuple(written), tuple(named))
 
 
-def _made(outcome: Outcome) -> list[int]:
+def _made(results: Sequence[api.Result]) -> list[int]:
     """The inodes that an entry has brought into being: nobody can show an older view of them."""
-    results = outcome.reply.results if isinstance(outcome.reply, api.SubmitReply) else ()
     return [result.attr.ino for result in results if type(result) is api.Made and not result.existed]
 
 

@@ -106,6 +106,7 @@ def without_a_cover(learn: Callable[..., bool]) -> Callable[..., bool]:
 
 def without_a_lease_on_each(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leasing, "_grant_each", Leasing.grant)
+    patch.setattr(Leasing, "_keep", lambda *_: None)
     patch.setattr("tests.sim.troubles.check_made", lambda *_: None)  # programs are to notice it
 
 

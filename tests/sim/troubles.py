@@ -94,8 +94,8 @@ def _time_sliced() -> Iterator[None]:
 def check_made(table: LeaseTable, request: api.Submit, results: Sequence[api.Result]) -> None:
     """A mount may have bytes and locks of what it has made. Programs seldom meet that, for its next batch mends it."""
     session = request.session
-    if not table.term or session in table._doubtful or session in table._condemned:
-        return  # nobody is answered before it has brought all, or it is fenced
+    if not table.term or session in table._doubtful:
+        return  # nobody is answered before it has brought all
     for ino in [one.attr.ino for one in results if type(one) is api.Made and one.attr.ino not in request.gives]:
         recalled = table._exclusive.get(ino) == session or ino in table._unsaid
         require(recalled, "what a journal has made is recalled before others see it", session, ino)

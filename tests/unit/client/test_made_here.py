@@ -76,3 +76,31 @@ def test_its_locks_hold_though_it_came_with_a_file_that_a_listing_has_waited_for
             await second.locking.lock(two, 1, flock=True, low=0, high=END, exclusive=False, pid=7, wait=None)
 
     scene(play)
+
+
+@pytest.mark.parametrize("ending", ["fence", "expiry"])
+def test_its_locks_and_bytes_hold_though_it_came_before_an_end_that_the_next_leader_lacks(ending: str) -> None:
+    """Nothing is granted to a session whose fence or expiry is on its way, but that entry may never be committed."""
+
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        directory, session = await own_directory(first), first._session.id
+        await trio.sleep(2)
+        one, _ = await first.create(directory, b"f", 0o644, os.O_RDWR, 0, 0)
+        await flock(first, one)
+        if ending == "fence":
+            truth.leasing.fences(lambda _: None)
+            truth.leasing.table._condemned.add(session)
+        else:
+            truth.leasing.expires = lambda asked: asked == session
+        await trio.sleep(2)
+        assert truth.world.machine.child(directory, b"f") == one.ino
+        two = await second.open(one.ino, os.O_RDWR)
+        with pytest.raises(FsError, match="holds a lock"):
+            await second.locking.lock(two, 1, flock=True, low=0, high=END, exclusive=False, pid=7, wait=None)
+        truth.leasing.expires = lambda _: False
+        truth.elect()
+        await first.write(one, 0, b"new")
+        assert await contents(second, one.ino) == b"new"
+        assert (first._session.id, first._session._fence) == (session, 0)
+
+    scene(play)
