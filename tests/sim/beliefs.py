@@ -1,0 +1,121 @@
+"""What each mount believes, against what the leader records, after each round of steps of all tasks.
+
+Programs seldom meet a lease that is wrong: the next answer or recall mends it by chance. This only looks: it draws no
+random number and uses no record, so a schedule is the same with and without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Optional
+from unittest import mock
+
+import trio
+from msgspec.structs import replace
+
+from fusefs.client.facts import Record
+from fusefs.client.volume import Volume
+from metadata import api
+from metadata.leases import Debt, LeaseTable
+from metadata.state.machine import Machine
+from tests.sim.checkers import require
+from tests.unit.client.test_leases import Truth
+
+
+def check(volume: Volume, table: LeaseTable, machine: Machine) -> None:
+    """Raises Violation where a mount believes something without a right to."""
+    session, leases = volume._session, volume._session.leases
+    me, known = session.id, machine.session(session.id)
+    if not table.term or not session.standing or me in table._doubtful:
+        return  # it believes nothing, or nobody is answered
+    held = trio.current_time() < leases.until_s
+    records = {ino: record for ino, record in leases.facts._records.items() if held and ino > 0}
+    if known is None or known.fence > session._fence:
+        require(not records, "leases have ended before a fence, or the session", me)
+        return
+    require(not records or leases.until_s <= table._until_s.get(me, 0.0), "leases end sooner for the mount", me)
+
+    def owes(debts: dict[int, set[Debt]], ino: int) -> bool:
+        return any(debtor == me for debtor, _ in debts.get(ino, ()))
+
+    # A batch gives these back itself, or they have mapped pages that came for the recall of a shared lease
+    spared = {*session.recalls._given, *[file.ino for file in volume._files if file.late]}
+    alone = {
+        "lease": [ino for ino, record in records.items() if record.exclusive],
+        "journal": [ino for ino in session.journal.inos() if ino not in spared],
+        "bytes": [file.ino for file in volume._files if file.private and file.dirty and file.dead is None],
+        "locks": volume.locking._tables.all(),
+    }
+    for what, inos in alone.items():
+        for ino in inos:
+            recalled = table._exclusive.get(ino) == me or owes(table._unsaid, ino) or not _attr(machine, ino)
+            require(recalled, "what a mount changes by itself is recalled before others see it", me, ino, what)
+    for ino, record in records.items():
+        if owes(table._owed, ino) or table._unsettled.get(ino, (0, 0))[0] == me:
+            continue  # others wait until it has forgotten
+        changing, file = ino in leases.changing, volume._files.get(ino)
+        if not table.holds(me, ino):
+            unused = changing and not record.names
+            require(unused or not _attr(machine, ino), "what a mount remembers is leased", me, ino)
+        elif not (changing or session.journal.concerns((ino,)) or (file and not file.idle_data)):
+            require(_true(machine, ino, record), "what a mount remembers is true", me, ino, record)
+
+
+def _attr(machine: Machine, ino: int) -> Optional[api.Attr]:
+    """None: the journal has not brought it yet, or it is gone."""
+    (result,) = machine.query([api.GetAttr(ino)])
+    return result.attr if isinstance(result, api.AttrResult) else None
+
+
+def _true(machine: Machine, ino: int, record: Record) -> bool:
+    attr = _attr(machine, ino)
+    if attr is None:
+        return record.attr is None or not record.attr.nlink
+    return (
+        # In ``crowds`` what was cut off is removed without a recall, which changes these two
+        (record.attr is None or replace(record.attr, stored=attr.stored, version=attr.version) == attr)
+        and all(machine.child(ino, name) == child for name, child in record.names.items())
+        and (not record.complete or sum(map(bool, record.names.values())) == attr.size)
+        and not (record.exclusive and record.unlocked and machine.locked((ino,)))
+    )
+
+
+class _Watch(trio.abc.Instrument):
+    def __init__(self, truth: Truth, found: list[Exception]) -> None:
+        self._truth, self._found = truth, found
+        self._last: object = None
+
+    def before_io_wait(self, timeout: float) -> None:
+        if self._found:
+            return
+        table, machine = self._truth.leasing.table, self._truth.world.machine
+        volumes = [link.volume for link in getattr(self._truth, "wires", self._truth.links) if link.volume]
+        mounts = [(one._count, one.until_s, one.facts.bytes) for one in (each._session.leases for each in volumes)]
+        state = machine.applied, len(table._recalls), len(table._doubtful), len(table._until_s), mounts
+        if state != self._last:  # most steps change nothing of this
+            self._last = state
+            try:
+                for volume in volumes:
+                    check(volume, table, machine)
+            except Exception as error:  # trio would only log it
+                error.add_note(f"at {trio.current_time():.4f} s")
+                self._found.append(error)
+
+
+@contextmanager
+def watched() -> Iterator[None]:
+    """Check the schedule that is played in here. Raises the first Violation when it has ended."""
+    found: list[Exception] = []
+    begin = Truth.__init__
+
+    def begin_watched(truth: Truth, *arguments: Any) -> None:
+        begin(truth, *arguments)
+        trio.lowlevel.add_instrument(_Watch(truth, found))
+
+    try:
+        with mock.patch.object(Truth, "__init__", begin_watched):
+            yield
+    finally:
+        if found:
+            raise found[0]
