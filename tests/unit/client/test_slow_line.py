@@ -160,18 +160,18 @@ async def test_attempts_that_failed_do_not_queue_for_the_server_that_is_left(aut
 @pytest.mark.parametrize("alone", [False, True])
 async def test_a_file_arrives_after_an_outage_too(alone: bool, autojump_clock: object) -> None:
     """Its first put takes longer than the deadline that holds for a file whose last attempt ended in silence."""
-    world, line = World(servers=3, replicas=3, alone=alone), Line(250_000)
+    world, line = World(servers=3, replicas=3, alone=alone), Line(3 * 125_000)
     for store in world.stores.values():
         store.before.append(always(storage.Put, Code.UNREACHABLE))
     async with world.mount() as volume:
-        handle = await write(volume, b"f", random.Random(1).randbytes(4 * MIB + 1))
+        handle = await write(volume, b"f", random.Random(1).randbytes(6 * MIB + 1))
         with pytest.raises(FsError):
             await volume.fsync(handle)
         await trio.sleep(120)
         for store in world.stores.values():
             store.before[:] = [line]
         await volume.fsync(handle)
-        assert line.sent_bytes < 1.5 * 3 * 4 * MIB, "little is sent twice"
+        assert line.sent_bytes < 1.5 * 3 * 6 * MIB, "little is sent twice"
 
 
 @pytest.mark.parametrize("alone", [False, True])
