@@ -354,9 +354,16 @@ class Worker(Sharing, Changing):
         self.serial += 1
         name = f"{self.rng.randrange(20)}.txt"
         (where / name).write_bytes(self.rng.randbytes(self.rng.choice((10, 5000, 100_000))).hex().encode())
-        self.run("git", "-C", where, "add", name)
         who = "-c", "user.name=a", "-c", "user.email=a@localhost"
-        self.run("git", "-C", where, *who, "commit", "-qm", f"{self.serial}")
+        try:
+            self.run("git", "-C", where, "add", name)
+            self.run("git", "-C", where, *who, "commit", "-qm", f"{self.serial}")
+        except OSError:
+            # A lock whose removal was lost stops the next git, however late that comes: this began when it was taken
+            with contextlib.suppress(OSError):
+                for lock in where.glob(".git/*.lock"):
+                    self.began = min(self.began, time.monotonic() - (time.time() - lock.stat().st_mtime))
+            raise
 
     # --- all of it ---------------------------------------------------------------------------------------------
 
