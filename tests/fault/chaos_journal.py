@@ -106,7 +106,8 @@ class Program:
 
     def audited(self, event: str, arguments: tuple[object, ...]) -> None:
         """For sys.addaudithook: Python tells of most calls by name before it makes them."""
-        if self.called and event.startswith(("open", "os.", "fcntl.")):
+        watches = event == "open" and str(arguments[0]).startswith("/proc/")  # a program, which may not get on at all
+        if self.called and event.startswith(("open", "os.", "fcntl.")) and not watches:
             self.gets_on(f"before {event} {arguments[:1]}")
 
 
