@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, TypeVar
 from unittest import mock
 
@@ -23,3 +23,13 @@ def run_seeded(seed: int, main: Callable[..., Awaitable[T]], *arguments: Any) ->
     """Run on simulated time, with the order of tasks following from the seed."""
     with order_of_tasks(seed):
         return trio.run(main, *arguments, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@contextmanager
+def replayable(seed: int) -> Iterator[None]:
+    """Where one schedule of many fails, print the seed that plays it first."""
+    try:
+        yield
+    except BaseException:
+        print(f"this schedule alone: SEED={seed}")
+        raise

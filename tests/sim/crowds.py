@@ -20,6 +20,7 @@ from metadata.state.machine import Outcome
 from node.wire.errors import Code, FsError
 from node.wire.limits import DIRTY_BYTES_MAX, LEASE_CACHE_BYTES, MIB, RECLAIM_ROWS
 from tests.harness import LONG, seed
+from tests.seeded import replayable
 from tests.sim.checkers import require
 from tests.sim.programs.narrow import narrowed
 from tests.sim.troubles import judged
@@ -119,8 +120,5 @@ def play(number: int, scene: Scene) -> None:
 def play_many(name: str, scene: Scene) -> None:
     base = seed(name) if LONG or os.environ.get("SEED") else 0  # a short run is to notice changes, not to search
     for number in range(base, base + SCHEDULES):
-        try:
+        with replayable(number):
             play(number, scene)
-        except BaseException:
-            print(f"this schedule alone: SEED={number}")
-            raise

@@ -10,6 +10,7 @@ import pytest
 from metadata.server.leasing import Leasing
 from tests.harness import LONG, seed
 from tests.noticing import search
+from tests.seeded import replayable
 from tests.sim import crowds, mounts_world, test_moves_sim, test_one_file_sim, test_two_directories_sim
 from tests.sim.beliefs import watched
 from tests.sim.checkers import Violation
@@ -47,11 +48,8 @@ def play(kind: str, number: int) -> None:
 def test_mounts_believe_only_what_the_leader_records(kind: str) -> None:
     base = seed("beliefs")
     for number in range(base, base + SCHEDULES):
-        try:
+        with replayable(number):
             play(kind, number)
-        except BaseException:
-            print(f"this schedule alone: SEED={number}")
-            raise
 
 
 @pytest.mark.timeout(600)

@@ -19,6 +19,7 @@ from metadata.leases import LeaseTable
 from metadata.server.leasing import Leasing
 from tests.harness import LONG, seed
 from tests.noticing import search
+from tests.seeded import replayable
 from tests.sim.checkers import Violation
 from tests.sim.mounts_kernel import Kernel
 from tests.sim.mounts_world import play
@@ -31,11 +32,8 @@ SEEDS = 800 if LONG else 200  # for a rule that is missing; most need less than 
 def play_all(numbers: Iterable[int], **how: bool) -> Counter[str]:
     counts: Counter[str] = Counter()
     for number in numbers:
-        try:
+        with replayable(number):
             counts.update(play(number, **how))
-        except BaseException:
-            print(f"this schedule alone: SEED={number}")
-            raise
     return counts
 
 

@@ -16,6 +16,7 @@ from fusefs.client.journal import Journal
 from fusefs.client.locking import Locking
 from tests.harness import LONG, seed
 from tests.noticing import search
+from tests.seeded import replayable
 from tests.sim.checkers import Violation
 from tests.sim.programs.contents import LockedShelf, Shelf
 from tests.sim.programs.site import Site, play
@@ -33,11 +34,8 @@ def test_programs_find_what_they_were_told(kind: type[Site], harsh: bool) -> Non
     base = seed("programs") if LONG or os.environ.get("SEED") else 0  # a short run is to notice changes, not to search
     counts: Counter[str] = Counter()
     for number in range(base, base + SCHEDULES):
-        try:
+        with replayable(number):
             counts.update(play(kind, number, harsh))
-        except BaseException:
-            print(f"this schedule alone: SEED={number}")
-            raise
     print(dict(counts))
     assert counts["changes"] > 50, counts
 
