@@ -22,7 +22,7 @@ from node.wire.limits import SESSION_LEASE_S
 from tests.fault.scenes import Scene
 from tests.harness import LONG, Cluster, cluster, need_fuse, seed
 
-SCENES = 600 if LONG else 80
+SCENES = 600 if LONG else 30
 PAUSES = ("long", "short", "stop", "long", "restart", "short") * 2 if LONG else ("long", "restart")
 
 

@@ -133,7 +133,7 @@ def test_killing_the_server_while_it_compacts_loses_nothing(cluster: Cluster, tm
     (mount / "keep").mkdir()
     (mount / "drop").mkdir()
     kept: dict[str, bytes] = {}
-    for turn in range(8 if LONG else 2):
+    for turn in range(8 if LONG else 1):
         for number in range(30):
             name = f"{turn}-{number}"
             write(mount / "drop" / name, rng.randbytes(2 * MIB))

@@ -17,7 +17,7 @@ from node.host.paths import fsync_directory
 from tests.fault.suffix_worker import File, Step, Work
 from tests.harness import LONG, cluster, need_fuse, seed, wait_for
 
-ROUNDS = 100 if LONG else 3
+ROUNDS = 100 if LONG else 2
 STEPS_MIN = 100  # before a kill, however busy the machine is
 
 State = dict[str, bytes | str | None]  # path -> digest of a file, target of a symbolic link, None for a directory

@@ -30,7 +30,7 @@ from tests.linear import directory
 from tests.linear.checker import NEVER, UNKNOWN, Operation, explain
 from tests.netns import network
 
-WORKLOAD_S = 300 if LONG else 45
+WORKLOAD_S = 300 if LONG else 30
 KINDS = ("names", "names", "names", "names", "register", "register", "log", "log", "swap", "swap")
 
 

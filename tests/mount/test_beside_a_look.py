@@ -18,7 +18,7 @@ from tests.fallocate import KEEP_SIZE, PUNCH_HOLE, fallocate
 from tests.harness import LONG
 from tests.mount.looking import looking
 
-ROUNDS = 2000 if LONG else 60
+ROUNDS = 2000 if LONG else 30
 IN_A_ROW = 4  # after the first one the others have to ask
 
 

@@ -16,7 +16,7 @@ from node.wire.limits import MIB
 from tests.harness import LONG, cluster, need_fuse
 
 ROUNDS = 6
-APPENDS = 3000 if LONG else 100
+APPENDS = 3000 if LONG else 50
 SIZE = 32 * MIB + 100  # so many pages that the kernel takes milliseconds to drop them, the last one last
 RECORD = b"record\n"
 

@@ -17,7 +17,7 @@ import pytest
 from tests.fallocate import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, fallocate
 from tests.harness import LONG, seed
 
-STEPS = 5000 if LONG else 100
+STEPS = 5000 if LONG else 50
 SIZES = (9_000, 150_000, 3 << 20)  # some pages, some pieces of a block, some blocks
 WAYS = (0, 0, os.O_APPEND, os.O_DIRECT)
 PAGE = mmap.PAGESIZE

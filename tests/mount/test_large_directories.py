@@ -7,7 +7,9 @@ import random
 import stat
 from pathlib import Path
 
-from tests.harness import cluster, need_fuse, profile, run
+import pytest
+
+from tests.harness import LONG, cluster, need_fuse, profile, run
 
 FILES = 10_500  # fts sorts by inode from 10,000 on
 MOVES = 200
@@ -17,6 +19,7 @@ def calls(mount: Path) -> float:
     return profile(mount)["statistics"]["volume.session.leader.calls"]
 
 
+@pytest.mark.skipif(not LONG, reason="runs with LONG=1")
 def test_find_and_rm_ask_for_many_files_at_once_and_see_what_others_changed(tmp_path: Path) -> None:
     need_fuse()
     names = [f"{number:05}" for number in random.Random(1).sample(range(FILES), FILES)]

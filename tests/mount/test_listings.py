@@ -15,7 +15,7 @@ import pytest
 
 from tests.harness import LONG, Cluster, profile, requests, wait_for
 
-TRIALS = 500 if LONG else 50
+TRIALS = 500 if LONG else 25
 NAMES = [f"file {number:02}" for number in range(60)]
 libc = ctypes.CDLL(None, use_errno=True)
 

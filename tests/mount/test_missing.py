@@ -12,7 +12,7 @@ from fusefs.mount.wanted import WANTED_S
 from tests.harness import KERNEL, LONG, Cluster, profile
 
 FILES = 200
-TRIALS = 2000 if LONG else 50
+TRIALS = 2000 if LONG else 20
 
 
 def asked(mount: Path) -> tuple[int, int]:

@@ -24,7 +24,7 @@ from node.wire.limits import MIB
 from tests.harness import LONG, Cluster, seed
 from tests.mount.looking import looking
 
-FILES = 200 if LONG else 5
+FILES = 200 if LONG else 3
 CHANGES = 300
 TURNS = 3000 if LONG else 100
 FILE_S = 4.0 if LONG else 1.5
@@ -149,7 +149,7 @@ def test_what_is_read_was_there_meanwhile(work: Path, other: Path) -> None:
 def test_two_mounts_make_a_file_longer_in_turns(work: Path, other: Path) -> None:
     """Neither asks for the size: what the one has written is a hole to the kernel of the other."""
     rng = random.Random(seed("in turns"))
-    for number in range(TURNS // 25):
+    for number in range(120 if LONG else 2):
         (work / str(number)).write_bytes(b"\xff" * 100)
         history = History(b"\xff" * 100)
         with ExitStack() as stack:

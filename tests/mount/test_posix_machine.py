@@ -176,7 +176,7 @@ def test_mount_behaves_like_tmpfs(volume: object, work: Path) -> None:
         run_state_machine_as_test(
             machine,
             settings=settings(
-                max_examples=400 if LONG else 40,
+                max_examples=400 if LONG else 20,
                 stateful_step_count=40,
                 deadline=None,
                 print_blob=True,

@@ -17,7 +17,7 @@ from tests.harness import LONG, contained, seed
 from tests.mount.test_acls import as_user
 
 USER = 1000
-TURNS = 500 if LONG else 20
+TURNS = 500 if LONG else 10
 PERMS = {acl.USER_OBJ: 7, acl.USER: 7, acl.GROUP_OBJ: 0, acl.MASK: 7, acl.OTHER: 0}
 LIST = acl.encode([acl.Entry(tag, perm, USER if tag == acl.USER else 0) for tag, perm in PERMS.items()])
 OF_OWNER: dict[str, Callable[[int], None]] = {

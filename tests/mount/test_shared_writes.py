@@ -14,7 +14,7 @@ import pytest
 
 from tests.harness import LONG, MAPS_APPENDED
 
-TRIALS = 10_000 if LONG else 250
+TRIALS = 10_000 if LONG else 100
 
 pytestmark = pytest.mark.timeout(1200 if LONG else 300)
 

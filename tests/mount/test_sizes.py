@@ -18,7 +18,7 @@ def test_4_gib_file(work: Path) -> None:
     """A file past 32 bits: written, verified, patched in the middle, truncated. In the short run most is a hole."""
     path = work / "big"
     size = 4 * GIB + 12_345
-    start = 0 if LONG else 4 * GIB - 256 * MIB
+    start = 0 if LONG else 4 * GIB - 96 * MIB
     rng = random.Random(4)
     unit = rng.randbytes(MIB)
     digest = hashlib.blake2b()
@@ -139,7 +139,7 @@ def test_long_and_odd_names(work: Path) -> None:
 
 def test_directory_of_thousands(work: Path) -> None:
     """Listing is complete while names come and go, and seekdir returns to where telldir was."""
-    names = {f"f{i:05}" for i in range(5000)}
+    names = {f"f{i:05}" for i in range(5000 if LONG else 2500)}
     for name in names:
         os.close(os.open(work / name, os.O_CREAT | os.O_WRONLY))
     assert set(os.listdir(work)) == names

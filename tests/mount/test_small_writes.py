@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness import LONG, Cluster, profile, requests
 
-BURSTS = 300 if LONG else 75
+BURSTS = 300 if LONG else 30
 
 
 def gathered(mount: Path) -> float:

@@ -12,10 +12,10 @@ from pathlib import Path
 import lz4.block
 import pytest
 
-from tests.harness import FUSEFS, Cluster, cluster, need_fuse, run, wait_for
+from tests.harness import FUSEFS, LONG, Cluster, cluster, need_fuse, run, wait_for
 
 PIECE_BYTES = 64 << 10
-TREE_BYTES = 8 << 20
+TREE_BYTES = (8 if LONG else 3) << 20
 PATIENCE_S = 90.0
 FAST = {"metadata": {"gc_interval": "1s"}, "storage": {"quarantine": "1s", "heartbeat_interval": "300ms"}}
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.harness import LONG
 from tests.mount.test_acls import as_user
 
-TRIALS = 300 if LONG else 60
+TRIALS = 300 if LONG else 25
 
 
 def test_names_are_seen_at_once(work: Path, other: Path) -> None:

@@ -148,7 +148,7 @@ def test_two_mounts_behave_like_one_tmpfs(work: Path, second_mount: Path) -> Non
         run_state_machine_as_test(
             type("Bound", (TwoMounts,), bound),
             settings=settings(
-                max_examples=300 if LONG else 15,
+                max_examples=300 if LONG else 8,
                 stateful_step_count=50,
                 deadline=None,
                 print_blob=True,

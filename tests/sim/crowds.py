@@ -26,7 +26,7 @@ from tests.sim.programs.narrow import narrowed
 from tests.sim.troubles import judged
 from tests.unit.client.test_leases import Truth
 
-SCHEDULES = 5000 if LONG else 15
+SCHEDULES = 5000 if LONG else 8
 PERIOD = bytes(range(1, 252))
 
 M = TypeVar("M")

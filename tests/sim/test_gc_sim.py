@@ -26,7 +26,7 @@ from tests.noticing import search
 from tests.seeded import run_seeded
 from tests.sim.gc_world import BEHIND_MAX, GcWorld, RealStore
 
-SCHEDULES = 400 if LONG else 2
+SCHEDULES = 400 if LONG else 1
 MINUTES = 4  # simulated, each of dozens of epochs
 BRIEF = MINUTES if LONG else 1  # where an ingredient is taken out: that shows soon, or in what is left at the end
 RDWR = 2

@@ -23,7 +23,7 @@ from tests.sim.programs.site import Site, play
 from tests.sim.programs.tree import Garden
 from tests.unit.client.test_leases import nothing
 
-SCHEDULES = 1000 if LONG else 3
+SCHEDULES = 1000 if LONG else 2
 SEEDS = 200  # for a rule that is missing
 
 

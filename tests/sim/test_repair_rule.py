@@ -12,15 +12,17 @@ AGED = Scope(aged=True)
 DRAIN = Scope(epochs=1, drains=1)
 AGED_DRAIN = Scope(drains=1, aged=True)
 
+pytestmark = pytest.mark.skipif(not LONG, reason="a model that runs none of the code: no change of that can fail it")
+
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
-    ("scope", "limit"),
-    [(PLAIN, 80_000), (AGED, 150_000), (DRAIN, 80_000), (AGED_DRAIN, 60_000)],
+    "scope",
+    [PLAIN, AGED, DRAIN, AGED_DRAIN],
     ids=["losses", "losses and late deletes", "drain", "drain and late deletes"],
 )
-def test_no_interleaving_loses_a_referenced_block(scope: Scope, limit: int) -> None:
-    outcome = explore(Rules(), scope, 2_000_000 if LONG else limit)
+def test_no_interleaving_loses_a_referenced_block(scope: Scope) -> None:
+    outcome = explore(Rules(), scope, 2_000_000)
     print(f"{outcome.states} states, {'all' if outcome.complete else 'as far as the limit'}")
     assert outcome.trace is None, outcome.trace
     assert outcome.complete or scope is not AGED

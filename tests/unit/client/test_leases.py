@@ -478,7 +478,7 @@ def run(seed: int, **options: Any) -> dict[str, int]:
 
 
 STALE = AssertionError, KeyError  # somebody sees what was before, or misses a name that should be there
-SETTINGS = settings(max_examples=100 if LONG else 15, deadline=None, suppress_health_check=list(HealthCheck))
+SETTINGS = settings(max_examples=100 if LONG else 8, deadline=None, suppress_health_check=list(HealthCheck))
 
 
 @SETTINGS

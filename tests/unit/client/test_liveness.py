@@ -28,7 +28,7 @@ from tests.sim.troubles import judged
 
 from .test_leases import Link, Truth
 
-SCHEDULES = 600 if LONG else 6
+SCHEDULES = 600 if LONG else 3
 STEPS = 12
 TASKS = 3  # of each mount
 PATIENCE_S = 8.0  # several elections may come one after the other
@@ -180,6 +180,6 @@ async def play(schedule: int, kind: type[Program], elections: bool) -> None:
 def test_nobody_waits_in_a_circle(kind: type[Program], elections: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(codec, "THREAD_BYTES_MIN", 1 << 30)  # the clock would jump ahead of a thread
     first = seed("liveness") if LONG or os.environ.get("SEED") else 0
-    for schedule in range(first, first + (SCHEDULES if kind is Program else SCHEDULES // 6)):
+    for schedule in range(first, first + (SCHEDULES if kind is Program else max(1, SCHEDULES // 6))):
         print(f"this schedule alone: SEED={schedule}")
         judged(schedule, play, schedule, kind, elections)

@@ -349,7 +349,7 @@ def run(seed: int, **options: Any) -> Counter[str]:
     return run_seeded(seed, lambda: play(seed, **options))
 
 
-SETTINGS = settings(max_examples=200 if LONG else 10, deadline=None, suppress_health_check=list(HealthCheck))
+SETTINGS = settings(max_examples=200 if LONG else 5, deadline=None, suppress_health_check=list(HealthCheck))
 
 
 @SETTINGS

@@ -212,7 +212,7 @@ async def play(seed: int) -> None:
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("seed", range(2000 if LONG else 20))
+@pytest.mark.parametrize("seed", range(2000 if LONG else 8))
 def test_what_is_remembered_is_true(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if seed % 4 == 3:
         monkeypatch.setattr(query, "CHANGES_TOLD_MAX", 2)

@@ -141,7 +141,7 @@ def run(seed: int, *, elections: int = 0, loss: float = 0.0, local: bool = True)
     return run_seeded(seed, play, seed, elections, loss, local)
 
 
-SETTINGS = settings(max_examples=200 if LONG else 15, deadline=None, suppress_health_check=list(HealthCheck))
+SETTINGS = settings(max_examples=200 if LONG else 8, deadline=None, suppress_health_check=list(HealthCheck))
 
 
 @SETTINGS

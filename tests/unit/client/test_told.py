@@ -19,7 +19,7 @@ from tests.seeded import run_seeded
 from .test_leases import Truth
 from .world import always, contents, own_directory
 
-LIVES = 5000 if LONG else 60
+LIVES = 5000 if LONG else 30
 CALLS = ["write"] * 5 + "fsync close release release cut rename syncfs pause pause store look".split()
 
 

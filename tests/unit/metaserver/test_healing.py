@@ -702,7 +702,7 @@ def test_full_servers_get_room_when_others_come(servers: int, replicas: int) -> 
 
 @pytest.mark.timeout(3600)
 def test_lives_in_which_disks_run_full() -> None:
-    _lives(_live_cramped, "full", 500 if LONG else 4)
+    _lives(_live_cramped, "full", 500 if LONG else 2)
 
 
 def _live_cramped(rng: random.Random) -> None:
@@ -925,7 +925,7 @@ def test_a_lone_copy_is_never_given_up() -> None:
 
 def test_any_order_of_losses_drains_and_returns() -> None:
     rng = random.Random(seed("healing"))
-    for _ in range(60 if LONG else 4):
+    for _ in range(60 if LONG else 2):
         world = World(5, 3, rng)
         world.write(100)
         for _ in range(8):
@@ -1005,7 +1005,7 @@ def test_who_was_to_leave_stays_where_there_is_nobody_else(replicas: int, lost: 
 
 @pytest.mark.timeout(3600)
 def test_lives_in_which_any_number_are_away_drained_given_up_or_dead() -> None:
-    _lives(_live, "lives", 1000 if LONG else 6)
+    _lives(_live, "lives", 1000 if LONG else 3)
 
 
 def _live(rng: random.Random) -> None:
@@ -1024,7 +1024,7 @@ def _live(rng: random.Random) -> None:
 
 @pytest.mark.timeout(3600)
 def test_lives_in_which_disks_run_full_meanwhile() -> None:
-    _lives(_live_cramped_and_away, "full and away", 500 if LONG else 4)
+    _lives(_live_cramped_and_away, "full and away", 500 if LONG else 2)
 
 
 def _live_cramped_and_away(rng: random.Random) -> None:

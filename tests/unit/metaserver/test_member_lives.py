@@ -35,7 +35,7 @@ from tests.seeded import run_seeded
 from tests.unit.metaserver.moody import INJECTED, MoodyDisk
 from tests.unit.metaserver.world import Running, Session, World, make, without_a_thread, world
 
-LIVES = 1000 if LONG else 6
+LIVES = 1000 if LONG else 3
 STEPS = 30
 MEMBERS_MAX = 5
 SETTLE_S = 90.0

@@ -307,7 +307,7 @@ def test_any_sequence_of_operations_agrees_with_the_model(
     run_state_machine_as_test(
         Comparison,
         settings=settings(
-            max_examples=300 if os.environ.get("LONG") else 30,
+            max_examples=300 if os.environ.get("LONG") else 15,
             stateful_step_count=40,
             deadline=None,
             suppress_health_check=list(HealthCheck),

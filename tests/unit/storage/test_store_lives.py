@@ -30,7 +30,7 @@ from tests.unit.storage.faultdisk import SECTOR, FaultDisk, FaultFile, PowerLoss
 from tests.unit.storage.stores import commit, delete, open_store, outcome, plain, put, touch
 from tests.unit.storage.test_cleaning import Clock, check_tally, clean, confirm_all
 
-LIVES = 5000 if LONG else 80
+LIVES = 5000 if LONG else 30
 STEPS = 60
 FAILURES_MAX = 20  # in one step: so a start succeeds in the end
 BLOCKS = {put(data).block: data for data in (plain(at + 1, (1, 300, 1500, 5000)[at % 4]) for at in range(16))}

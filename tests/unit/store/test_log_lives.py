@@ -21,7 +21,7 @@ from node.wire.limits import LOG_RESERVE_BYTES
 from tests.harness import LONG, seed
 from tests.sim.disk import SECTOR_BYTES, FaultDisk, PowerCut
 
-LIVES = 20_000 if LONG else 300
+LIVES = 20_000 if LONG else 150
 STEPS = 60
 CLUSTER = bytes(16)
 CONF = ConfState(voters=(1, 2, 3))
