@@ -16,15 +16,13 @@ without a lease. A session's leases end together, ``lease_s`` after its last gra
 ``margin_s`` longer, and longer still by the journey of the answer, because it counts from replying and the holder
 from sending.
 
-A recall may get lost while the connection that it was sent by stands. So it is sent again, after longer and longer
-pauses, until it is acknowledged or the session's leases have ended (``unanswered``); the holder takes no notice of one
-that it is serving already. No two recalls ever have one number, not under different leaders either: else the late
-acknowledgement of one would be taken for that of another.
+What is not acknowledged yet is in ``metadata.debts``. No two recalls ever have one number, not under different leaders
+either: else the late acknowledgement of one would be taken for that of another.
 
 A lease of which the session is the only holder may be *exclusive*. Then the session changes the inode by itself and
 brings the changes later, in its journal. So the recall of an exclusive lease comes *before* what conflicts with it: a
 reader is answered from the state after the acknowledgement, and a mutation is not even proposed before (``seize``,
-``unsaid``). From when a mutation is proposed until it is applied nobody else is given what it touches exclusively
+``Debts.unsaid``). From when a mutation is proposed until it is applied nobody else is given what it touches exclusively
 (``pend``). An exclusive lease ends with its acknowledgement or with a fence in the log, never by time alone: whoever
 is silent until its leases have ended keeps them as long as nobody needs them, so a machine that slept loses nothing.
 An inode that two want to change is given to nobody exclusively for a while. And nobody has any lease on a directory in
@@ -43,8 +41,9 @@ lease has ended are fenced.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
+from metadata.debts import Debt, Debts, Fire, Recall
 from metadata.holdings import Holdings
 from metadata.sharing.cooling import Cooling
 from metadata.sharing.precedence import Precedence
@@ -53,16 +52,9 @@ from metadata.sharing.turns import Turns
 from node.wire.limits import LAPSE_WORK_MAX
 
 SURPLUS_SHARE = 100  # of the leases that a session may hold, one in so many is recalled when they are too many
-CROWD = 8  # debts; all who wait for the same, and for more than so many, are noted as one
-
-AGAIN_S_MIN, AGAIN_S_MAX = 0.5, 4.0  # until a recall is sent again: for the first time, and at most
 RECALLS_BITS = 32  # of a recall's number; above them is the term
 
 READING_COOLS = 0.1  # of the time for which two who change an inode are kept from having it exclusively
-
-Fire = Callable[[], None]
-Debt = tuple[int, int]  # (session, number of a recall): what has not been acknowledged
-Recall = tuple[int, int, tuple[int, ...]]  # (session, number, inodes)
 
 
 class LeaseTable:
@@ -84,17 +76,13 @@ class LeaseTable:
         self.holdings = Holdings()
         self._until_s: dict[int, float] = {}  # session -> when its leases have ended for certain
         self.lapsed: dict[int, int] = {}  # session -> RenewSessionReply.lapsed
-        self._owed: dict[int, set[Debt]] = {}  # inode -> debts
-        self._recalls: dict[Debt, tuple[int, ...]] = {}  # debt -> inodes
-        self._again: dict[Debt, tuple[float, float]] = {}  # debt -> when its recall is sent again, and the pause then
-        self._waiting: dict[Debt, list[_Waiter]] = {}
+        self.debts = Debts()
         self._unsettled: dict[int, tuple[int, int]] = {}  # inode -> (session, sequence) of its last change
         self._blank: set[int] = set()  # of these, those of which that session shows no old view
         self._changes: dict[int, deque[tuple[int, tuple[int, ...]]]] = {}  # session -> (sequence, inodes), in order
         self._graced: list[Fire] = []  # wait for the end of grace
         self._exclusive: dict[int, int] = {}  # inode -> the session that may change it by itself, its only holder
         self._owned: dict[int, int] = {}  # session -> how many inodes it has exclusively
-        self._unsaid: dict[int, set[Debt]] = {}  # inode -> debts of sessions that may have changed it by themselves
         self._pending: dict[int, list[int]] = {}  # inode -> sessions with mutations of it that are not applied yet
         self._applying: dict[int, list[Fire]] = {}  # inode -> who waits until nothing is pending
         self._behind: dict[int, int] = {}  # directory in which one of them needs rest -> the inode that he waits at
@@ -107,8 +95,8 @@ class LeaseTable:
         self._late = False  # grace is over, and not all have named the term
         self._number = 0
         self.counts = {
-            "grants": 0, "recalls": 0, "recalled_again": 0, "broken": 0, "released": 0, "seized": 0, "fenced": 0,
-            "reclaimed": 0, "given": 0,
+            "grants": 0, "recalls": 0, "recalled_again": 0, "broken": 0, "seized": 0, "fenced": 0, "reclaimed": 0,
+            "given": 0,
         }  # fmt: skip
 
     # --- leadership -------------------------------------------------------------------------------------------
@@ -126,12 +114,11 @@ class LeaseTable:
         """The leadership is over; those who wait are answered by whoever failed them."""
         self.term = 0
         self.holdings = Holdings()
-        for table in (self._until_s, self.lapsed, self._owed, self._recalls, self._waiting):
-            table.clear()
-        self._again.clear()
+        self._until_s.clear()
+        self.lapsed.clear()
+        self.debts.clear()
         self._exclusive.clear()
         self._owned.clear()
-        self._unsaid.clear()
         self._pending.clear()
         self._applying.clear()
         self._behind.clear()
@@ -188,7 +175,7 @@ class LeaseTable:
 
     def free(self, session: int, inos: Sequence[int], now_s: float) -> bool:
         """Whether none of these is being recalled, is another's alone, or is leased to nobody."""
-        owed, exclusive = self._owed, self._exclusive
+        owed, exclusive = self.debts.owed, self._exclusive
         if owed and any(ino in owed for ino in inos):
             return False
         others = [ino for ino in inos if not self.slices.entitles(ino, session)] if self.slices else inos
@@ -352,12 +339,8 @@ class LeaseTable:
         """Take leases from a session: it owes an acknowledgement."""
         inos = tuple(dict.fromkeys(inos))  # a session may name one twice that it gives back
         self._number += 1
-        debt = (session, self._number)
-        self._recalls[debt] = inos
+        self.debts.incur((session, self._number), inos, [ino for ino in inos if self._release(session, ino)])
         for ino in inos:
-            if self._release(session, ino):
-                self._unsaid.setdefault(ino, set()).add(debt)
-            self._owed.setdefault(ino, set()).add(debt)
             if self._unsettled.get(ino, (0, 0))[0] == session:
                 del self._unsettled[ino]
                 self._blank.discard(ino)
@@ -373,9 +356,9 @@ class LeaseTable:
 
     def given(self, session: int, number: int, inos: Collection[int]) -> None:
         """It was executed. Recalls of the same that were on their way need no other answer."""
-        for debt, recalled in list(self._recalls.items()):
-            if debt[0] == session and (debt[1] == number or all(ino in inos for ino in recalled)):
-                self.acknowledge(*debt)
+        for _, other, recalled in self.debts.outstanding(session):
+            if other == number or all(ino in inos for ino in recalled):
+                self.debts.acknowledge(session, other)
 
     def _release(self, session: int, ino: int) -> bool:
         """Take a lease from the table; return whether it was exclusive."""
@@ -398,9 +381,15 @@ class LeaseTable:
         self.counts["seized"] += len(affected)
         return [self.recall(owner, tuple(mine)) for owner, mine in affected.items()]
 
-    def unsaid(self, inos: Iterable[int], asking: int) -> set[Debt]:
-        """What must be acknowledged before ``asking`` may change these inodes."""
-        return _of_others(self._unsaid, inos, asking) if self._unsaid else set()
+    def others_own(self, session: int) -> bool:
+        """Whether anybody else may change anything by itself, or had to say so and has not."""
+        return bool(self.debts.exclusive) or len(self._owned) > (session in self._owned)
+
+    def unanswered(self, now_s: float) -> list[Recall]:
+        """Recalls to be sent once more. Not to a session whose leases have ended: a fence is on its way."""
+        found = self.debts.unanswered(now_s, but=self._silent)
+        self.counts["recalled_again"] += len(found)
+        return found
 
     # --- mutations under way ----------------------------------------------------------------------------------
 
@@ -440,70 +429,6 @@ class LeaseTable:
         """The inode at which a mutation of these has to wait behind an earlier one; 0: it need not."""
         return next((self._behind[ino] for ino in inos if ino in self._behind), 0) if self._behind else 0
 
-    def others_own(self, session: int) -> bool:
-        """Whether anybody else may change anything by itself, or had to say so and has not."""
-        return bool(self._unsaid) or len(self._owned) > (session in self._owned)
-
-    def acknowledge(self, session: int, number: int) -> None:
-        """The session has dropped what a recall named. Unknown ones are ignored."""
-        debt = (session, number)
-        self._again.pop(debt, None)
-        for ino in self._recalls.pop(debt, ()):
-            debts = self._owed[ino]
-            debts.discard(debt)
-            if not debts:
-                del self._owed[ino]
-            unsaid = self._unsaid.get(ino)
-            if unsaid is not None:
-                unsaid.discard(debt)
-                if not unsaid:
-                    del self._unsaid[ino]
-        for waiter in self._waiting.pop(debt, ()):
-            waiter.debts.discard(debt)
-            if not waiter.debts:
-                self.counts["released"] += len(waiter.fires)
-                for fire in waiter.fires:
-                    fire()
-
-    def outstanding(self, session: int) -> list[Recall]:
-        """What the session has not acknowledged, to be sent again on another connection."""
-        return [(*debt, inos) for debt, inos in self._recalls.items() if debt[0] == session]
-
-    def unanswered(self, now_s: float) -> list[Recall]:
-        """Recalls to be sent once more, because they may have been lost. To be asked often: a pause counts from when
-        a recall was first found here."""
-        found: list[Recall] = []
-        for debt, inos in self._recalls.items():
-            at_s, pause_s = self._again.get(debt, (now_s + AGAIN_S_MIN, AGAIN_S_MIN))
-            if debt[0] in self._silent:
-                continue  # its leases have ended, and a fence is on its way
-            if now_s >= at_s:
-                found.append((*debt, inos))
-                pause_s = min(2 * pause_s, AGAIN_S_MAX)
-                at_s = now_s + pause_s
-            self._again[debt] = at_s, pause_s
-        self.counts["recalled_again"] += len(found)
-        return found
-
-    def owed(self) -> list[int]:
-        """The inodes for which somebody owes an acknowledgement."""
-        return list(self._owed)
-
-    def debts(self, inos: Iterable[int], asking: int = 0) -> set[Debt]:
-        """What must be acknowledged before anybody sees these inodes; ``asking`` does not wait for itself."""
-        return _of_others(self._owed, inos, asking) if self._owed else set()
-
-    def wait(self, debts: set[Debt], fire: Fire) -> None:
-        """Call ``fire`` when all of ``debts``, which is not empty, are paid."""
-        if len(debts) > CROWD:  # each who has acknowledged asks again, and waits for all who have not
-            before = self._waiting.get(next(iter(debts)))
-            if before and before[-1].debts == debts:
-                before[-1].fires.append(fire)
-                return
-        waiter = _Waiter(debts, fire)
-        for debt in debts:
-            self._waiting.setdefault(debt, []).append(waiter)
-
     # --- ends -------------------------------------------------------------------------------------------------
 
     def lapse(self, now_s: float) -> list[int]:
@@ -520,8 +445,8 @@ class LeaseTable:
                 continue
             if work >= LAPSE_WORK_MAX:
                 break
-            work += self.held(session) + len(self._recalls)
-            if any(debt[0] == session for debt in self._recalls):
+            work += self.held(session) + len(self.debts.recalls)
+            if self.debts.outstanding(session):
                 broken.append(session)
             self._silence(session)
         self.counts["broken"] += len(broken)
@@ -530,7 +455,7 @@ class LeaseTable:
     def _silence(self, session: int) -> None:
         """The session's time is over. Its exclusive leases stand, and what it owes of such, until it is fenced."""
         mine = {ino for ino in self.holdings.of(session) if self._exclusive.get(ino) == session}
-        owed = {debt for debts in self._unsaid.values() for debt in debts if debt[0] == session}
+        owed = {debt for debts in self.debts.exclusive.values() for debt in debts if debt[0] == session}
         if mine or owed:
             self._silent.add(session)
         self.lapsed[session] = self._number = self._number + 1
@@ -539,7 +464,7 @@ class LeaseTable:
     def unfenced(self) -> list[int]:
         """Sessions that must be fenced in the log, and then be reported by ``fenced`` or ``ended``, before others can
         go on. Who comes back before that is granted nothing."""
-        owing = {debt[0] for debt in self._recalls}
+        owing = {debt[0] for debt in self.debts.recalls}
         self._condemned |= self._silent & owing | (self._doubtful if self._late else set())
         return sorted(self._condemned)
 
@@ -567,33 +492,18 @@ class LeaseTable:
         self._until_s.pop(session, None)
         for sequence, changed in self._changes.pop(session, ()):
             self.arrived(session, sequence, changed)
-        for debt in [debt for debt in self._recalls if debt[0] == session and debt not in debts]:
-            self.acknowledge(*debt)
+        for debt in [debt for debt in self.debts.recalls if debt[0] == session and debt not in debts]:
+            self.debts.acknowledge(*debt)
 
     def statistics(self) -> dict[str, float]:
         """Counters and gauges."""
         return {
             "leases": len(self.holdings),
             "exclusive": len(self._exclusive),
-            "owed": len(self._recalls),
+            "owed": len(self.debts.recalls),
+            "released": self.debts.released,
             "doubtful": len(self._doubtful),
             "time_slices": self.slices.count,
             "precedences": self.precedence.count,
             **self.counts,
         }
-
-
-def _of_others(debts: dict[int, set[Debt]], inos: Iterable[int], asking: int) -> set[Debt]:
-    """The debts for these inodes, but for those of ``asking``."""
-    found: set[Debt] = set()
-    for ino in inos:
-        found.update(debts.get(ino, ()))
-    return {debt for debt in found if debt[0] != asking} if asking else found
-
-
-class _Waiter:
-    __slots__ = ("debts", "fires")
-
-    def __init__(self, debts: set[Debt], fire: Fire) -> None:
-        self.debts = debts
-        self.fires = [fire]

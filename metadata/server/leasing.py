@@ -110,7 +110,7 @@ class Leasing:
         """A session asks. Raises LEASES_GONE while it holds leases of an earlier leader."""
         if self._peers.get(session) != call.peer:
             self._peers[session] = call.peer
-            for recall in self.table.outstanding(session):  # lost with the connection that it was sent by, perhaps
+            for recall in self.table.debts.outstanding(session):  # perhaps lost with the connection it was sent by
                 self._send(*recall)
         term = self.table.term
         if not term or not lease_term:
@@ -141,7 +141,7 @@ class Leasing:
         request: api.Recalled = call.request
         self.table.cooling.spare(request.busy, request.session)
         self.table.slices.busy(request.busy, request.session)
-        self.table.acknowledge(request.session, request.number)
+        self.table.debts.acknowledge(request.session, request.number)
         call.reply(api.RecalledReply())
 
     def settled(self, call: Call) -> None:
@@ -336,13 +336,13 @@ class Leasing:
         if busy := table.applying(concerned.guessed):  # also where nobody owns anything yet: he may by then
             table.wait_applied(busy, self._park(call, then), concerned.guessed)
             return True
-        debts = table.debts(concerned.written, session)
+        debts = table.debts.on(concerned.written, session)
         if table.others_own(session):
             for recall in table.seize(concerned.inos, session, self._node.running_s):
                 self._send(*recall)
-            debts |= table.unsaid(concerned.inos, session)
+            debts |= table.debts.unsaid(concerned.inos, session)
         if debts:
-            table.wait(debts, self._park(call, partial(then, told=True)))
+            table.debts.wait(debts, self._park(call, partial(then, told=True)))
             return True
         return False
 
@@ -375,11 +375,11 @@ class Leasing:
             return True
         self._followed.shown(inos, session, self._node.running_s)
         self._recall_for(session, inos)
-        debts = table.debts(inos, session)
+        debts = table.debts.on(inos, session)
         if debts:
             if again:
                 table.precedence.give(call, inos, self._node.running_s)
-            table.wait(debts, self._park(call, then))
+            table.debts.wait(debts, self._park(call, then))
             return True
         return False
 

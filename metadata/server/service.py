@@ -183,7 +183,7 @@ class Service:
             about += api.shown(reply.results)
         about += concerned(request.ops, self.machine.child).inos
         if any(map(_is_cycle, request.ops, reply.results)):  # any move may have made it one, and it is rare
-            about += self.leasing.table.owed()
+            about += self.leasing.table.debts.owed
         about = list(dict.fromkeys(about))
         if not self.leasing.waits(call, about, request.session, partial(settled, late=True)):
             settled(call)

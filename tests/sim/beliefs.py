@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from fusefs.client.facts import Record
 from fusefs.client.volume import Volume
 from metadata import api
-from metadata.leases import Debt, LeaseTable
+from metadata.debts import Debt
+from metadata.leases import LeaseTable
 from metadata.state.machine import Machine
 from tests.sim.checkers import require
 from tests.unit.client.test_leases import Truth
@@ -49,10 +50,10 @@ def check(volume: Volume, table: LeaseTable, machine: Machine) -> None:
     }
     for what, inos in alone.items():
         for ino in inos:
-            recalled = table._exclusive.get(ino) == me or owes(table._unsaid, ino) or not _attr(machine, ino)
+            recalled = table._exclusive.get(ino) == me or owes(table.debts.exclusive, ino) or not _attr(machine, ino)
             require(recalled, "what a mount changes by itself is recalled before others see it", me, ino, what)
     for ino, record in records.items():
-        if owes(table._owed, ino) or table._unsettled.get(ino, (0, 0))[0] == me:
+        if owes(table.debts.owed, ino) or table._unsettled.get(ino, (0, 0))[0] == me:
             continue  # others wait until it has forgotten
         changing, file = ino in leases.changing, volume._files.get(ino)
         if not table.holds(me, ino):
@@ -92,7 +93,7 @@ class _Watch(trio.abc.Instrument):
         table, machine = self._truth.leasing.table, self._truth.world.machine
         volumes = [link.volume for link in getattr(self._truth, "wires", self._truth.links) if link.volume]
         mounts = [(one._count, one.until_s, one.facts.bytes) for one in (each._session.leases for each in volumes)]
-        state = machine.applied, len(table._recalls), len(table._doubtful), len(table._until_s), mounts
+        state = machine.applied, len(table.debts.recalls), len(table._doubtful), len(table._until_s), mounts
         if state != self._last:  # most steps change nothing of this
             self._last = state
             try:

@@ -18,7 +18,8 @@ from functools import partial
 
 import pytest
 
-from metadata.leases import LeaseTable, Recall
+from metadata.debts import Recall
+from metadata.leases import LeaseTable
 from tests.harness import LONG, seed
 from tests.noticing import search
 
@@ -159,8 +160,8 @@ class Leader:
                 self.send(self.table.seize([ino], session.number, self.world.now_s, reading=True))
             if self.world.without != "maker forgotten":
                 self.send(self.table.demand([ino], session.number))
-            if debts := self.table.debts([ino], session.number):
-                return self.table.wait(debts, partial(self.answer, session, ino, fence, reply))
+            if debts := self.table.debts.on([ino], session.number):
+                return self.table.debts.wait(debts, partial(self.answer, session, ino, fence, reply))
         granted = self.table.grant(session.number, [ino], self.world.now_s)
         if granted and not self.full:
             self.table.own(session.number, [ino], self.world.now_s)
@@ -184,7 +185,7 @@ class Leader:
             if self.world.without != "no recall":
                 self.tell(other, partial(other.recalled, self, recall, inos))
             else:
-                self.table.acknowledge(number, recall)
+                self.table.debts.acknowledge(number, recall)
 
     def settle(self, session: Session, ino: int, value: int, reply: Callable[[int], None]) -> None:
         if self.gone:
@@ -192,8 +193,8 @@ class Leader:
         if self.world.without != "answer before acknowledgement":
             if self.table.in_grace:
                 return self.table.wait_grace(partial(self.settle, session, ino, value, reply))
-            if debts := self.table.debts([ino], session.number):
-                return self.table.wait(debts, partial(self.settle, session, ino, value, reply))
+            if debts := self.table.debts.on([ino], session.number):
+                return self.table.debts.wait(debts, partial(self.settle, session, ino, value, reply))
         self.tell(session, partial(reply, value))
 
 
@@ -280,7 +281,7 @@ class Session:
         for ino in inos:
             self.cache.pop(ino, None)
             self.changes[ino] += 1
-        self.world.at(self.world.lag(), partial(leader.table.acknowledge, self.number, number))
+        self.world.at(self.world.lag(), partial(leader.table.debts.acknowledge, self.number, number))
 
 
 def play(number: int, without: str = "", events: int = 1500) -> World:

@@ -15,6 +15,7 @@ from fusefs.client.leases import Leases
 from fusefs.client.recalls import Recalls
 from fusefs.client.session import Session
 from fusefs.client.writeback import WriteBack
+from metadata.debts import Debts
 from metadata.leases import LeaseTable
 from metadata.server.leasing import Leasing
 from tests.harness import LONG, seed
@@ -113,7 +114,7 @@ WEAKENINGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "bring before the acknowledgement": lambda patch: patch.setattr(Exclusive, "recalled", nothing),
     "forget before the acknowledgement": lambda patch: patch.setattr(Kernel, "forget", nothing),
     "recall before showing": lambda patch: patch.setattr(LeaseTable, "seize", lambda *_, **__: []),
-    "wait before proposing": lambda patch: patch.setattr(LeaseTable, "unsaid", lambda *_: set()),
+    "wait before proposing": lambda patch: patch.setattr(Debts, "unsaid", lambda *_: set()),
     "grace": lambda patch: patch.setattr(LeaseTable, "begin", without_grace(LeaseTable.begin)),
     "tell a new leader what is kept": lambda patch: patch.setattr(LeaseTable, "reclaim", lambda *_: True),
     "show what is written when it is committed": lambda patch: patch.setattr(WriteBack, "written_through", nothing),

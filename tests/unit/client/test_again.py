@@ -360,7 +360,7 @@ def test_what_could_not_be_given_back_is_recalled(monkeypatch: pytest.MonkeyPatc
         monkeypatch.setattr(truth, "check_journal", lambda outcome: None)
         await first.flush(handle)
         assert (await second.getattr(attr.ino)).size == 7
-        assert table.counts["given"] == 1 and pushed and not table._recalls
+        assert table.counts["given"] == 1 and pushed and not table.debts.recalls
 
     with_two_mounts(scene)
 

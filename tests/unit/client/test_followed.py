@@ -102,6 +102,6 @@ def test_what_two_want_to_change_stays_nobodys_for_as_long() -> None:
     table.begin(1, (), 0.0)
     assert table.grant(A, [INO], 0.0) and not table.own(A, [INO], 0.0)
     ((session, number, _),) = table.seize([INO], B, 0.0)
-    table.acknowledge(session, number)
+    table.debts.acknowledge(session, number)
     table.expect(INO, 0.1)
     assert table.grant(A, [INO], 0.5) and table.own(A, [INO], 0.5) == (INO,)

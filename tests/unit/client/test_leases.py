@@ -30,6 +30,7 @@ from fusefs.client.options import ClientOptions
 from fusefs.client.registration import LEASE_S
 from fusefs.client.volume import Volume
 from metadata import api
+from metadata.debts import Debts
 from metadata.leases import LeaseTable
 from metadata.raft.core import Role
 from metadata.server.leasing import Leasing
@@ -508,7 +509,7 @@ WEAKENINGS = {
     "bring before the acknowledgement": lambda patch: patch.setattr(Exclusive, "recalled", nothing),
     "bring before going on": lambda patch: patch.setattr(Journal, "drain", nothing),
     "recall before showing": lambda patch: patch.setattr(LeaseTable, "seize", lambda *_, **__: []),
-    "wait before proposing": lambda patch: patch.setattr(LeaseTable, "unsaid", lambda *_: set()),
+    "wait before proposing": lambda patch: patch.setattr(Debts, "unsaid", lambda *_: set()),
     "late answers": lambda patch: patch.setattr(Leases, "fresh", lambda self, ticket, ino: True),
     "recalls": lambda patch: patch.setattr(Leases, "recall", lambda *_: None),
     "what was changed since": lambda patch: patch.setattr(Recent, "last", lambda *_: set()),
@@ -965,7 +966,7 @@ def test_nor_does_the_recall_of_more_leases_than_a_session_may_hold(leases: Leas
         if surplus:
             _, number, inos = table.recall(1, surplus)
             leases.recall(inos, 1.0)
-            table.acknowledge(1, number)
+            table.debts.acknowledge(1, number)
             recalls += 1
         assert leases.granted(ticket, leases.term, 1.0), "it was on its way when the recall came"
     assert recalls > 10

@@ -12,7 +12,8 @@ import trio
 from fusefs.client.again import WATCHED_S
 from fusefs.client.volume import Volume
 from metadata import api
-from metadata.leases import AGAIN_S_MAX, AGAIN_S_MIN, LeaseTable
+from metadata.debts import AGAIN_S_MAX, AGAIN_S_MIN
+from metadata.leases import LeaseTable
 from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 
@@ -360,7 +361,7 @@ def test_pauses_grow_until_the_acknowledgement(table: LeaseTable) -> None:
     gaps = [later - earlier for earlier, later in zip([0.0, *sent], sent)]
     assert gaps[:3] == pytest.approx([AGAIN_S_MIN, 2 * AGAIN_S_MIN, 4 * AGAIN_S_MIN])
     assert set(gaps[4:]) == {AGAIN_S_MAX}
-    table.acknowledge(A, recall[1])
+    table.debts.acknowledge(A, recall[1])
     assert not table.unanswered(1000.0)
 
 
@@ -371,7 +372,7 @@ def test_an_answer_that_others_have_overtaken_is_recalled_though_it_shows_nothin
     assert not table.change((INO,), A, 2, settled=(INO,)) and not table.demand((INO,), B)
     (recall,) = table.change((INO,), B, 1)
     assert recall[0] == A
-    table.acknowledge(A, recall[1])
+    table.debts.acknowledge(A, recall[1])
     assert not table.change((INO,), A, 3)
     assert not table.change((INO,), A, 4, settled=(INO,))
     assert [one[0] for one in table.demand((INO,), B)] == [A], "of the change before it he may show an old view"
@@ -501,7 +502,7 @@ def test_an_answer_that_changes_nothing_waits_for_recalls_of_what_its_names_mean
         await trio.sleep(1.0)
         assert not waiting.done.is_set() and not asked.done.is_set(), asked.body
         for session in (holder, changer):  # the latter may not have its answer yet
-            for _, number, _ in truth.leasing.table.outstanding(session):
+            for _, number, _ in truth.leasing.table.debts.outstanding(session):
                 ask(api.Recalled(session, number))
         assert waiting.body and asked.body
 

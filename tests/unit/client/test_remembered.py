@@ -165,7 +165,8 @@ async def calm_down(truth: Truth, volumes: list[Volume]) -> None:
             await volume.syncfs()
         await volume._session.renew()
     sessions = [volume._session for volume in volumes]
-    while truth.leasing.table._recalls or truth.node.proposals or any(one._window or one.journal for one in sessions):
+    debts = truth.leasing.table.debts
+    while debts.recalls or truth.node.proposals or any(one._window or one.journal for one in sessions):
         await trio.sleep(0.1)
 
 

@@ -109,7 +109,7 @@ def test_an_answer_waits_for_recalls_of_what_it_depends_on(case: str) -> None:
             asked = other.submit(api.Remove(ROOT_INO, b"b", directory=True))
         await trio.sleep(1.0)
         assert not waiting.done.is_set() and not asked.done.is_set(), asked.body
-        while recalls := truth.leasing.table.outstanding(holder.id):
+        while recalls := truth.leasing.table.debts.outstanding(holder.id):
             truth.serve(Call(api.Recalled(*recalls[0][:2]), b"9"))
         assert waiting.body and asked.body
 

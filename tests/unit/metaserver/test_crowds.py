@@ -38,11 +38,11 @@ def test_all_who_ask_again_after_a_recall_are_noted_once_and_wait_for_the_last()
     fired: list[int] = []
     noted = 0
     for session, number, _ in prompt:
-        table.acknowledge(session, number)
-        table.wait(table.debts((7,), session), partial(fired.append, session))
-        noted = max(noted, sum(map(len, table._waiting.values())))
+        table.debts.acknowledge(session, number)
+        table.debts.wait(table.debts.on((7,), session), partial(fired.append, session))
+        noted = max(noted, sum(map(len, table.debts._waiting.values())))
     assert noted <= 300 and not fired
-    table.acknowledge(*last[:2])
+    table.debts.acknowledge(*last[:2])
     assert fired == [session for session, _, _ in prompt]
 
 

@@ -37,10 +37,10 @@ def test_only_who_is_alone_has_it_exclusively(table: LeaseTable) -> None:
     assert not table.grant(B, [INO], 0.0), "whoever asks has it recalled first"
     ((session, number, inos),) = table.seize([INO], B, 0.0)
     assert (session, inos) == (A, (INO,))
-    assert table.unsaid([INO], B) == {(A, number)} and not table.unsaid([INO], A)
+    assert table.debts.unsaid([INO], B) == {(A, number)} and not table.debts.unsaid([INO], A)
     assert not table.grant(B, [INO], 0.0)
-    table.acknowledge(A, number)
-    assert not table.unsaid([INO], B)
+    table.debts.acknowledge(A, number)
+    assert not table.debts.unsaid([INO], B)
     assert not give(table, B), "an inode that two want cools down"
     assert give(table, B, 1.5)
 
@@ -51,11 +51,11 @@ def test_what_is_given_back_is_recalled_until_it_was_brought(table: LeaseTable) 
     (_, other, _) = table.recall(A, (INO, 8))
     fired: list[int] = []
     session, number, inos = table.give(A, (INO,), 0.0)
-    table.wait(table.debts([INO], B), lambda: fired.append(1))
+    table.debts.wait(table.debts.on([INO], B), lambda: fired.append(1))
     assert not table.grant(B, [INO], 0.0) and not table.grant(A, [INO], 0.0)
     table.given(session, number, inos)
-    assert not fired and table.outstanding(A) == [(A, other, (INO, 8))], "of 8 nothing was said"
-    table.acknowledge(A, other)
+    assert not fired and table.debts.outstanding(A) == [(A, other, (INO, 8))], "of 8 nothing was said"
+    table.debts.acknowledge(A, other)
     assert fired and before != number
 
 
@@ -66,16 +66,16 @@ def test_an_acknowledgement_of_an_earlier_leaders_recall_is_none_of_a_later_one(
     table.begin(2, [], 0.0)
     assert give(table, A)
     table.recall(A, (INO,))
-    table.acknowledge(A, late)
-    assert table.unsaid([INO], B)
+    table.debts.acknowledge(A, late)
+    assert table.debts.unsaid([INO], B)
 
 
 def test_what_is_given_back_twice_at_a_time_is_owed_once(table: LeaseTable) -> None:
     assert give(table, A)
     session, number, inos = table.give(A, (INO, 8, INO), 0.0)
     assert inos == (INO, 8)
-    table.acknowledge(session, number)
-    assert not table.debts([INO, 8], B) and give(table, A)
+    table.debts.acknowledge(session, number)
+    assert not table.debts.on([INO, 8], B) and give(table, A)
 
 
 def test_who_owes_what_it_gave_back_does_not_owe_it_for_ever(table: LeaseTable) -> None:
@@ -85,7 +85,7 @@ def test_who_owes_what_it_gave_back_does_not_owe_it_for_ever(table: LeaseTable) 
     table.give(A, (INO,), 0.0)
     assert table.lapse(100.0) == [A] and table.unfenced() == [A] and table.may_hold(A)
     table.fenced(A)
-    assert not table.debts([INO], B) and not table.may_hold(A)
+    assert not table.debts.on([INO], B) and not table.may_hold(A)
 
 
 def test_who_gave_it_back_may_have_it_again_and_others_share_it(table: LeaseTable) -> None:
@@ -95,7 +95,7 @@ def test_who_gave_it_back_may_have_it_again_and_others_share_it(table: LeaseTabl
     table.drop(B)
     assert give(table, A, 0.02)
     (recall,) = table.seize([INO], B, 0.03)
-    table.acknowledge(*recall[:2])
+    table.debts.acknowledge(*recall[:2])
     assert not give(table, A, 0.04), "by now two want it"
 
 
@@ -126,7 +126,7 @@ def test_who_may_not_know_yet_what_he_changed_is_told_of_the_next_change(table: 
 
 def test_who_is_given_it_twice_has_it_once(table: LeaseTable) -> None:
     assert give(table, A) and give(table, A)
-    table.acknowledge(*table.recall(A, (INO,))[:2])
+    table.debts.acknowledge(*table.recall(A, (INO,))[:2])
     assert not table.others_own(B)
 
 
@@ -167,13 +167,13 @@ def test_time_alone_does_not_end_it(table: LeaseTable) -> None:
     table.grant(A, [8], 0.0)
     assert table.lapse(11.0) == [] and table.unfenced() == []
     ((_, number, _),) = table.seize([INO], B, 11.0)
-    table.wait({(A, number)}, lambda: fired.append(1))
+    table.debts.wait({(A, number)}, lambda: fired.append(1))
     fired: list[int] = []
     assert table.unfenced() == [A], "somebody wants it: it has to be fenced"
     table.lapse(12.0)
-    assert not fired and table.unsaid([INO], B)
+    assert not fired and table.debts.unsaid([INO], B)
     table.fenced(A)
-    assert fired and not table.unsaid([INO], B) and table.unfenced() == []
+    assert fired and not table.debts.unsaid([INO], B) and table.unfenced() == []
 
 
 def test_an_exclusive_lease_stands_while_others_of_the_session_end(table: LeaseTable) -> None:
@@ -182,7 +182,7 @@ def test_an_exclusive_lease_stands_while_others_of_the_session_end(table: LeaseT
     table.grant(A, [8], 0.0)
     _, number, _ = table.recall(A, (8,))
     granted: list[bool] = []
-    table.wait({(A, number)}, lambda: granted.append(table.grant(B, [INO], 11.0)))
+    table.debts.wait({(A, number)}, lambda: granted.append(table.grant(B, [INO], 11.0)))
     assert table.lapse(11.0) == [A] and granted == [False]
     assert table.held(A) == 1 and [recall[0] for recall in table.seize([INO], B, 11.0)] == [A]
 
@@ -201,7 +201,7 @@ def test_who_comes_back_while_a_fence_is_on_its_way_is_granted_nothing(table: Le
     table.lapse(11.0)
     assert table.unfenced() == [A]
     table.prolong(A, 12.0)
-    table.acknowledge(A, number)
+    table.debts.acknowledge(A, number)
     assert not table.grant(A, [8], 12.0) and table.unfenced() == [A]
     table.fenced(A)
     assert table.grant(A, [8], 12.0) and table.unfenced() == []
@@ -214,22 +214,22 @@ def test_who_comes_back_in_time_is_not_fenced(table: LeaseTable) -> None:
     ((_, number, _),) = table.seize([INO], B, 12.0)
     table.lapse(13.0)
     assert table.unfenced() == []
-    table.acknowledge(A, number)
-    assert not table.unsaid([INO], B)
+    table.debts.acknowledge(A, number)
+    assert not table.debts.unsaid([INO], B)
 
 
 def test_a_debt_that_outlives_the_lease_leads_to_a_fence(table: LeaseTable) -> None:
     give(table, A)
     table.seize([INO], B, 1.0)
     table.lapse(11.0)
-    assert table.unfenced() == [A] and table.unsaid([INO], B)
+    assert table.unfenced() == [A] and table.debts.unsaid([INO], B)
 
 
 def test_who_does_not_answer_is_waited_for_by_the_margin_longer(table: LeaseTable) -> None:
     assert table.grant(A, [INO], 0.0)
     table.change((INO,), B, 1)
-    assert not table.lapse(10.4) and table.debts([INO], B)
-    assert table.lapse(10.5) == [A] and not table.debts([INO], B)
+    assert not table.lapse(10.4) and table.debts.on([INO], B)
+    assert table.lapse(10.5) == [A] and not table.debts.on([INO], B)
 
 
 def test_grace_ends_with_a_fence_for_who_did_not_come(table: LeaseTable) -> None:
@@ -300,7 +300,7 @@ def test_who_changes_bytes_waits_for_those_that_others_are_giving_back() -> None
     assert withheld(api.SetAttr(INO, size=0), B)
     table.recall(C, (INO,))
     assert not calls
-    table.acknowledge(*recall[:2])
+    table.debts.acknowledge(*recall[:2])
     assert [told for _, told in calls] == [True]
 
 
@@ -318,7 +318,7 @@ def test_a_change_that_waited_for_longer_than_its_client_is_not_made() -> None:
     about = concerned([api.SetAttr(INO, size=0)], lambda *_: 0)
     for call in (late, early):
         assert leasing.withholds(call, about, B, lambda call, **_: made.append(call))
-    leasing.table.acknowledge(*recall[:2])
+    leasing.table.debts.acknowledge(*recall[:2])
     assert made == [early]
     assert [error.code for error in failed] == [Code.TIMEOUT]
 
@@ -365,7 +365,7 @@ def test_a_batch_that_is_repeated_gives_nothing_back(repeated: bool) -> None:
     call: Any = SimpleNamespace(request=request)
     became = leasing.given(call, lambda *_: None)
     became(call, Outcome(api.SubmitReply((api.AttrResult(ATTR),)), touched=() if repeated else (INO,)), None)
-    assert bool(leasing.table.debts([INO], B)) == repeated
+    assert bool(leasing.table.debts.on([INO], B)) == repeated
 
 
 @pytest.mark.parametrize("existed", [False, True])
@@ -388,7 +388,7 @@ def test_what_a_journal_has_made_is_leased_while_its_directory_is_recalled() -> 
     _, number, _ = table.recall(A, (7,))
     assert leasing.grant(A, [7, 8, 9]) == NOTHING and not table.holds(A, 8), "what is only read need not be believed"
     assert leasing._grant_each(A, [7, 8, 9]) == (1, (7,), ())
-    assert not table.holds(A, 7) and table.debts([7, 8, 9], B) == {(A, number)}
+    assert not table.holds(A, 7) and table.debts.on([7, 8, 9], B) == {(A, number)}
     assert [inos for _, _, inos in table.seize([7, 8, 9], B, 0.0)] == [(8, 9)]
 
 
@@ -400,10 +400,10 @@ def test_nobody_has_a_lease_where_several_change_names_in_turns(table: LeaseTabl
     assert table.grant(B, [INO], 0.0), "one that changes it and others who look"
     table.contend([INO], A, 0.1)
     ((_, number, _),) = table.change((INO,), A, 1)
-    table.acknowledge(B, number)
+    table.debts.acknowledge(B, number)
     table.contend([INO], B, 0.2)
     ((_, number, _),) = table.change((INO,), B, 1)
-    table.acknowledge(A, number)
+    table.debts.acknowledge(A, number)
     assert not table.grant(A, [INO], 0.2) and not table.grant(C, [INO], 0.2)
     assert table.grant(A, [INO + 1], 0.2), "what is in it is another matter"
     for turn in range(10):
@@ -424,4 +424,4 @@ def test_whose_lease_is_being_recalled_may_show_something_old_in_a_contended_dir
     table.contend([INO], B, 0.0)
     assert [recall[0] for recall in table.change((INO,), B, 1)] == [A]
     assert [recall[0] for recall in table.demand([INO], C)] == [B], "it has a lease until its answer arrives"
-    assert {debt[0] for debt in table.debts([INO], C)} == {A, B}
+    assert {debt[0] for debt in table.debts.on([INO], C)} == {A, B}

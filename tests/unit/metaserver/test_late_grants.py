@@ -37,10 +37,10 @@ async def test_an_answer_that_a_fence_has_overtaken_grants_nothing(
             assert table.grant(session.ident, [1], parts.node.running_s)
 
         async def overtake() -> None:
-            await made.until(table.owed)
+            await made.until(lambda: bool(table.debts.owed))
             parts.leader.fence(fenced.ident)
             await made.until(lambda: table.counts["fenced"])
-            ((_, number, _),) = table.outstanding(slow.ident)
+            ((_, number, _),) = table.debts.outstanding(slow.ident)
             await made.ask(api.Recalled(slow.ident, number))
 
         nursery.start_soon(overtake)

@@ -28,13 +28,13 @@ def owns(table: LeaseTable, session: int, now_s: float = 0.0) -> bool:
 def seize(table: LeaseTable, session: int, now_s: float = 0.0) -> None:
     """What others have exclusively is recalled for a change, and acknowledged."""
     for owner, number, _ in table.seize([INO], session, now_s):
-        table.acknowledge(owner, number)
+        table.debts.acknowledge(owner, number)
 
 
 def claim(table: LeaseTable, session: int, now_s: float = 0.0) -> None:
     """The same by who wants to have all of it."""
     for owner, number, _ in table.claim([INO], session, now_s):
-        table.acknowledge(owner, number)
+        table.debts.acknowledge(owner, number)
 
 
 def let_a_turn_be_long(table: LeaseTable) -> None:
@@ -92,7 +92,7 @@ def test_who_comes_in_the_middle_of_a_long_turn_does_not_get_it(table: LeaseTabl
 def test_who_only_looks_does_not_keep_a_writer_from_it_for_long(table: LeaseTable) -> None:
     let_a_turn_be_long(table)
     for owner, number, _ in table.seize([INO], C, 0.0, reading=True):
-        table.acknowledge(owner, number)
+        table.debts.acknowledge(owner, number)
     assert not owns(table, C)
 
 
