@@ -42,6 +42,10 @@ class Debts:
         for ino in exclusive:
             self.exclusive.setdefault(ino, set()).add(debt)
 
+    def harden(self, ino: int) -> None:
+        """Who owes something for this inode may have changed it by itself, after all."""
+        self.exclusive[ino] = set(self.owed[ino])
+
     def acknowledge(self, session: int, number: int) -> None:
         """The session has dropped what a recall named. Unknown ones are ignored."""
         debt = (session, number)

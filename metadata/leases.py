@@ -149,9 +149,12 @@ class LeaseTable:
         return True
 
     def keep(self, session: int, inos: Iterable[int], now_s: float) -> None:
-        """The session has these exclusively without a grant. Nobody else has a lease on them."""
+        """The session has these exclusively without a grant. Nobody else has a lease on them. What it is giving back
+        already it has so until that is acknowledged."""
         for ino in inos:
-            if ino not in self._exclusive:
+            if ino in self.debts.owed:
+                self.debts.harden(ino)
+            elif ino not in self._exclusive:
                 self.holdings.add(session, (ino,))
                 self._possess(session, ino)
         self.prolong(session, now_s)

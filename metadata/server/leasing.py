@@ -157,7 +157,7 @@ class Leasing:
     # --- changes and answers ----------------------------------------------------------------------------------
 
     def applied(self, outcome: Outcome) -> None:
-        """Recall what an entry changed from everybody else."""
+        """Recall what an entry changed from everybody else, and note what a journal has made."""
         table = self.table
         if not table.term:
             return
@@ -170,12 +170,22 @@ class Leasing:
                 outcome.touched, outcome.session, outcome.sequence, journal=outcome.journal, settled=settled
             ):
                 self._send(*recall)
+            if outcome.journal:
+                self._keep(outcome.session, _made(results))
         for session in outcome.fenced:
             log.warning("leases broken: what the session changed and did not bring is lost", session=session)
             table.fenced(session)
         for session in outcome.ended:
             table.ended(session)
             self._peers.pop(session, None)
+
+    def _keep(self, session: int, made: Sequence[int]) -> None:
+        """What a journal has made is its mount's alone from this moment, whatever its answer grants, as on a full disk
+        or before a fence that may yet be lost. The mount may have locks and bytes of it, which only the recall of an
+        exclusive lease brings in time. Nobody else has a lease on it: there is none on a number that is no inode's.
+        In grace the mount brings all that, or tells of it, before it names the term."""
+        if made and not self.table.in_grace:
+            self.table.keep(session, made, self._node.running_s)
 
     def unforeseen(self, session: int, inos: Iterable[int]) -> None:
         """A session has changed these without knowing: recall them from it as from anybody."""
@@ -210,8 +220,8 @@ class Leasing:
         peer = self._peers.get(session)
         return peer is not None and self._notify(peer, message)
 
-    def grant(self, session: int, inos: Sequence[int], *, journal: bool = False) -> Grant:
-        """Lease inodes to a session that is answered now: all of them, or none. ``journal``: it has changed them."""
+    def grant(self, session: int, inos: Sequence[int]) -> Grant:
+        """Lease inodes to a session that is answered now: all of them, or none."""
         table, now_s = self.table, self._node.running_s
         if self._machine.session(session) is None or self.expires(session):
             return NOTHING  # it has ended, or is about to: no fence would ever take back what it got now
@@ -220,26 +230,23 @@ class Leasing:
         locked = self._machine.locked(inos)
         if locked:
             table.interrupted(self._machine.locked(locked, but=session), now_s)
-        # A full member takes no journal beyond what was promised. What one has made was: its mount may have locks and
-        # bytes of it, which only the recall of an exclusive lease brings in time
-        full = self._node.full
-        shared = table.own(session, inos, now_s) if journal or not full else None
+        # A full member takes no journal beyond what was promised
+        shared = None if self._node.full else table.own(session, inos, now_s)
         surplus = table.surplus(session)
         if surplus:
             self._send(*table.recall(session, surplus))
-        return Grant(table.term, None if full else shared, locked)
+        return Grant(table.term, shared, locked)
 
     def _grant_each(self, session: int, inos: Sequence[int]) -> Grant:
-        """The same for what a journal has changed, each by itself: programs and kernel believe what it has made, so
-        that needs a lease even while its directory is being recalled. On what is not free the session has had a lease
-        before, which ends by a recall like any other; until then that counts as shared. What it has made is free:
-        nobody gets a lease on a number that is no inode's yet."""
-        grant = self.grant(session, inos, journal=True)
+        """The same for what a journal has changed, each by itself: the mount goes on with what it has made, even while
+        its directory is being recalled. On what is not free the session has had a lease before, which ends by a recall
+        like any other; until then that counts as shared."""
+        grant = self.grant(session, inos)
         if grant is not NOTHING:
             return grant
         now_s = self._node.running_s
         taken = {ino for ino in inos if not self.table.free(session, (ino,), now_s)}
-        grant = self.grant(session, [ino for ino in inos if ino not in taken], journal=True)
+        grant = self.grant(session, [ino for ino in inos if ino not in taken])
         return grant if grant.shared is None else grant._replace(shared=(*grant.shared, *taken))
 
     def submitted(
@@ -258,15 +265,7 @@ class Leasing:
         grant = NOTHING if outdated else lease(session, list(shown))
         if request.journal:  # their leases stand: its kernel may still show what others have open, and change
             self.table.holdings.unused(session, api.gone(results))
-            if grant is NOTHING and touched:  # else it was executed before
-                self._keep(session, [ino for ino in _made(results) if ino in shown])
         return api.SubmitReply(results, grant.term, touched, grant.shared, grant.locked)
-
-    def _keep(self, session: int, made: Sequence[int]) -> None:
-        """A journal has made these, and is granted nothing because a fence or expiry is on its way. That may be lost
-        with this leader: then the mount's locks and bytes stand, so they are recalled before others see the files."""
-        if made and self.table.term and not self.table.in_grace:
-            self.table.keep(session, made, self._node.running_s)
 
     def _current(self, attr: api.Attr) -> bool:
         (now,) = self._machine.query((api.GetAttr(attr.ino),))
@@ -283,7 +282,7 @@ class Leasing:
         recall = session, number, inos = table.give(request.session, request.gives, self._node.running_s)
 
         def became(call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
-            then(call, outcome, error)  # first: who waits would else find what it has made before that is its alone
+            then(call, outcome, error)
             if table.term == term:
                 # One that changes nothing was executed before: the session may have got them again since
                 reply = outcome.reply if outcome is not None and outcome.touched else None

@@ -54,8 +54,8 @@ def test_mounts_believe_only_what_the_leader_records(kind: str) -> None:
 
 @pytest.mark.timeout(600)
 def test_it_is_noticed_where_a_full_leader_only_shares_what_was_made(monkeypatch: pytest.MonkeyPatch) -> None:
-    grant = Leasing.grant
-    monkeypatch.setattr(Leasing, "grant", lambda self, session, inos, **_: grant(self, session, inos))
+    keep = Leasing._keep
+    monkeypatch.setattr(Leasing, "_keep", lambda self, session, made: self._node.full or keep(self, session, made))
     monkeypatch.setattr("tests.sim.troubles.check_made", lambda *_: None)
     _, error = search(partial(play, "one file"), SCHEDULES, Violation)
     assert "recalled before others see it" in str(error)

@@ -147,8 +147,8 @@ def test_each_look_shows_what_the_file_was_meanwhile() -> None:
 
 
 def test_it_is_noticed_where_a_full_leader_only_shares_what_was_made(monkeypatch: pytest.MonkeyPatch) -> None:
-    grant = Leasing.grant
-    monkeypatch.setattr(Leasing, "grant", lambda self, session, inos, **_: grant(self, session, inos))
+    keep = Leasing._keep
+    monkeypatch.setattr(Leasing, "_keep", lambda self, session, made: self._node.full or keep(self, session, made))
     with pytest.raises(Violation):
         for number in range(2, 200, 3):
             play(number, scene)

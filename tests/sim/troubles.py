@@ -96,7 +96,7 @@ def check_made(table: LeaseTable, request: api.Submit, results: Sequence[api.Res
     session = request.session
     if not table.term or session in table._doubtful:
         return  # nobody is answered before it has brought all
-    for ino in [one.attr.ino for one in results if type(one) is api.Made and one.attr.ino not in request.gives]:
+    for ino in [one.attr.ino for one in results if type(one) is api.Made]:
         recalled = table._exclusive.get(ino) == session or ino in table.debts.exclusive
         require(recalled, "what a journal has made is recalled before others see it", session, ino)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from functools import partial
+from typing import Any
 
 import pytest
 import trio
@@ -12,9 +13,14 @@ from fusefs.client.handles import Handle
 from fusefs.client.locking import END
 from fusefs.client.volume import Volume
 from metadata.api import GetAttr, Lookup
-from node.wire.errors import FsError
+from metadata.state.logged import Logged
+from node.wire.errors import Code, FsError
+from node.wire.types import ROOT_INO
 
+from .test_leases import Truth, with_two_mounts
 from .test_locks_alone import Locks, flock, scene
+from .test_patience import chunk_servers
+from .test_recalls import look_after
 from .world import contents, own_directory
 
 
@@ -104,3 +110,44 @@ def test_its_locks_and_bytes_hold_though_it_came_before_an_end_that_the_next_lea
         assert (first._session.id, first._session._fence) == (session, 0)
 
     scene(play)
+
+
+def test_its_bytes_do_not_come_over_later_ones_though_giving_it_back_has_failed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """One batch makes it and gives it back, but its bytes are refused. Then its mount is not heard of for a while."""
+
+    def full(*_: Any) -> None:
+        raise FsError(Code.LOG_FULL, "no room")
+
+    async def play(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.nursery.start_soon(look_after, truth)
+        monkeypatch.setattr(truth, "check_journal", lambda outcome: None)
+        await own_directory(first)
+        await first.syncfs()
+        await second.getattr(ROOT_INO)
+        await first._session.read(GetAttr(ROOT_INO), Lookup(ROOT_INO, b"f"), own=True)
+        one, _ = await first.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await first.write(one, 0, b"old")
+        one.file.watched = True
+        assert not truth.world.machine.child(ROOT_INO, b"f")
+        chunk_servers(truth, away=True)
+        with monkeypatch.context() as patch:
+            patch.setattr(Logged, "check", full)
+            await first.flush(one)
+            await trio.sleep(1)
+        assert truth.leasing.table.counts["given"] == 1 and truth.world.machine.child(ROOT_INO, b"f") == one.ino
+        await second.getattr(ROOT_INO)  # of the directory nothing is left to bring
+        truth.links[0].connected = False
+        chunk_servers(truth, away=False)
+        two = await second.open((await second.lookup(ROOT_INO, b"f")).ino, os.O_RDWR)
+        await second.write(two, 0, b"new")
+        await second.fsync(two)
+        await second.release(two)
+        truth.links[0].connected = True
+        await trio.sleep(30)
+        assert await contents(second, one.ino) == b"new"
+        with pytest.raises(FsError):
+            await first.fsync(one)
+
+    with_two_mounts(play)
