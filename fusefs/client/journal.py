@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, Optional, Protocol
 import trio
 
 from fusefs.client import purges
-from fusefs.client.askers import killable, see_through
+from fusefs.client.askers import killable
 from fusefs.client.batching import BATCH_OPS, SAME, Data, Entry, Growth, Unit, gather
 from fusefs.client.ledger import PASSING
 from metadata import api
@@ -152,7 +152,6 @@ class Journal:
 
     def add(self, op: api.Op, time_ns: int, inos: tuple[int, ...], growth: Growth = SAME) -> None:
         """An operation was executed on the facts."""
-        see_through()
         self._append(Entry(op, time_ns, inos, growth))
 
     def moved(self) -> None:

@@ -15,6 +15,7 @@ from typing import Optional
 
 from msgspec.structs import replace
 
+from fusefs.client.askers import see_through
 from fusefs.client.batching import SAME, Growth
 from fusefs.client.facts import ABSENT, NO_END, Layout, Record, extents_in
 from fusefs.client.journal import Journal
@@ -410,6 +411,7 @@ class Local:
         return nlink, not nlink and not vouched
 
     def _record(self, op: api.Op, now: int, *inos: int, growth: Growth = SAME) -> None:
+        see_through()  # not for all that enters the journal: whoever finds a lease over hands locks over
         self.done += 1
         self._leases.changed(inos)
         self._facts.worked(inos)

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from fusefs.client.askers import LOOK_S, Askers, Killed
 from fusefs.client.handles import Handle
 from fusefs.client.leases import Leases
 from fusefs.client.locking import END, Locking, _Owner
@@ -682,5 +683,41 @@ def test_a_conversion_that_is_refused_gives_up_the_old_lock_each_time() -> None:
                 await flock(second, two)
             await flock(first, one)
             await first.locking.unlock(one, 1, flock=True, low=0, high=END)
+
+    scene(play)
+
+
+def test_who_happens_to_find_the_leases_over_can_still_be_killed() -> None:
+    """His request puts the locks of others into the journal, which is no change of his."""
+
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, _ = await one_file(first, second)
+        await first.getattr(one.ino)
+        await flock(first, one)
+        truth.links[0].connected = False
+        askers = Askers(killed=lambda thread: True)
+        truth.nursery.start_soon(askers.run)
+        first._session.leases.until_s = began_s = trio.current_time()
+        askers.serves(7)
+        assert first.locking.statistics()["files_here"] == 1
+        with pytest.raises(Killed):
+            await first.getattr(one.ino)
+        assert trio.current_time() - began_s < 3 * LOOK_S
+
+    scene(play)
+
+
+def test_who_has_changed_something_here_is_not_given_up() -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        directory = await own_directory(first)
+        await trio.sleep(1.0)
+        truth.links[0].connected = False
+        askers = Askers(killed=lambda thread: True)
+        truth.nursery.start_soon(askers.run)
+        askers.serves(7)
+        await first.setattr(directory, mode=0o700)
+        with trio.move_on_after(10 * LOOK_S) as waiting:
+            await first.fsyncdir(first.opendir(directory))
+        assert waiting.cancelled_caught
 
     scene(play)
