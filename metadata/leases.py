@@ -49,10 +49,9 @@ from metadata.sharing.cooling import Cooling
 from metadata.sharing.precedence import Precedence
 from metadata.sharing.timeslices import TimeSlices
 from metadata.sharing.turns import Turns
-from node.wire.limits import LAPSE_WORK_MAX
+from node.wire.limits import LAPSE_WORK_MAX, RECALLS_BITS
 
 SURPLUS_SHARE = 100  # of the leases that a session may hold, one in so many is recalled when they are too many
-RECALLS_BITS = 32  # of a recall's number; above them is the term
 
 READING_COOLS = 0.1  # of the time for which two who change an inode are kept from having it exclusively
 

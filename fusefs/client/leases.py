@@ -72,6 +72,7 @@ class Leases:
         self.again = Again()
         self.term = 0  # of the newest leader that was heard of: leases of no other are taken. 0: none yet
         self.until_s = 0.0  # when the leases end; 0: there are none
+        self.passed = False  # the kernel was shown something by right of a recall, which ends as leases do
         self.on_drop: Callable[[], None] = lambda: None
         self.on_changed: Callable[[Sequence[int]], None] = lambda inos: None  # by right of exclusive leases; sync
         self.on_end: Callable[[Optional[Collection[int]]], None] = lambda inos: None
@@ -140,8 +141,8 @@ class Leases:
         self._count += 1
         self._floor = self._count  # nothing is remembered of answers to what was sent before
         self.facts.clear()
-        if self.until_s:
-            self.until_s = 0.0
+        if self.until_s or self.passed:
+            self.until_s, self.passed = 0.0, False
             self.drops += 1
             self.on_drop()
 

@@ -25,7 +25,7 @@ from fusefs.client.caller import Caller
 from fusefs.client.leases import Leases, Name
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import SURRENDER_S_MAX
+from node.wire.limits import RECALLS_BITS, SURRENDER_S_MAX
 
 log = logging.getLogger(__name__)
 
@@ -61,8 +61,9 @@ class Kernel(Protocol):
 class _Task:
     """A recall or a loss of leases under way."""
 
-    def __init__(self, inos: Collection[int]) -> None:
+    def __init__(self, inos: Collection[int], term: int) -> None:
         self.inos = inos  # that are recalled
+        self.term = term  # of the leader who recalls them
         self.claims: set[int] = set()  # of these nobody is shown anything newer before it is acknowledged
         self.forgets = 0  # how often the kernel was told to
         self.keeps_out: Optional[trio.Event] = None  # set when it has, where readers wait for that
@@ -116,7 +117,8 @@ class Recalls:
             self._serving.add((message.session, message.number))
             answer = api.Recalled(message.session, message.number, self._leases.facts.busy(message.inos))
             self._leases.recall(message.inos, self._now_s())
-            self._nursery.start_soon(self._recalled, member, message, answer, self._begin(message.inos))
+            number = self._begin(message.inos, message.number >> RECALLS_BITS)
+            self._nursery.start_soon(self._recalled, member, message, answer, number)
 
     def _dropped(self) -> None:
         if self.kernel is not None:
@@ -142,7 +144,11 @@ class Recalls:
             self._given = ()
 
     def _claimed(self, ino: int) -> bool:
-        return any([ino in task.claims for task in self._running.values()])
+        return bool(self._claiming(ino))
+
+    def _claiming(self, ino: int) -> list[_Task]:
+        """The recalls of an inode for which others wait. None of a deposed leader: its successor knows of no such."""
+        return [task for task in self._running.values() if ino in task.claims and task.term >= self._leases.term]
 
     def doubted(self, inos: Collection[int]) -> None:
         """The kernel may show of these what is not true, or will not be recalled: have it forget."""
@@ -154,7 +160,7 @@ class Recalls:
         before that is acknowledged (rule 8), and nobody is shown the inode sooner, so they do not wait.
 
         Not so where all is forgotten, because leases are gone: who has acknowledged a recall before has no claim."""
-        return any([ino in task.claims and not task.forgotten.is_set() for task in self._running.values()])
+        return any([not task.forgotten.is_set() for task in self._claiming(ino)])
 
     def passes(self, held: Collection[int]) -> bool:
         """Whether an answer about what is ``held``, which no lease covers, is good enough, because a recall of it is
@@ -162,6 +168,7 @@ class Recalls:
         passed = [ino for ino in held if self._claimed(ino)]
         for ino in passed:
             self._passed[ino] = self._passed.get(ino, 0) + 1
+            self._leases.passed = True
         return bool(passed)
 
     async def kept_out(self, held: Collection[int]) -> bool:
@@ -218,9 +225,9 @@ class Recalls:
                 return task.done
         return None
 
-    def _begin(self, recalled: Collection[int] = ()) -> int:
+    def _begin(self, recalled: Collection[int] = (), term: int = 0) -> int:
         self._number += 1
-        task = self._running[self._number] = _Task(recalled)
+        task = self._running[self._number] = _Task(recalled, term)
         task.claims.update([ino for ino in recalled if ino not in self._given])
         return self._number
 

@@ -136,6 +136,7 @@ GAP_TOLD_S = 60.0  # who changes something so soon after a loss is at the same w
 GAP_THREADS_MAX = 4096  # the last ones that have changed something
 SURRENDER_S_MAX = 300.0  # to bring what was changed under exclusive leases and others want, for a mount that lives
 RECLAIM_AFTER_S = 2.0  # to bring it to a new leader, who is told of it instead when that takes longer
+RECALLS_BITS = 32  # of a recall's number; above them is the term
 LEASES_PER_SESSION_MAX = 100_000
 LEASES_USED_MAX = 95_000  # inodes that a mount remembers, whatever memory it has: the rest goes first, as unused
 LEASES_UNUSED_MAX = 1000  # that it names at once
