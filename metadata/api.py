@@ -89,7 +89,7 @@ from metadata.operations import (
 from metadata.placement import STRATEGIES
 from metadata.results import changed, gone, named, no_inode, shown, told
 from node.wire.catalogue import Catalogue, Method
-from storage.api import Heartbeat, HeartbeatReply, MemberAddress
+from storage.api import GetMembers, Heartbeat, HeartbeatReply, MemberAddress, Members
 
 __all__ = [  # what the outside may use
     "ATTR_ACCESS_ACL", "ATTR_DEFAULT_ACL", "FOUND", "RENAME_EXCHANGE", "STRATEGIES", "RENAME_NOREPLACE", "TIME_NOW",
@@ -540,6 +540,7 @@ CATALOGUE = Catalogue(
         Method(0x20A, ChangeMembers, ChangeMembersReply),
         Method(0x20B, Settled, None),
         Method(0x20C, Unused, None),
+        Method(0x20D, GetMembers, Members),
         Method(0x210, LocksGranted, None),
         Method(0x211, Elected, None),
         Method(0x220, CollectGarbage, GarbageReply),

@@ -30,7 +30,8 @@ __all__ = [
     "ListBlocksReply", "ListGroup", "ListUnconfirmed", "Locate", "LocateReply", "Located", "METADATA_FOR_SERVERS",
     "MemberAddress", "Order", "Place", "PlacementTable", "Put", "PutReply", "Report", "Scrub", "ScrubReport",
     "SegmentReader", "ServerAddress", "ServerStatus", "StoredBlock", "Suspect", "SuspectReply", "SyncGroup",
-    "TableDifference", "Touch", "TouchReply", "Unconfirmed", "ListDamaged", "LIVE", "QUARANTINED",
+    "TableDifference", "Touch", "TouchReply", "Unconfirmed", "ListDamaged", "LIVE", "QUARANTINED", "GetMembers",
+    "Members",
 ]
 
 
@@ -434,6 +435,16 @@ class MemberAddress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     public_key: str = ""
 
 
+class GetMembers(msgspec.Struct, frozen=True, array_like=True):
+    """To any metadata member, from a chunk server that does not know whom it has named as the leader."""
+
+
+class Members(msgspec.Struct, frozen=True, array_like=True):
+    """All that the member who answers knows of."""
+
+    members: tuple[MemberAddress, ...]
+
+
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True):
     """Orders for a chunk server. ``server`` is its id, assigned at registration."""
 
@@ -472,5 +483,6 @@ CATALOGUE = Catalogue(
 
 METADATA_FOR_SERVERS = Catalogue(
     "metadata, as chunk servers use it",
-    [Method(0x207, Heartbeat, HeartbeatReply)],  # the same number as in the metadata service's own catalogue
+    # The same numbers as in the metadata service's own catalogue
+    [Method(0x207, Heartbeat, HeartbeatReply), Method(0x20D, GetMembers, Members)],
 )

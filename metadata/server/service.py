@@ -2,7 +2,7 @@
 
 All are synchronous and answer later, from the Ready loop: no task, no queue and no lock per request. What waits is
 bounded by the core (bytes not yet committed) and here (requests). A member that does not lead answers NOT_LEADER and
-names the leader; GetStatus is answered by anybody.
+names the leader; GetStatus and GetMembers are answered by anybody.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from node.wire.limits import (
     SUBMIT_OPS_MAX,
 )
 from node.wire.types import BLOCK_ID_BYTES
-from storage.api import Heartbeat
+from storage.api import GetMembers, Heartbeat, Members
 
 
 # What is taken on a full disk
@@ -73,6 +73,7 @@ class Service:
             api.CloseSession: self.close_session,
             api.GetClusterMap: self.cluster_map,
             api.GetStatus: self.status,
+            GetMembers: self.members,
             Heartbeat: self.heartbeat,
             api.Recall: self.misdirected,
             api.LocksGranted: self.misdirected,
@@ -351,6 +352,9 @@ class Service:
     def status(self, call: Call) -> None:
         request: api.GetStatus = call.request
         call.reply(self.reporter.report(brief=request.brief))
+
+    def members(self, call: Call) -> None:
+        call.reply(Members(self.reporter.roster()))
 
     def statistics(self) -> dict[str, float]:
         return {**self._counts, **self.leasing.statistics()}

@@ -83,6 +83,8 @@ class Heartbeats:
                     raise
                 if not problem or error.code not in (Code.NOT_LEADER, Code.UNREACHABLE):  # the leader's word counts
                     problem = str(error)
+                if error.code is Code.NOT_LEADER and error.hint and error.hint not in self._members:
+                    await self._ask_for(error.hint)
                 self._target = self._next(error, tried)
                 continue
             self._interval_s = min(max(reply.body.interval_s, SERVER_BEAT_S_MIN), _INTERVAL_S_MAX)
@@ -104,16 +106,29 @@ class Heartbeats:
         """The leader names all members: connect to new ones, forget those that are gone."""
         if not members or self._dial is None or self._nursery is None:
             return
-        for entry in members:
-            if entry.member not in self._members:
-                _log.info("a new metadata member: %s at %s", entry.name, entry.address)
-                self._members[entry.member] = connection = self._dial(entry)
-                self._nursery.start_soon(connection.run)
+        self._add(members)
         named = {entry.member for entry in members}
         for member in [member for member in self._members if member not in named]:
             self._members.pop(member).close()
         if self._target not in self._members:
             self._target = next(iter(self._members))
+
+    async def _ask_for(self, leader: int) -> None:
+        """Have who has named this leader say where it is: it was added while this server was away, or after its
+        cluster.toml was written."""
+        try:
+            reply = await self._members[self._target].call(api.GetMembers(), timeout_s=HEARTBEAT_TIMEOUT_S)
+        except FsError as error:
+            _log.debug("member %d does not name the others: %s", self._target, error)
+        else:
+            self._add([entry for entry in reply.body.members if entry.member == leader])
+
+    def _add(self, members: Sequence[api.MemberAddress]) -> None:
+        for entry in members:
+            if entry.member not in self._members and self._dial is not None and self._nursery is not None:
+                _log.info("a new metadata member: %s at %s", entry.name, entry.address)
+                self._members[entry.member] = connection = self._dial(entry)
+                self._nursery.start_soon(connection.run)
 
     def _next(self, error: FsError, tried: set[int]) -> int:
         """Return whom to ask after a failure: the leader that a member names, or the next one not yet asked."""

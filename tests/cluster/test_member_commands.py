@@ -168,6 +168,8 @@ def test_one_member_grows_over_tcp_and_its_founder_goes(cluster: Cluster, tmp_pa
     top = cluster.mount(tmp_path / "mnt")
     (top / "before").write_text("x")
     elsewhere = shutil.copy(cluster.config, cluster.config.with_name("elsewhere.toml"))
+    absent = cluster.server_pids()["storage-1"]
+    os.kill(absent, signal.SIGSTOP)
     assert "--address" in member(cluster, "add", "metadata-2", code=2)
     address = f"127.0.0.1:{free_port()}"
     arguments = ["--address", address, "--peer-address", f"127.0.0.1:{free_port()}"]
@@ -180,7 +182,9 @@ def test_one_member_grows_over_tcp_and_its_founder_goes(cluster: Cluster, tmp_pa
     member(cluster, "remove", "metadata-3")
     wait_for(lambda: cluster.command(*with_its_key).returncode == 5, 60, "its key to count no more")
     member(cluster, "transfer-leader", "metadata-2")
-    # A host that has not got the new cluster.toml finds the leader through the member that it knows.
+    # Who has missed that, or has not got the new cluster.toml, finds the leader through the member that it knows.
+    os.kill(absent, signal.SIGCONT)
+    wait_for(lambda: "a new metadata member" in cluster.log("storage-1"), 60, "the chunk server to ask for the leader")
     wait_for(lambda: cluster.command("status", elsewhere).returncode == 0, 60, "health, seen from there")
     run(FUSEFS, "server", "list", elsewhere)
     (tmp_path / "there").mkdir()

@@ -23,6 +23,7 @@ class Member:
     def __init__(self, answer: Callable[[], api.HeartbeatReply]) -> None:
         self.answer = answer
         self.asked = 0
+        self.knows: tuple[int, ...] = ()  # members; none: it is too old to be asked
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
@@ -30,6 +31,10 @@ class Member:
 
     async def call(self, request: Any, data: Any = (), *, timeout_s: float = 0) -> Any:
         await trio.lowlevel.checkpoint()
+        if isinstance(request, api.GetMembers):
+            if not self.knows:
+                raise FsError(Code.INVALID, "no such method")
+            return Answer(api.Members(tuple([api.MemberAddress(member, "", "") for member in self.knows])))
         assert isinstance(request, api.Heartbeat)
         assert timeout_s > 0
         self.asked += 1
@@ -40,7 +45,7 @@ class Member:
 
 
 class Answer:
-    def __init__(self, body: api.HeartbeatReply) -> None:
+    def __init__(self, body: object) -> None:
         self.body = body
 
 
@@ -80,6 +85,19 @@ async def test_without_a_useful_hint_all_are_asked(hint: int) -> None:
     members = {1: Member(not_leader(hint)), 2: Member(down), 3: Member(leader)}
     assert await heartbeats(members, []).beat()
     assert [member.asked for member in members.values()] == [1, 1, 1]
+
+
+async def test_a_leader_that_it_has_never_heard_of_is_asked_for(autojump_clock: trio.testing.MockClock) -> None:
+    known, added = Member(not_leader(4)), {3: Member(down), 4: Member(leader)}
+    known.knows = (1, 3, 4)
+    taken: list[api.HeartbeatReply] = []
+    beats = Heartbeats(
+        [(1, known)], lambda: api.Heartbeat(STATUS), lambda sent, reply: taken.append(reply), interval_s=2.0,
+        dial=lambda entry: added[entry.member],
+    )  # fmt: skip
+    with trio.move_on_after(0.05):
+        await beats.run()
+    assert taken == [leader()] and not added[3].asked
 
 
 async def test_nobody_answers(caplog: pytest.LogCaptureFixture) -> None:
