@@ -140,7 +140,7 @@ class LeaseTable:
 
     def reclaim(self, session: int, inos: Iterable[int], now_s: float) -> bool:
         """The session changed these inodes under exclusive leases of an earlier leader. Whether it has them so again:
-        while it has not named this term nothing is granted to anybody, so nobody else can have them."""
+        while it has not named this term nothing is granted to anybody, so nobody else has been given them."""
         if session not in self._doubtful:
             return False
         self.keep(session, inos, now_s)
@@ -148,9 +148,12 @@ class LeaseTable:
         return True
 
     def keep(self, session: int, inos: Iterable[int], now_s: float) -> None:
-        """The session has these exclusively without a grant. Nobody else has a lease on them. What it is giving back
-        already it has so until that is acknowledged."""
+        """The session has these exclusively without a grant. What it is giving back already it has so until that is
+        acknowledged. Another may have claimed the same, who has not heard that giving it back was executed. Whose it is
+        cannot be told, so this one is recalled, along with what is ``unanswered``, and both are waited for."""
         for ino in inos:
+            if self._exclusive.get(ino, session) != session or self.debts.on((ino,), session):
+                self.recall(session, (ino,))
             if ino in self.debts.owed:
                 self.debts.harden(ino)
             elif ino not in self._exclusive:

@@ -1,0 +1,89 @@
+"""A batch gives a file back (``Submit.gives``), and that or its answer is long on the way."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import trio
+
+from fusefs.client.handles import Handle
+from fusefs.client.volume import Volume
+from metadata import api
+from node.wire.errors import Code, FsError
+
+from .test_leases import Link, Truth, with_two_mounts
+from .test_patience import DATA, chunk_servers
+from .test_recalls import look_after
+from .world import Reply, contents, own_directory
+
+
+async def made(truth: Truth, volume: Volume, *names: bytes) -> list[Handle]:
+    """Files that the service has. The first is given back with its next bytes."""
+    truth.nursery.start_soon(look_after, truth)
+    directory = await own_directory(volume)
+    handles = [(await volume.create(directory, name, 0o644, os.O_RDWR, 0, 0))[0] for name in names]
+    await volume.syncfs()
+    handles[0].file.watched = True
+    return handles
+
+
+def lose(link: Link, requests: Callable[[Any], bool], answers: Callable[[Any], bool]) -> None:
+    """From now on these requests do not arrive, nor the answers to those."""
+
+    async def call(request: Any, *data: Any, timeout_s: float) -> Reply:
+        reply = None if requests(request) else await Link.call(link, request, *data, timeout_s=timeout_s)
+        if reply is None or answers(request):
+            await trio.sleep(0.05)
+            raise FsError(Code.UNREACHABLE, "lost")
+        return reply
+
+    link.call = call
+
+
+def never(request: Any) -> bool:
+    return False
+
+
+def giving(request: Any) -> bool:
+    return isinstance(request, api.Submit) and bool(request.gives)
+
+
+@pytest.mark.parametrize("repeated", [False, True])
+def test_a_new_leader_waits_for_who_has_it_though_who_gave_it_back_claims_it_first(repeated: bool) -> None:
+    """That one has not heard that its batch was executed. ``repeated``: the new leader gets the batch once more."""
+
+    async def play(truth: Truth, first: Volume, second: Volume) -> None:
+        (one,) = await made(truth, first, b"f")
+        lose(truth.links[0], lambda request: giving(request) and truth.leasing.table.counts["given"] > 0, giving)
+        await first.write(one, 0, b"old")
+        await first.flush(one)
+        await trio.sleep(2)
+        two = await second.open(one.ino, os.O_RDWR)
+        await second.write(two, 0, b"through")
+        await second.write(two, 0, DATA)
+        assert two.file.private and first._session.journal
+        chunk_servers(truth, away=True)
+        lose(truth.links[0], giving, never)
+        truth.links[1].connected = False
+        truth.elect()
+        while not truth.leasing.table.counts["reclaimed"]:
+            await trio.sleep(0.1)
+        if repeated:
+            lose(truth.links[0], never, giving)
+            await trio.sleep(1)
+        truth.links[1].connected = True
+        while truth.leasing.table.in_grace:
+            await trio.sleep(0.1)
+        assert truth.leasing.table.counts["reclaimed"] == 2
+        lose(truth.links[0], never, never)
+        await trio.sleep(2)
+        with trio.move_on_after(5):
+            pytest.fail(f"shown with {(await first.getattr(one.ino)).size} bytes, and without what was written")
+        chunk_servers(truth, away=False)
+        assert await contents(first, one.ino) == DATA
+        assert not truth.leasing.table.counts["fenced"]
+
+    with_two_mounts(play)
