@@ -357,6 +357,8 @@ class LeaseTable:
         exclusively for a while, because it may look again."""
         self.cooling.begin(inos, self._cool_s * READING_COOLS, now_s, spared=session)
         self.counts["given"] += 1
+        if session in self._silent:  # it is back, and would be fenced for owing this before that can be executed
+            self.prolong(session, now_s)
         return self.recall(session, inos)
 
     def given(self, session: int, number: int, inos: Collection[int]) -> None:

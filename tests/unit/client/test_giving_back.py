@@ -15,7 +15,7 @@ from metadata import api
 from node.wire.errors import Code, FsError
 
 from .test_leases import Link, Truth, with_two_mounts
-from .test_patience import DATA, chunk_servers
+from .test_patience import DATA, LONGER_THAN_A_LEASE_S, chunk_servers
 from .test_recalls import look_after
 from .world import Reply, contents, own_directory
 
@@ -85,5 +85,33 @@ def test_a_new_leader_waits_for_who_has_it_though_who_gave_it_back_claims_it_fir
         chunk_servers(truth, away=False)
         assert await contents(first, one.ino) == DATA
         assert not truth.leasing.table.counts["fenced"]
+
+    with_two_mounts(play)
+
+
+def test_who_comes_back_with_such_a_batch_loses_nothing_that_nobody_has_wanted() -> None:
+    async def play(truth: Truth, first: Volume, second: Volume) -> None:
+        one, other = await made(truth, first, b"f", b"g")
+        await first.write(one, 0, b"given")
+        await first.write(other, 0, b"along")
+        lose(truth.links[0], lambda request: True, never)
+        await first.flush(one)
+        await trio.sleep(1)
+        await first.write(other, 0, b"behind")
+        await trio.sleep(LONGER_THAN_A_LEASE_S)
+        propose = truth.node.propose
+
+        def propose_before_a_tick(*arguments: Any) -> None:
+            propose(*arguments)
+            truth.node.propose = propose
+            truth.leasing.look_after()
+
+        truth.node.propose = propose_before_a_tick
+        lose(truth.links[0], lambda request: not giving(request), never)
+        await trio.sleep(2)
+        assert truth.leasing.table.counts["given"] == 1
+        lose(truth.links[0], never, never)
+        await first.fsync(other)
+        assert await contents(second, other.ino) == b"behind" and not truth.leasing.table.counts["fenced"]
 
     with_two_mounts(play)
