@@ -14,13 +14,15 @@ from unittest import mock
 import trio
 from msgspec.structs import replace
 
-from fusefs.client.facts import Record
+from fusefs.client.facts import Layout, Record
 from fusefs.client.volume import Volume
 from metadata import api
 from metadata.debts import Debt
+from metadata.extents import clip, merge
 from metadata.leases import LeaseTable
 from metadata.state.machine import Machine
 from tests.sim.checkers import require
+from tests.sim.mounts_kernel import Kernel
 from tests.unit.client.test_leases import Truth
 
 
@@ -52,15 +54,32 @@ def check(volume: Volume, table: LeaseTable, machine: Machine) -> None:
         for ino in inos:
             recalled = table._exclusive.get(ino) == me or owes(table.debts.exclusive, ino) or not _attr(machine, ino)
             require(recalled, "what a mount changes by itself is recalled before others see it", me, ino, what)
+
+    def awaited(ino: int) -> bool:
+        """Whether others wait until it has forgotten."""
+        return owes(table.debts.owed, ino) or table._unsettled.get(ino, (0, 0))[0] == me
+
+    for ino in _shown(session.recalls.kernel):
+        leased = table.holds(me, ino) or awaited(ino) or ino in leases.changing
+        require(leased or not _attr(machine, ino), "what a kernel shows is leased", me, ino)
     for ino, record in records.items():
-        if owes(table.debts.owed, ino) or table._unsettled.get(ino, (0, 0))[0] == me:
-            continue  # others wait until it has forgotten
+        if awaited(ino):
+            continue
         changing, file = ino in leases.changing, volume._files.get(ino)
         if not table.holds(me, ino):
             unused = changing and not record.names
             require(unused or not _attr(machine, ino), "what a mount remembers is leased", me, ino)
         elif not (changing or session.journal.concerns((ino,)) or (file and not file.idle_data)):
             require(_true(machine, ino, record), "what a mount remembers is true", me, ino, record)
+
+
+def _shown(kernel: object) -> set[int]:
+    """The inodes of which a simulated kernel tells programs something without asking its mount."""
+    if not isinstance(kernel, Kernel):
+        return set()
+    attrs = [ino for ino in kernel._attrs if kernel.attr(ino) is not None]
+    parents = [key[0] for key in kernel._names if kernel.name(key) is not None]
+    return {*attrs, *parents, *kernel.mapped()}  # not ``filled``: programs here store into pages that were never read
 
 
 def _attr(machine: Machine, ino: int) -> Optional[api.Attr]:
@@ -79,7 +98,34 @@ def _true(machine: Machine, ino: int, record: Record) -> bool:
         and all(machine.child(ino, name) == child for name, child in record.names.items())
         and (not record.complete or sum(map(bool, record.names.values())) == attr.size)
         and not (record.exclusive and record.unlocked and machine.locked((ino,)))
+        and (record.target is None or machine.query([api.ReadLink(ino)]) == (api.Target(record.target),))
+        and _xattrs_true(machine, ino, record)
+        and (record.layout is None or _layout_true(machine, attr, record.layout))
     )
+
+
+def _xattrs_true(machine: Machine, ino: int, record: Record) -> bool:
+    (listed,) = machine.query([api.ListXattr(ino)])
+    assert isinstance(listed, api.Names)
+    for name in {*record.xattrs, *(listed.names if record.xattrs_complete else ())}:
+        (result,) = machine.query([api.GetXattr(ino, name)])
+        if record.xattrs.get(name) != (result.value if isinstance(result, api.Value) else None):
+            return False
+    return True
+
+
+def _layout_true(machine: Machine, attr: api.Attr, layout: Layout) -> bool:
+    """An older one is never used again; one that is ahead would be taken for that of the next change."""
+    if layout.data_version != attr.data_version:
+        return layout.data_version < attr.data_version
+    extents: list[api.Extent] = []
+    at, end = layout.start, min(layout.end, attr.size)
+    while at < end:
+        (page,) = machine.query([api.GetExtents(attr.ino, at, end - at)])
+        assert isinstance(page, api.Extents)
+        extents += clip(page.extents, at, end)
+        at = extents[-1].offset + extents[-1].length if page.more else end
+    return merge(extents) == merge(clip(layout.extents, layout.start, layout.end))
 
 
 class _Watch(trio.abc.Instrument):
