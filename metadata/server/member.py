@@ -57,7 +57,6 @@ from metadata.server.stable import Stable
 from metadata.server.status import Reporter, role_of
 from metadata.state.command import encode_command
 from metadata.state.machine import Machine, Outcome
-from metadata.state.records import Introduced
 from metadata.store import layout
 from metadata.store.disk import Disk, read_file, write_file
 from metadata.store.layout import MemberDirectory
@@ -135,6 +134,7 @@ class MetadataMember:
         for method in CATALOGUE:
             self.server.register(method, self._handle)
         self.peers.register(self.peer_server)
+        self.peers.on_new = self._let_in
 
     # --- making ----------------------------------------------------------------------------------------------
 
@@ -153,6 +153,13 @@ class MetadataMember:
             allowed = AllowList(security.allowed)
             security, self._guests[members_only] = replace(security, allowed=allowed), Guests(allowed)
         return Server(self._transport, address, cluster_id=place.config.cluster_id_bytes, security=security)
+
+    def _let_in(self) -> None:
+        """Members or chunk servers have come after cluster.toml, or are gone again."""
+        members = [peer.member.public_key for peer in self.peers.peers.values()]
+        servers = [one.public_key for one in self.parts.introduced] if self.parts is not None else []
+        for members_only, guests in self._guests.items():
+            guests.name(members if members_only else members + servers)
 
     def _connect(self, other: Member) -> Connection:
         place = self.place
@@ -291,10 +298,11 @@ class MetadataMember:
                 if self._alone:
                     go_on_alone(stable, self.place.own.id, self._wall_ns())
                 self.parts = parts = Parts(
-                    self.place, self._disk, directory, stable, backups, self.peers, self.server, guests=self._guests,
+                    self.place, self._disk, directory, stable, backups, self.peers, self.server, let_in=self._let_in,
                     connect=self._connect_server, report=self._report, tick=self._tick, wall_ns=self._wall_ns,
                     alone=self._serving.cancel,
                 )  # fmt: skip
+                self._let_in()
                 with closing(parts.receiver):
                     yield parts
                     stable.commit()
@@ -330,16 +338,16 @@ class Parts:
 
     def __init__(
         self, place: Place, disk: Disk, directory: MemberDirectory, stable: Stable, backups: Backups, peers: Peers,
-        server: Server, *, guests: dict[bool, Guests], connect: Callable[[ServerRecord], Connection],
+        server: Server, *, let_in: Callable[[], None], connect: Callable[[ServerRecord], Connection],
         report: Callable[[str], None], tick: Callable[[], None], wall_ns: Callable[[], int], alone: Callable[[], None],
     ) -> None:
         config = place.config
         self.backups = backups
-        self._place, self._peers, self._server, self._guests = place, peers, server, guests
+        self._place, self._peers, self._server, self._let_in = place, peers, server, let_in
         self._report, self._tick = report, tick
         self._members = {member.id: member for member in config.members}
-        self._introduced: tuple[Introduced, ...] = ()
         machine = Machine(stable.engine)
+        self.introduced = machine.introduced  # the chunk servers that are let in
         if machine.formatted and machine.cluster != config.cluster_id_bytes:
             raise FsError(Code.FOREIGN_CLUSTER, f"{place.data}: holds the volume of cluster {machine.cluster.hex()}")
         core = RawNode(
@@ -448,9 +456,9 @@ class Parts:
                 known = self._pin(record.member, record.incarnation)
             if known and record.incarnation and known != record.incarnation:
                 log.error("a member's data is not what the log says", member=record.member, name=record.name)
-        self._let_in()
         if stable.directory.highest:
             self._peers.update(self._members, stable.directory.highest)
+        self._let_in()
 
     def _pin(self, member: int, incarnation: bytes) -> bytes:
         """As ``Pins.pin``; where the disk is full the next greeting does it, and the two do not talk before."""
@@ -461,13 +469,6 @@ class Parts:
                 raise
             log.error("disk full: a new member is not known here yet", member=member, reason=error.detail)
             return b""
-
-    def _let_in(self) -> None:
-        """The log has told of members or chunk servers that came after cluster.toml, or that are gone again."""
-        self._introduced = self.node.machine.introduced
-        for members_only, guests in self._guests.items():
-            servers = () if members_only else self._introduced
-            guests.name([*(one.public_key for one in self._members.values()), *(one.public_key for one in servers)])
 
     def _push(self, peer: bytes, message: Recall | LocksGranted) -> bool:
         return self._server.notify(peer, message, CATALOGUE)
@@ -487,7 +488,8 @@ class Parts:
     def _on_tick(self) -> None:
         self._tick()
         self._peers.watch()
-        if self.node.machine.introduced is not self._introduced:
+        if self.node.machine.introduced is not self.introduced:
+            self.introduced = self.node.machine.introduced
             self._let_in()
         try:
             if self.node.core.log.snapshot is None and self.receiver.discard_abandoned(self.node.running_s):

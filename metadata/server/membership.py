@@ -19,7 +19,7 @@ from metadata.raft.messages import ConfChange, ConfChangeItem, ConfChangeKind
 from metadata.raft.progress import State
 from metadata.server.node import Node
 from metadata.server.peers import Peers
-from metadata.server.roster import MemberRecord, encode_record, members_of
+from metadata.server.roster import MemberRecord, encode_record, members_of, record_of
 from metadata.server.succession import Succession
 from metadata.state.machine import Outcome
 from node.host.cluster import Member
@@ -114,10 +114,7 @@ class Membership:
         if not self._lives(member.id):
             raise FsError(Code.BUSY, f"{member.name} does not answer: a voter must live")
         self._check_followed([*conf.voters, member.id])
-        record = MemberRecord(
-            member.id, member.name, member.address, member.peer_address, member.public_key, incarnation
-        )
-        self._propose(call, ConfChangeKind.ADD_VOTER, record)
+        self._propose(call, ConfChangeKind.ADD_VOTER, record_of(member, incarnation))
 
     def _remove(self, call: Call, request: ChangeMembers) -> None:
         member = self._find(request.name)

@@ -19,7 +19,7 @@ import trio
 
 from metadata.raft.messages import ConfState, Kind, Message, SnapshotMeta
 from metadata.server.pins import Pins
-from metadata.server.roster import members_of
+from metadata.server.roster import MemberRecord, member_of, members_of, record_of
 from metadata.server.snapshots import Receiver, caught_up, stream_snapshot
 from metadata.server.wire import (
     CATALOGUE,
@@ -79,7 +79,7 @@ class Peer:
     control: Connection
     append: Connection
     lost: bool = True  # reported as not connected
-    again: trio.Event = field(default_factory=trio.Event)  # its connection is new: greet it again
+    again: trio.Event = field(default_factory=trio.Event)  # its connection is new, or a member: greet it again
     streaming: bool = False
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)  # of all that is done for it
 
@@ -112,7 +112,10 @@ class Peers:
                 self.peers[other.id] = Peer(other, connect(other), connect(other))
         self.on_digest: Callable[[int, int, bytes], None] = _ignore  # sender, index, digest
         self.refounded: Callable[[], bool] = lambda: False  # whether a member has ever gone on alone
+        self.on_new: Callable[[], None] = lambda: None  # another member has told of a peer
         self._connect = connect
+        self._members: tuple[MemberRecord, ...] = ()  # as the log says
+        self._logged = 0  # the highest number that the log has told of
         self._highest = max((other.id for other in members), default=0)  # nobody above it can have been removed
         self._node: Optional[Steps] = None
         self._source: Optional[SnapshotSource] = None
@@ -165,7 +168,8 @@ class Peers:
     def update(self, members: Mapping[int, Member], highest: int) -> None:
         """These are the members now, and no number above ``highest`` was ever a member's that was removed: connect to
         those that are new, let go of those that are gone. The connections of the others stay."""
-        self._highest = max(highest, *members, 0)
+        self._highest = self._logged = max(highest, *members, 0)
+        before, self._members = self._members, tuple(map(record_of, members.values()))
         for number in [number for number in self.peers if number not in members and number <= self._highest]:
             self.peers.pop(number).scope.cancel()
             self._met.discard(number)
@@ -173,6 +177,9 @@ class Peers:
         for member in members.values():
             if member.id != self.member:
                 self._know(member)
+        if set(self._members) - set(before):
+            for peer in self.peers.values():
+                peer.again.set()  # the entry may not reach it
         self._meeting.set()
         self._meeting = trio.Event()
 
@@ -228,13 +235,14 @@ class Peers:
                     raise
                 if error.code in _REFUSALS and error.detail != said:
                     said = error.detail
-                    log.warning("a member refuses this one", peer=peer.member.name, reason=said)
+                    advice = "unless this one was removed, restart both with the newest cluster.toml"
+                    log.warning("a member refuses this one", peer=peer.member.name, reason=said, if_it_lasts=advice)
             await trio.sleep(PEER_GREET_RETRY_S)
 
     async def _greet(self, peer: Peer) -> bool:
         own = self.own
-        where = (own.name, own.address, own.peer_address, own.public_key) if own is not None else ()
-        greet = Greet(self.member, self.incarnation, peer.member.id, self._lost, *where)
+        where = (own.name, own.address, own.peer_address, own.public_key) if own is not None else ("", "", "", "")
+        greet = Greet(self.member, self.incarnation, peer.member.id, self._lost, *where, self._members)
         reply: GreetReply = (await peer.control.call(greet, timeout_s=5.0)).body
         if reply.member != peer.member.id:
             log.error("another member answers there", peer=peer.member.name, answers=reply.member)
@@ -245,6 +253,7 @@ class Peers:
         if reply.first is not None and (self.first is None or not self.first.voters):
             self.first = reply.first
         self.joins |= reply.later
+        self._hear_of(reply.members)
         if reply.standing is not None and (self._told is None or reply.standing.applied > self._told.applied):
             self._told = reply.standing
         if known != reply.incarnation and (self._node is not None or peer.member.id not in self._met):
@@ -268,8 +277,20 @@ class Peers:
         known = self.pins.pin(greet.sender, greet.incarnation)
         if greet.lost and known == greet.incarnation and self._node is not None:
             self._node.entries_lost(greet.sender)
-        first = self.first if self._node is not None else None
-        call.reply(GreetReply(self.member, self.incarnation, known, first, self._later(greet.sender), self._standing()))
+        self._hear_of(greet.members)
+        first, later = self.first if self._node is not None else None, self._later(greet.sender)
+        call.reply(GreetReply(self.member, self.incarnation, known, first, later, self._standing(), self._members))
+
+    def _hear_of(self, members: Iterable[MemberRecord]) -> None:
+        """Know those whose coming this member has missed: one of them may lead, or need its vote, and is not let in to
+        say so itself. They stay until the own log has told of their numbers."""
+        if self._node is None and not self.joins:  # a founder would wait for all of them
+            return
+        for record in members:
+            if record.member > self._logged and record.member != self.member and record.member not in self.peers:
+                log.info("another member tells of a new one", member=record.member, name=record.name)
+                self._know(member_of(record))
+                self.on_new()
 
     def _introduce(self, greet: Greet) -> None:
         """Somebody whose addition has not reached this member: it may lead by now, and be the one to bring the news."""

@@ -3,7 +3,8 @@
 The first members know each other from cluster.toml. A later one is introduced by the log: the change that adds it
 carries its name and addresses, the one that makes it a voter also its incarnation. So the running members connect to
 it without a restart, and each remembers which life of its data directory may vote. What was told is kept as a row of
-the state, so that it also reaches a member by snapshot. A member's number is never given twice.
+the state, so that it also reaches a member by snapshot. A member's number is never given twice. One that has missed
+the change hears of it in greetings (``server.peers``): else it would not let in the very leader that has the entry.
 """
 
 from __future__ import annotations
@@ -43,6 +44,20 @@ decode_directory = msgspec.msgpack.Decoder(Directory).decode
 _decode_record = msgspec.msgpack.Decoder(MemberRecord).decode
 
 
+def record_of(member: Member, incarnation: bytes = b"") -> MemberRecord:
+    return MemberRecord(member.id, member.name, member.address, member.peer_address, member.public_key, incarnation)
+
+
+def member_of(record: MemberRecord) -> Member:
+    return Member(
+        id=record.member,
+        name=record.name,
+        address=record.address,
+        peer_address=record.peer_address,
+        public_key=record.public_key,
+    )
+
+
 def members_of(conf: ConfState) -> frozenset[int]:
     """Everybody in a membership."""
     return frozenset((*conf.voters, *conf.learners, *conf.outgoing, *conf.learners_next))
@@ -77,12 +92,6 @@ def roster(configured: Iterable[Member], directory: Directory, conf: ConfState) 
     for record in directory.members:
         if record.member in found and found[record.member].name == record.name:
             continue
-        found[record.member] = Member(
-            id=record.member,
-            name=record.name,
-            address=record.address,
-            peer_address=record.peer_address,
-            public_key=record.public_key,
-        )
+        found[record.member] = member_of(record)
     present = members_of(conf)
     return {number: found[number] for number in sorted(found) if number in present or not present}

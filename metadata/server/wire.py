@@ -12,6 +12,7 @@ from typing import Optional
 import msgspec
 
 from metadata.raft.messages import ConfState, Message
+from metadata.server.roster import MemberRecord
 from metadata.store.snapshot import SnapshotName
 from node.wire.catalogue import Catalogue, Method
 
@@ -29,7 +30,8 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Greet(msgspec.Struct, frozen=True, array_like=True):
     """Introduce ``sender``. Who was never introduced under this id is remembered durably before the answer.
 
-    ``lost``: its disk lost entries that it had acknowledged, so that the leader must find out anew what it holds."""
+    ``lost``: its disk lost entries that it had acknowledged, so that the leader must find out anew what it holds.
+    ``members``: all that its log names, for a target that has missed their coming."""
 
     sender: int
     incarnation: bytes
@@ -39,6 +41,7 @@ class Greet(msgspec.Struct, frozen=True, array_like=True):
     address: str = ""
     peer_address: str = ""
     public_key: str = ""
+    members: tuple[MemberRecord, ...] = ()
 
 
 class Standing(msgspec.Struct, frozen=True, array_like=True):
@@ -52,7 +55,8 @@ class GreetReply(msgspec.Struct, frozen=True, array_like=True):
     """``known`` is the incarnation that the answering member remembers of the sender: where it differs, the sender
     was wiped and may not take part under this id. ``first`` is the membership that the group began with, None where
     the answering member has no log yet, empty where its log does not tell: a log begins with the same one everywhere,
-    or with none. ``later``: the sender is known to be no founder. ``standing``: None where no membership is known."""
+    or with none. ``later``: the sender is known to be no founder. ``standing``: None where no membership is known.
+    ``members``: as in Greet."""
 
     member: int
     incarnation: bytes
@@ -60,6 +64,7 @@ class GreetReply(msgspec.Struct, frozen=True, array_like=True):
     first: Optional[ConfState] = None
     later: bool = False
     standing: Optional[Standing] = None
+    members: tuple[MemberRecord, ...] = ()
 
 
 class OfferSnapshot(msgspec.Struct, frozen=True, array_like=True):

@@ -16,6 +16,7 @@ from metadata.raft.core import Role
 from metadata.server.member import MetadataMember, Parts, Place
 from metadata.store.disk import Disk, RealDisk
 from node.host.cluster import ChunkServer, ClusterConfig, Member
+from node.host.keys import CLIENT_NAME, client_security, create_keys, key_path
 from node.rpc.client import Connection, Reply
 from node.rpc.memory import MemoryTransport
 from node.wire.errors import Code, FatalDiskError, FsError
@@ -59,10 +60,11 @@ def _member(number: int) -> Member:
 
 
 class World:
-    """Members of one cluster, started and ended one by one."""
+    """Members of one cluster, started and ended one by one. ``keyed``: they let in only whom they know, as with tcp."""
 
     def __init__(
-        self, path: Path, members: int, *, trailing: int = 50_000, replicas: int = 1, servers: int = 0
+        self, path: Path, members: int, *, trailing: int = 50_000, replicas: int = 1, servers: int = 0,
+        keyed: bool = False,
     ) -> None:
         self.path = path
         self.trailing = trailing
@@ -73,16 +75,25 @@ class World:
         self.nursery: trio.Nursery
         self.tick: Callable[[], None] = lambda: None
         self.wall_ns = 1_700_000_000_000_000_000
+        self.keys = create_keys(key_path(path / "cluster.toml", CLIENT_NAME)) if keyed else None
         self.config = ClusterConfig(
             cluster_id=CLUSTER_ID,
-            transport="ipc",
+            transport="tcp" if keyed else "ipc",
+            clients=(self.keys.public.decode(),) if self.keys else (),
             replicas=replicas,
-            members=tuple(map(_member, range(1, members + 1))),
+            members=tuple(map(self._entry, range(1, members + 1))),
             servers=tuple(
                 ChunkServer(name=f"storage-{n}", address=f"ipc://s{n}") for n in range(1, servers + 1)
             ),
         )
         self.connections: dict[int, Connection] = {}
+
+    def _entry(self, number: int) -> Member:
+        member = _member(number)
+        if self.keys is None:
+            return member
+        keys = create_keys(key_path(self.path / "cluster.toml", member.name))
+        return msgspec.structs.replace(member, public_key=keys.public.decode())
 
     def make(self, number: int, *, alone: bool = False) -> MetadataMember:
         data = self.path / f"metadata-{number}"
@@ -108,14 +119,16 @@ class World:
             await event.wait()
 
     async def connect(self, member: Member) -> None:
-        connection = Connection(self.transport, member.address, api.CATALOGUE, cluster_id=self.config.cluster_id_bytes)
+        cluster, security = self.config.cluster_id_bytes, client_security(self.config, self.keys, member.public_key)
+        connection = Connection(self.transport, member.address, api.CATALOGUE, cluster_id=cluster, security=security)
         await self.nursery.start(connection.run)
         self.connections[member.id] = connection
 
     async def add(self, number: int) -> None:
         """Add a learner, as ``fusefs member add`` does. It is not started."""
-        member = _member(number)
-        reply = await self.ask(api.ChangeMembers("add", member.name, member.address, member.peer_address))
+        member = self._entry(number)
+        request = api.ChangeMembers("add", member.name, member.address, member.peer_address, member.public_key)
+        reply = await self.ask(request)
         assert reply.member == number
         self.config = msgspec.structs.replace(self.config, members=(*self.config.members, member))
         await self.connect(member)
