@@ -282,12 +282,12 @@ class Leader:
                 self._propose(("register", other.uuid), CommandKind.REGISTER_SERVER, there)
 
     def _registration(self, status: ServerStatus, record: Optional[ServerRecord]) -> RegisterServer:
-        """Key, weight and failure domains are as the server says: our cluster.toml may be an old one."""
+        """Name, key, weight and failure domains are as the server says: our cluster.toml may be an old one."""
         configured = [server for server in self._config.servers if server.name == status.name]
         configured += [server for server in self._config.servers if server.address == status.address]
         name, public_key = status.name or status.address, status.public_key
         if configured:
-            name, public_key = configured[0].name, public_key or configured[0].public_key
+            name, public_key = status.name or configured[0].name, public_key or configured[0].public_key
         state, note = "joining" if self._machine.table else "serving", ""  # of a new one
         if status.blocks:  # the state is of a backup from before it came: it returns, and brings what it has
             state, note = "out", "lost"

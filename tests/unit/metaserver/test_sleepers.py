@@ -13,6 +13,7 @@ import trio.testing
 from metadata import api
 from node.host.cluster import ClusterConfig
 from node.wire.errors import FsError
+from storage.api import Heartbeat, ServerStatus
 from tests.unit.metaserver.world import World, without_a_thread, world
 
 
@@ -42,6 +43,12 @@ async def start_with(made: World, number: int, config: ClusterConfig) -> None:
 async def follows(made: World, number: int, leader: int) -> None:
     applied = made.parts(leader).node.machine.applied
     await made.until(lambda: (node := made[number].node) is not None and node.machine.applied >= applied)
+
+
+async def test_a_chunk_server_at_the_address_of_a_former_one_has_its_own_name(tmp_path: Path) -> None:
+    async with world(tmp_path, servers=1) as made:
+        await made.ask(Heartbeat(ServerStatus(0, bytes(16), "ipc://s1", 0, 1 << 30, 0, name="storage-2")))
+        assert [record.name for record in made.parts(1).node.machine.servers()] == ["storage-2"]
 
 
 async def test_one_that_was_away_makes_a_quorum_with_those_that_came_meanwhile(tmp_path: Path) -> None:
