@@ -33,7 +33,7 @@ class Placement:
         self._incarnation = 0  # of the session under which the table was asked for
         self._records: dict[int, ServerRecord] = {}
         self._replaced: set[int] = set()  # lost, and another store answers at their address
-        self._callers: dict[int, tuple[str, Caller]] = {}
+        self._callers: dict[int, tuple[tuple[str, str], Caller]] = {}  # each with the address and key dialled
         self._refresh_lock = trio.Lock()
         self._dial_lock = trio.Lock()
         self._refreshes = 0
@@ -131,18 +131,18 @@ class Placement:
         if record is None:
             raise FsError(Code.UNREACHABLE, f"chunk server {server} is not in the cluster map")
         known = self._callers.get(server)
-        if known is None or known[0] != record.address:
+        if known is None or known[0] != (record.address, record.public_key):
             known = await self._connect(record)
         return await known[1].call(request, data, timeout_s=timeout_s)
 
-    async def _connect(self, record: ServerRecord) -> tuple[str, Caller]:
+    async def _connect(self, record: ServerRecord) -> tuple[tuple[str, str], Caller]:
         """Make the connection to a server, unless another task has just done so."""
         async with self._dial_lock:
-            known = self._callers.get(record.server)
-            if known is None or known[0] != record.address:
+            known, place = self._callers.get(record.server), (record.address, record.public_key)
+            if known is None or known[0] != place:
                 if known is not None:
                     known[1].close()
-                known = record.address, await self._dial(record)
+                known = place, await self._dial(record)
                 self._callers[record.server] = known
             return known
 

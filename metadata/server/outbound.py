@@ -29,7 +29,7 @@ class ChunkServers:
 
     def __init__(self, connect: Callable[[ServerRecord], Connection]) -> None:
         self._connect = connect
-        self._known: dict[int, tuple[str, Connection]] = {}
+        self._known: dict[int, tuple[tuple[str, str], Connection]] = {}
         self._used: set[int] = set()  # since the last look for idle ones
         self._starting = trio.Lock()
         self._tasks = Tasks()
@@ -50,11 +50,11 @@ class ChunkServers:
         """Ask a chunk server; return the reply's body. Raises FsError."""
         async with self._starting:
             self._used.add(record.server)
-            known = self._known.get(record.server)
-            if known is None or known[0] != record.address:
+            known, place = self._known.get(record.server), (record.address, record.public_key)
+            if known is None or known[0] != place:
                 if known is not None:
                     self._known.pop(record.server)[1].close()
-                known = record.address, self._connect(record)
+                known = place, self._connect(record)
                 await self._tasks.start(known[1].run)
                 self._known[record.server] = known  # only now: until it runs, it is cancelled with its caller
         return (await known[1].call(request, data, timeout_s=timeout_s)).body

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from typing import Optional
+from unittest import mock
 
 import pytest
 import trio
 import trio.testing
 
 from fusefs.client.groups import Group, Run
+from fusefs.client.placement import Placement
 from metadata import api
 from metadata.state.command import CommandKind, SetTable, TableItem
 from node.wire.limits import BLOCK_BYTES_MAX
@@ -321,3 +323,17 @@ async def test_a_commit_that_is_refused_for_its_epoch_is_not_made_again_without_
     async with World().mount() as volume:
         with pytest.raises(FsError, match="last: STALE_EPOCH"):
             await volume._writeback._committer.put_again((), Code.STALE_EPOCH, trio.current_time())
+
+
+async def test_a_server_that_is_back_with_another_key_is_dialled_anew() -> None:
+    session, dial = mock.AsyncMock(take_epochs=mock.Mock()), mock.AsyncMock()
+    dial.return_value.close = mock.Mock()
+    placement = Placement(session, dial)
+    for key in ("old", "old", "new"):
+        record = api.ServerRecord(1, b"", "storage-1", "ipc://s1", "", "", 1.0, 0, "serving", public_key=key)
+        session.call.return_value.body = api.ClusterMap(
+            pg_epoch=1, gc_epoch=1, replicas=1, servers=(record,), table=((1,),)
+        )
+        await placement.refresh(trio.current_time() + 10)
+        await placement.call(1, None, (), 1)
+    assert [call.args[0].public_key for call in dial.call_args_list] == ["old", "new"]

@@ -11,7 +11,7 @@ import trio
 from metadata.server.outbound import ChunkServers
 from node.wire.limits import LEADER_IDLE_S
 
-RECORD: Any = SimpleNamespace(server=1, address="ipc://s1")
+RECORD: Any = SimpleNamespace(server=1, address="ipc://s1", public_key="")
 ORDERS = 50  # trio runs the tasks of one turn in any order
 
 
@@ -76,3 +76,12 @@ async def test_a_server_that_is_asked_no_more_is_dialled_no_more(nursery: trio.N
         await trio.sleep(0.9 * LEADER_IDLE_S)
     await trio.sleep(2 * LEADER_IDLE_S)
     assert not made[0].running and await ask(servers)
+
+
+async def test_a_server_that_is_back_with_another_key_is_dialled_anew(nursery: trio.Nursery) -> None:
+    made = {"": Connection(), "new": Connection()}
+    servers = ChunkServers(lambda record: made[record.public_key])
+    await nursery.start(servers.run)
+    await ask(servers)
+    back: Any = SimpleNamespace(**vars(RECORD) | {"public_key": "new"})
+    assert await servers.call(back, back, timeout_s=1) and not made[""].running
