@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Any, Optional
 
 import msgspec
@@ -46,6 +46,7 @@ class Leader:
         """
         pause_s = PAUSE_S_MIN
         tried: set[int] = set()
+        refusals: dict[int, FsError] = {}
         self.calls += 1
         while True:
             if self.parted:
@@ -60,6 +61,8 @@ class Leader:
                 if error.code is Code.STATE_DIFFERS:  # it will catch up, and not be what it was
                     self.parted = error.detail
                     continue
+                if error.code is Code.UNAUTHORIZED and not self._stands(asked):  # another may have its address by now
+                    refusals[asked], error = error, FsError(Code.UNREACHABLE, error.detail)
                 if error.code not in _AGAIN:
                     raise
                 self.retries += 1
@@ -70,11 +73,19 @@ class Leader:
                 tried.add(asked)
                 if self._next(asked, error, tried):
                     continue
+                if refusals and self._is_shut_out(refusals):
+                    raise refusals[min(refusals)] from None
                 if trio.current_time() + pause_s >= deadline:
                     raise FsError(Code.TIMEOUT, f"no metadata member answered in time; last: {error}") from error
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
             tried.clear()
+            refusals.clear()
+
+    def _is_shut_out(self, refusing: Container[int]) -> bool:
+        """Whether all members refuse this client's key, or all that answer where none has ever served it."""
+        others = [ident for ident in self._members if ident not in refusing]
+        return not (others if self.known else any(map(self._stands, others)))
 
     def tell(self, message: msgspec.Struct) -> None:
         """Send a one-way message to whom we believe to lead, once. It may be lost."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import trio
 
 from fusefs.client.options import Peer
@@ -29,7 +30,7 @@ class Member:
 
     async def call(self, request: Any, data: Any = (), *, timeout_s: float) -> Any:
         if not self.connected:
-            raise FsError(Code.UNREACHABLE)
+            raise FsError(Code.UNAUTHORIZED if self.role == "refusing" else Code.UNREACHABLE)
         if isinstance(request, GetStatus):
             assert request.brief
             status = MemberStatus(self.ident, "", "", self.role, 1, 0, 0, 0, 0)
@@ -101,3 +102,21 @@ async def test_late_news_of_an_earlier_election_change_nothing(autojump_clock: A
     leader.elected(2, term=3)
     leader.elected(1, term=2)
     assert (await leader.call(object(), 1e9)).body == 2
+
+
+async def test_a_member_that_refuses_does_not_speak_for_the_others(autojump_clock: Any, nursery: trio.Nursery) -> None:
+    """It was replaced, at its address, while this mount was cut off; the way to it is the first to be back."""
+    replaced, leading = Member(1, "refusing"), Member(2, "leader")
+    replaced.connected = leading.connected = False
+    leader = Leader(world(replaced, leading)[0])
+    with pytest.raises(FsError) as refused:  # a mount that nobody has ever let in says so at once
+        await leader.call(object(), trio.current_time() + 10)
+    assert refused.value.code is Code.UNAUTHORIZED
+
+    async def come_back() -> None:
+        await trio.sleep(3)
+        leading.connected = True
+
+    leader.known = b"it has been served"
+    nursery.start_soon(come_back)
+    assert (await leader.call(object(), trio.current_time() + 10)).body == 2
