@@ -59,25 +59,28 @@ class Answers:
 
 async def ask_all(config: ClusterConfig, keys: CurveKeys | None, timeout_s: float = ASK_TIMEOUT_S) -> Answers:
     """Ask every member and every chunk server, each for ``timeout_s``, or longer where it is there. Members that
-    cluster.toml does not name yet are asked when another one does."""
-    answers, asked = Answers(), {member.name for member in config.members}
+    cluster.toml does not name yet are asked when another one does; of two with one name the later one counts."""
+    answers, newest = Answers(), {member.name: member.id for member in config.members}
     async with Transport() as transport, trio.open_nursery() as nursery:
 
         async def ask(
             into: dict[str, Any], entry: Member | MemberAddress | ChunkServer, service: Catalogue, request: Any
         ) -> None:
-            if not await _is_known(transport.name_in(entry.address)):
-                into[entry.name] = FsError(Code.UNREACHABLE, f"{entry.address}: its host name is not known")
+            number = entry.member if isinstance(entry, MemberAddress) else entry.id if isinstance(entry, Member) else 0
+            if await _is_known(transport.name_in(entry.address)):
+                security = client_security(config, keys, entry.public_key)
+                connection = Connection(
+                    transport, entry.address, service, cluster_id=config.cluster_id_bytes, security=security
+                )
+                answer = await ask_one(connection, request, timeout_s)
+            else:
+                answer = FsError(Code.UNREACHABLE, f"{entry.address}: its host name is not known")
                 answers.unknown.add(host_name(entry.address))
-                return
-            security = client_security(config, keys, entry.public_key)
-            connection = Connection(
-                transport, entry.address, service, cluster_id=config.cluster_id_bytes, security=security
-            )
-            into[entry.name] = answer = await ask_one(connection, request, timeout_s)
+            if number == newest.get(entry.name, 0):
+                into[entry.name] = answer
             for other in answer.roster if isinstance(answer, StatusReply) else ():
-                if other.name not in asked:
-                    asked.add(other.name)
+                if other.member > newest.get(other.name, 0):
+                    newest[other.name] = other.member
                     nursery.start_soon(ask, into, other, service, request)
 
         for member in config.members:

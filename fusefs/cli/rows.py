@@ -20,8 +20,10 @@ def member_rows(config: ClusterConfig, answers: Answers) -> list[dict[str, Any]]
     leader = answers.leader
     commit = leader.status.commit if leader is not None else None
     places = {member.name: member.address for member in config.members}
+    configured = {(member.id, member.name) for member in config.members}
     for member in leader.roster if leader is not None else ():
-        places.setdefault(member.name, member.address)
+        if (member.member, member.name) not in configured:
+            places[member.name] = member.address
     apart = _strangers(answers)
     return [_row(name, address, None if name in apart else answers.members.get(name), commit)
             for name, address in places.items()]

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from fusefs.cli.cmd_status import report_of
 from fusefs.cli.output import Output
 from fusefs.cli.query import ASK_TIMEOUT_S, Answers, ask_all, ask_one
-from fusefs.cli.rows import troubles
+from fusefs.cli.rows import member_rows, troubles
 from metadata.api import MemberAddress, MemberStatus, ServerRecord, SessionStatus, StatusReply, VolumeStat
 from node.host.cluster import ChunkServer, ClusterConfig, Member
 from node.wire.errors import Code, FsError
@@ -218,8 +218,21 @@ async def test_a_slow_name_server_is_waited_for_and_an_unknown_name_is_told(monk
         return ()
 
     monkeypatch.setattr("node.rpc.names.look_up", look_up)
-    config: Any = SimpleNamespace(members=[SimpleNamespace(name="metadata-1", address="tcp://alpha:7")], servers=[])
+    config = replace(CONFIG, members=(replace(CONFIG.members[0], address="tcp://alpha:7"),), servers=())
     assert troubles(await ask_all(config, None, 0.01)) == ["the host name alpha is not known here"]
+
+
+async def test_a_leader_is_found_that_has_the_name_of_a_former_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    roster = MemberAddress(1, "metadata-1", "ipc:///m1"), MemberAddress(3, "metadata-2", "ipc:///m3")
+    said = {"ipc:///m1": member(1, "follower", roster=roster), "ipc:///m3": member(3, "leader", roster=roster)}
+
+    async def answer(connection: Any, request: Any, timeout_s: float) -> Any:
+        await trio.sleep(0 if connection.address in said else 0.02)
+        return said.get(connection.address, GONE)
+
+    monkeypatch.setattr("fusefs.cli.query.ask_one", answer)
+    rows = member_rows(CONFIG, await ask_all(CONFIG, None))
+    assert [(row["role"], row["address"]) for row in rows] == [("follower", "ipc:///m1"), ("leader", "ipc:///m3")]
 
 
 @pytest.mark.parametrize(("changes", "health"), [
