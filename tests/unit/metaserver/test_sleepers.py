@@ -14,6 +14,7 @@ from metadata import api
 from node.host.cluster import ClusterConfig
 from node.wire.errors import FsError
 from storage.api import Heartbeat, ServerStatus
+from tests.unit.metaserver.test_alone import recover
 from tests.unit.metaserver.world import World, without_a_thread, world
 
 
@@ -100,3 +101,34 @@ async def test_a_removed_member_does_not_come_back_by_the_word_of_one_that_was_a
         await start_with(made, 3, old)
         await trio.sleep(2)
         assert all(4 not in made[number].peers.peers for number in (1, 2, 3))
+
+
+async def misses_an_addition(made: World) -> None:
+    """Member 3 meets member 4, of which its log has nothing. Then the others are lost."""
+    await lead(made, 1)
+    await follows(made, 3, await made.leader(1))
+    made.parts(3).node.step = mock.Mock()
+    await made.add(4)
+    await made.start(4)
+    await made.until(lambda: made[3].peers.pins.get(4))
+    for number in (1, 2):
+        await made.running[number].crash()
+
+
+@pytest.mark.parametrize("file", ["old", "new"])
+async def test_one_that_goes_on_alone_gives_up_whom_it_has_only_heard_of(tmp_path: Path, file: str) -> None:
+    async with world(tmp_path, 3, keyed=True) as made:
+        old = made.config
+        await misses_an_addition(made)
+        made.config = old if file == "old" else made.config
+        await recover(made, 3)
+        assert not made[3].peers.peers
+        await made.add(5)  # under number 4 it would be taken for one that has lost its data
+
+
+async def test_nobody_goes_on_alone_while_one_answers_that_it_has_only_heard_of(tmp_path: Path) -> None:
+    async with world(tmp_path, 3, keyed=True) as made:
+        await misses_an_addition(made)
+        await trio.sleep(1)
+        with pytest.raises(FsError, match="metadata-4 answers too"):
+            await made.call(3, api.ChangeMembers("recover", "metadata-3"))
