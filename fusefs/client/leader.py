@@ -71,12 +71,13 @@ class Leader:
                 if misses_seen is not None:
                     misses_seen.append(error)
                 tried.add(asked)
-                if self._next(asked, error, tried):
+                if self._next(asked, error, tried) and trio.current_time() < deadline:
                     continue
                 if refusals and self._is_shut_out(refusals):
                     raise refusals[min(refusals)] from None
                 if trio.current_time() + pause_s >= deadline:
-                    raise FsError(Code.TIMEOUT, f"no metadata member answered in time; last: {error}") from error
+                    last = refusals[min(refusals)] if refusals else error
+                    raise FsError(Code.TIMEOUT, f"no metadata member answered in time; last: {last}") from error
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
             tried.clear()

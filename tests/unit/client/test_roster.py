@@ -120,3 +120,21 @@ async def test_a_member_that_refuses_does_not_speak_for_the_others(autojump_cloc
     leader.known = b"it has been served"
     nursery.start_soon(come_back)
     assert (await leader.call(object(), trio.current_time() + 10)).body == 2
+
+
+@pytest.mark.parametrize(("known", "code"), [(b"", Code.UNAUTHORIZED), (b"it has been served", Code.TIMEOUT)])
+async def test_a_refusal_is_told_though_another_member_is_stopped(
+    autojump_clock: Any, known: bytes, code: Code
+) -> None:
+    async def no_handshake(request: Any, *, timeout_s: float) -> None:
+        await trio.sleep(timeout_s)
+        raise FsError(Code.TIMEOUT)
+
+    first, stopped, last = Member(1, "refusing"), Member(2, "follower"), Member(3, "refusing")
+    first.connected = stopped.connected = last.connected = False
+    stopped.call = no_handshake
+    leader = Leader(world(first, stopped, last)[0])
+    leader.known = known
+    with pytest.raises(FsError, match="UNAUTHORIZED") as failed:
+        await leader.call(object(), trio.current_time() + 3)
+    assert failed.value.code is code
