@@ -279,6 +279,12 @@ class Closing:
             file.exclusive = False
         return inos
 
+    async def given(self, file: File) -> None:
+        """Wait for a batch that gives a file back, before its dirty bytes are looked at: it may have been executed, and
+        others may have changed them since. Raises as ``Journal.drain``."""
+        if file.journaled and not file.exclusive:
+            await self._journal.drain(self._session.deadline(), file.ino, patient=False, while_moving=True)
+
     def give_up(self) -> bool:
         """Sync: no file is leased exclusively any more. False, and nothing has changed, where one has something that is
         not brought."""

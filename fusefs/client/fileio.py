@@ -103,6 +103,7 @@ class FileIO:
             return b""
         deadline = self._session.deadline()
         while True:
+            await self._closing.given(file)
             if file.through:
                 await self._writeback.written_through(file)
             if not file.placed:

@@ -134,6 +134,7 @@ class Space:
     async def seek(self, handle: Handle, offset: int, *, data: bool, unit: int) -> int:
         file = handle.file
         file.check()
+        await self._closing.given(file)
         if not file.placed:
             await self._writeback.flush(file)
         pieces = file.dirty.pieces(0, None)  # before asking: what is committed meanwhile is here or there

@@ -115,3 +115,25 @@ def test_who_comes_back_with_such_a_batch_loses_nothing_that_nobody_has_wanted()
         assert await contents(second, other.ino) == b"behind" and not truth.leasing.table.counts["fenced"]
 
     with_two_mounts(play)
+
+
+@pytest.mark.parametrize("length", [1, 4096, None])
+def test_who_has_not_heard_that_it_was_executed_is_not_shown_its_old_bytes(length: int | None) -> None:
+    async def play(truth: Truth, first: Volume, second: Volume) -> None:
+        (one,) = await made(truth, first, b"f")
+        lose(truth.links[0], lambda request: giving(request) and truth.leasing.table.counts["given"] > 0, giving)
+        await first.write(one, 0, b"old")
+        await first.flush(one)
+        await trio.sleep(1)
+        two = await second.open(one.ino, os.O_RDWR)
+        await second.setattr(one.ino, size=0)
+        await second.write(two, 0, b"n")
+        await second.fsync(two)
+        assert one.file.dirty
+        lose(truth.links[0], never, never)
+        if length is None:
+            assert await first.seek(one, 0, data=False, unit=1) == 1
+        else:
+            assert bytes(await first.read(one, 0, length)) == b"n"
+
+    with_two_mounts(play)
