@@ -62,6 +62,7 @@ PLAYS: dict[str, Callable[[int], object]] = {
     "crowded": partial(mounts_world.play, crowded=True),
     "unruly": partial(mounts_world.play, unruly=True),
     "one file": partial(crowds.play, scene=test_one_file_sim.scene),
+    "given back": partial(crowds.play, scene=partial(test_one_file_sim.scene, kind=test_one_file_sim.GivenLife)),
     "moves": partial(crowds.play, scene=test_moves_sim.scene),
     "two directories": partial(crowds.play, scene=test_two_directories_sim.scene),
     "access lists": partial(crowds.play, scene=access_lists),

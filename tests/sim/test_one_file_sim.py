@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import random
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import count
 from typing import NamedTuple
 
@@ -21,6 +21,8 @@ from metadata.server.leasing import Leasing
 from node.wire.limits import MIB
 from tests.sim.checkers import Violation, require
 from tests.sim.crowds import Crowd, Leader, bytes_at, play, play_many
+from tests.unit.client.test_giving_back import giving, lose, never
+from tests.unit.client.test_leases import Link
 from tests.unit.client.test_overtaken import hand_lock_over
 from tests.unit.client.world import contents, own_directory
 
@@ -120,16 +122,54 @@ class Life(Crowd[Open]):
         require(seen == wanted, "attributes are what they were made", seen, wanted)
 
 
-async def scene(truth: Leader, volumes: Sequence[Volume]) -> None:
+class GivenLife(Life):
+    """Mounts take turns, and give the file back with its bytes. The answer to that is lost until the other has changed
+    the file, and perhaps a new leader has been told by both what they have not brought."""
+
+    async def run(self, truth: Leader, *programs: Callable[[], Awaitable[None]]) -> None:
+        self._truth = truth
+        for volume, handle in self.mounts:
+            handle.file.watched, volume._session.exclusive.reclaim_after_s = True, 0.0
+        await super().run(truth, self.change)
+
+    async def change(self) -> None:
+        for turn in range(8):
+            link, giver, taker = self._truth.links[turn % 2], self.mounts[turn % 2], self.mounts[1 - turn % 2]
+            await self._grow(giver)
+            async with trio.open_nursery() as nursery:
+                lose(link, never, giving)
+                nursery.start_soon(self._hear, link)
+                await giver.volume.flush(giver.handle)
+                await trio.sleep(self.rng.random())
+                self.sizes.append(self.rng.randint(0, self.sizes[-1]))
+                size = (await taker.volume.setattr(self.ino, size=self.sizes[-1])).size
+                if self.rng.random() < 0.5:
+                    data = bytes(await giver.volume.read(giver.handle, 0, WINDOW))
+                    require(data == bytes_at(0, size), "a file holds what was written", size, data)
+                else:
+                    await self._grow(taker)
+                    self._truth.elect()
+
+    async def _grow(self, where: Open) -> None:
+        for _ in range(3):  # the first may be written through
+            self.sizes.append(self.sizes[-1] + 10)
+            await where.volume.write(where.handle, self.sizes[-2], bytes_at(self.sizes[-2], 10))
+
+    async def _hear(self, link: Link) -> None:
+        await trio.sleep(4 * self.rng.random())
+        lose(link, never, never)
+
+
+async def scene(truth: Leader, volumes: Sequence[Volume], kind: type[Life] = Life) -> None:
     first, second = volumes
     home = await own_directory(first)
     await trio.sleep(1.0)
     handle, attr = await first.create(home, b"f", 0o600, os.O_RDWR, 0, 0)
-    life = Life(truth.rng, home, Open(first, handle))
+    life = kind(truth.rng, home, Open(first, handle))
     if truth.rng.random() < 0.5:  # so the mount keeps bytes of it before the service has heard of it
         life.sizes = [10]
         await first.write(handle, 0, bytes_at(0, 10))
-    if life.elsewhere:
+    if life.elsewhere or kind is GivenLife:
         await second.lookup(home, b"f")
         life.mounts.append(Open(second, await second.open(attr.ino, os.O_RDWR)))
         await trio.sleep(truth.rng.choice((0.0, 2.0)))
