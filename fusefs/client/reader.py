@@ -56,7 +56,8 @@ class Missed(Exception):
 
 
 class Overtaken(Exception):
-    """What was dirty when a read began may have been cut off by the time that it was told of the rest."""
+    """What was dirty when a read began may have been cut off by the time that it was told of the rest; or it has to
+    look again, and what is dirty by then must be waited for."""
 
 
 def _seldom(times: OrderedDict[int, float], ino: int, every_s: float) -> bool:
@@ -103,6 +104,8 @@ class Reader:
             try:
                 return await self._read(file, noted, offset, length, ahead_bytes, deadline, missed, held)
             except Missed as error:  # nothing may reference it by now, and what came with a log entry is gone then
+                if placed and (file.through or not file.placed):  # written since, and not to be shown yet
+                    raise Overtaken from None
                 missed = error
                 noted = self._noted(file, offset, length, placed)
 
