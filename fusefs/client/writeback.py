@@ -186,6 +186,8 @@ class WriteBack:
                 await self._closing.pages_taken(file)
             elif program and file.late:
                 await self._bring_late(file)
+            elif program and file.journaled and not file.exclusive and self._options.write_through:
+                await self._closing.given(file)  # among the bytes of that batch it could not be taken back
             elif (file.append_base is not None) == append:
                 return
             elif file.dirty or file.running or file.requests:

@@ -137,3 +137,23 @@ def test_who_has_not_heard_that_it_was_executed_is_not_shown_its_old_bytes(lengt
             assert bytes(await first.read(one, 0, length)) == b"n"
 
     with_two_mounts(play)
+
+
+@pytest.mark.parametrize("flags", [0, os.O_APPEND])
+def test_a_write_that_fails_behind_such_a_batch_does_not_come_later(flags: int) -> None:
+    async def play(truth: Truth, first: Volume, second: Volume) -> None:
+        (one,) = await made(truth, first, b"f")
+        lose(truth.links[0], lambda request: giving(request) and truth.leasing.table.counts["given"] > 0, giving)
+        await first.write(one, 0, b"old", flags=flags)
+        await first.flush(one)
+        await trio.sleep(1)
+        with pytest.raises(FsError):
+            await first.write(one, 0, b"failed", flags=flags)
+        two = await second.open(one.ino, os.O_RDWR)
+        await second.write(two, 0, b"new")
+        await second.fsync(two)
+        lose(truth.links[0], never, never)
+        await trio.sleep(40)
+        assert await contents(second, one.ino) == await contents(first, one.ino) == b"new"
+
+    with_two_mounts(play)
