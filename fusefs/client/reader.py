@@ -104,10 +104,11 @@ class Reader:
             try:
                 return await self._read(file, noted, offset, length, ahead_bytes, deadline, missed, held)
             except Missed as error:  # nothing may reference it by now, and what came with a log entry is gone then
-                if placed and (file.through or not file.placed):  # written since, and not to be shown yet
-                    raise Overtaken from None
                 missed = error
-                noted = self._noted(file, offset, length, placed)
+                if file.placed and not file.through:  # else it was written since, and that is not to be shown yet
+                    noted = self._noted(file, offset, length, placed)
+                elif noted[1]:  # with nothing dirty it goes on, or beside a busy writer it would never look again
+                    raise Overtaken from None
 
     def _noted(self, file: File, offset: int, length: int, placed: bool) -> tuple[Sequence[Piece], int]:
         """What is dirty in a range, and where what is dirty ends. The kernel keeps what it is shown of that, so it has
