@@ -76,14 +76,14 @@ class WriteBack:
             self.check(handle, paged)
             if self._unwritten.full:
                 await self._wait_for_room(handle, paged)
-            await self._turn(handle, append, offset, paged)
+            await self._turn(handle, append, offset, len(data), paged)
         except FsError as error:
             if paged:
                 self._unwritten.turned_away(file, len(data), error)
             raise
         if append and not self._find_end(file) and file.private:
             await self._ask_end(handle)
-            await self._turn(handle, append, offset, paged)
+            await self._turn(handle, append, offset, len(data), paged)
             self._find_end(file)
         if file.append_base is not None:
             offset = file.dirty.end or file.append_base
@@ -170,9 +170,9 @@ class WriteBack:
             if file.retry_at <= trio.current_time() and not self._closing.behind(file):
                 self._flushing.start(file)
 
-    async def _turn(self, handle: Handle, append: bool, offset: int, paged: Optional[bool]) -> None:
+    async def _turn(self, handle: Handle, append: bool, offset: int, length: int, paged: Optional[bool]) -> None:
         """Return when a write may go into the buffer: no recall waits for the file, and the buffer holds its kind."""
-        file, program = handle.file, paged is False
+        file, program, deadline = handle.file, paged is False, self._flushing.deadline()
         if program and file.through and self._closing.size(file.ino) is not None:
             with trio.move_on_after(THROUGH_WAIT_S):
                 await self._turns.until_written_through(file)
@@ -188,6 +188,10 @@ class WriteBack:
                 await self._bring_late(file)
             elif program and file.journaled and not file.exclusive and self._options.write_through:
                 await self._closing.given(file)  # among the bytes of that batch it could not be taken back
+            elif program and file.through and not append and file.dirty.pieces(offset, offset + length):
+                if trio.current_time() >= deadline:  # others have gone first, and each may take as long
+                    raise FsError(Code.TIMEOUT, "earlier writes to this place could not be committed in time")
+                await self._turns.until_written_through(file)  # nor could it where it has replaced their bytes
             elif (file.append_base is not None) == append:
                 return
             elif file.dirty or file.running or file.requests:

@@ -1,0 +1,56 @@
+"""Writes that fail beside others to the same place, as asynchronous ones may: nothing of them comes later."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+import trio.testing
+
+from fusefs.client.handles import Handle
+from fusefs.client.options import ClientOptions
+from fusefs.client.volume import Volume
+from node.wire.errors import Code, FsError
+from node.wire.limits import LOG_DATA_COMMIT_BYTES
+from storage.api import Put
+
+from .test_leases import Truth, with_two_mounts
+from .test_shared_writes import looked_at
+from .world import always, contents, once
+
+SIZE = LOG_DATA_COMMIT_BYTES + 1  # so it needs chunk servers
+
+
+async def fail(volume: Volume, handle: Handle, offset: int) -> None:
+    with pytest.raises(FsError):
+        await volume.write(handle, offset, b"x" * SIZE)
+
+
+@pytest.mark.parametrize("refusal", [Code.NO_SPACE, Code.UNREACHABLE])
+def test_none_of_those_that_overlap_comes_over_what_another_mount_writes_then(refusal: Code) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        mine, theirs = await looked_at(truth, first, second)
+        truth.world.store.before.append(always(Put, refusal))
+        with trio.fail_after(3 * ClientOptions().request_timeout_s + 1):  # not one after the other
+            async with trio.open_nursery() as nursery:
+                for offset in range(6):
+                    nursery.start_soon(fail, first, mine, offset)
+        truth.world.store.before.clear()
+        await second.write(theirs, 0, b"new" * 3)
+        await second.fsync(theirs)
+        await trio.sleep(10)
+        assert await contents(second, mine.ino) == await contents(first, mine.ino) == b"new" * 3
+
+    with_two_mounts(scene)
+
+
+def test_one_that_overlaps_a_failed_one_arrives_whole_and_alone() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        mine, _ = await looked_at(truth, first, second)
+        truth.world.store.before.append(once(Put, Code.NO_SPACE))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fail, first, mine, 1)
+            await trio.testing.wait_all_tasks_blocked()
+            await first.write(mine, 3, b"y" * SIZE)
+        assert await contents(second, mine.ino) == b"old" + b"y" * SIZE
+
+    with_two_mounts(scene)
