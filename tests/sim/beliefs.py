@@ -69,6 +69,8 @@ def check(volume: Volume, table: LeaseTable, machine: Machine) -> None:
         if not table.holds(me, ino):
             unused = changing and not record.names
             require(unused or not _attr(machine, ino), "what a mount remembers is leased", me, ino)
+        elif ino in volume._holds._released:
+            continue  # nobody here can open it again, so its last bytes need not have been brought
         elif not (changing or session.journal.concerns((ino,)) or (file and not file.idle_data)):
             require(_true(machine, ino, record), "what a mount remembers is true", me, ino, record)
 
