@@ -56,15 +56,16 @@ class FileIO:
         while True:
             exclusive = bool(flags & os.O_EXCL)
             watched = self._session.leases.watched(parent, self._session.now_s())  # before they are asked back
-            made = await self._namespace.make(parent, name, mode, uid, gid, exclusive=exclusive, umask=umask)
-            if made.existed and allows is not None and not await allows(made.attr):
-                raise FsError(Code.STALE, f"{name!r} was made meanwhile")
-            try:
-                file = await self._holds.enter(made.attr.ino)
-            except FsError as error:
-                if error.code is Code.STALE and made.existed and self._session.before(deadline):
-                    continue  # found by name, and removed by this mount before it could be opened
-                raise
+            with self._holds.creating():
+                made = await self._namespace.make(parent, name, mode, uid, gid, exclusive=exclusive, umask=umask)
+                if made.existed and allows is not None and not await allows(made.attr):
+                    raise FsError(Code.STALE, f"{name!r} was made meanwhile")
+                try:
+                    file = await self._holds.enter(made.attr.ino)
+                except FsError as error:
+                    if error.code is Code.STALE and made.existed and self._session.before(deadline):
+                        continue  # found by name, and removed by this mount before it could be opened
+                    raise
             break
         if not made.existed:
             file.fresh = True

@@ -43,6 +43,7 @@ class Holds:
         self._nursery = nursery
         self._hints: OrderedDict[tuple[int, bytes], int] = OrderedDict()  # names as last seen; may be wrong
         self._removing: dict[int, trio.Event] = {}
+        self._creating: set[trio.Event] = set()
         self._doubted: OrderedDict[int, None] = OrderedDict()  # vouched for in removals that were not answered
         self._released: OrderedDict[int, Optional[Attr]] = OrderedDict()  # gone for this mount; how it was, if known
         self._queue: dict[int, None] = {}
@@ -122,11 +123,36 @@ class Holds:
         return None if attr is None else msgspec.structs.replace(attr, nlink=0)
 
     def orphans(self, inos: Sequence[int]) -> None:
-        """The service says that this session may still hold these removed inodes."""
+        """The service says that this session may still hold these removed inodes. One may be what a creation is about
+        to open, whose answer is late; so those that are under way go first."""
+        if self._creating:
+            self._nursery.start_soon(self._orphans_after, list(self._creating), inos)
+        else:
+            self._orphaned(inos)
+
+    async def _orphans_after(self, creations: Sequence[trio.Event], inos: Sequence[int]) -> None:
+        session = self._session.standing
+        for over in creations:
+            await over.wait()
+        if session == self._session.standing:
+            self._orphaned(inos)
+
+    def _orphaned(self, inos: Sequence[int]) -> None:
         for ino in inos:
             self.removed(ino, 0, True)
 
     # --- opens --------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def creating(self) -> Iterator[None]:
+        """While a file is made and entered."""
+        over = trio.Event()
+        self._creating.add(over)
+        try:
+            yield
+        finally:
+            self._creating.remove(over)
+            over.set()
 
     async def enter(self, ino: int) -> File:
         """Return the file with one handle more. STALE where this mount has let go of the inode."""
