@@ -289,7 +289,7 @@ class Leasing:
                 results = reply.results if isinstance(reply, api.SubmitReply) else None
                 if results is not None and not any(isinstance(result, api.Failed) for result in results):
                     table.given(session, number, inos)
-                else:
+                elif (session, number) in table.debts.recalls:  # else another copy has paid, and nobody would wait
                     self._send(*recall)
 
         return became

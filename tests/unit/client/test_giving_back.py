@@ -14,7 +14,7 @@ from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
 
-from .test_leases import Link, Truth, with_two_mounts
+from .test_leases import Call, Link, Truth, with_two_mounts
 from .test_patience import DATA, LONGER_THAN_A_LEASE_S, chunk_servers
 from .test_recalls import look_after
 from .world import Reply, contents, own_directory
@@ -155,5 +155,31 @@ def test_a_write_that_fails_behind_such_a_batch_does_not_come_later(flags: int) 
         lose(truth.links[0], never, never)
         await trio.sleep(40)
         assert await contents(second, one.ino) == await contents(first, one.ino) == b"new"
+
+    with_two_mounts(play)
+
+
+def test_a_second_copy_that_the_first_has_paid_for_recalls_nothing() -> None:
+    """Nobody would wait for that recall, and the mount would let mapped pages pass as if all did."""
+
+    async def play(truth: Truth, first: Volume, second: Volume) -> None:
+        (one,) = await made(truth, first, b"f")
+        serve, pushed = truth.serve, first.pushed
+
+        def twice(call: Call) -> None:
+            serve(call)
+            if giving(call.request):
+                serve(Call(call.request, call.peer))
+
+        def recalled(member: int, recall: api.Recall) -> None:
+            assert (recall.session, recall.number) in truth.leasing.table.debts.recalls
+            pushed(member, recall)
+
+        truth.serve, first.pushed = twice, recalled
+        await first.write(one, 0, b"given")
+        await first.flush(one)
+        await trio.sleep(2)
+        assert truth.leasing.table.counts["given"] == 2
+        assert await contents(second, one.ino) == b"given"
 
     with_two_mounts(play)
