@@ -436,7 +436,7 @@ class MemberAddress(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class GetMembers(msgspec.Struct, frozen=True, array_like=True):
-    """To any metadata member, from a chunk server that does not know whom it has named as the leader."""
+    """To any metadata member, from a chunk server that was sent on to a leader it does not know."""
 
 
 class Members(msgspec.Struct, frozen=True, array_like=True):

@@ -114,8 +114,8 @@ class Heartbeats:
             self._target = next(iter(self._members))
 
     async def _ask_for(self, leader: int) -> None:
-        """Have who has named this leader say where it is: it was added while this server was away, or after its
-        cluster.toml was written."""
+        """Ask the member that has named this leader where it is. It was added while this server was away, or after
+        this server's cluster.toml was written."""
         try:
             reply = await self._members[self._target].call(api.GetMembers(), timeout_s=HEARTBEAT_TIMEOUT_S)
         except FsError as error:
