@@ -164,14 +164,14 @@ class Leasing:
         if outcome.touched:
             self._awaited.changed(outcome.touched)
             self._followed.changed(outcome.touched, outcome.session, self._node.running_s)
-            results = outcome.reply.results if isinstance(outcome.reply, api.SubmitReply) else ()
-            settled = outcome.settled if outcome.journal else (*outcome.settled, *_made(results))
+            made = _made(outcome)
+            settled = outcome.settled if outcome.journal else (*outcome.settled, *made)
             for recall in table.change(
                 outcome.touched, outcome.session, outcome.sequence, journal=outcome.journal, settled=settled
             ):
                 self._send(*recall)
             if outcome.journal:
-                self._keep(outcome.session, _made(results))
+                self._keep(outcome.session, made)
         for session in outcome.fenced:
             log.warning("leases broken: what the session changed and did not bring is lost", session=session)
             table.fenced(session)
@@ -472,8 +472,9 @@ def concerned(ops: Sequence[api.Op], child: Callable[[int, bytes], int]) -> Conc
     return Concerned(tuple(inos), tuple(guessed), tuple(written), tuple(named))
 
 
-def _made(results: Sequence[api.Result]) -> list[int]:
+def _made(outcome: Outcome) -> list[int]:
     """The inodes that an entry has brought into being: nobody can show an older view of them."""
+    results = outcome.reply.results if isinstance(outcome.reply, api.SubmitReply) else ()
     return [result.attr.ino for result in results if type(result) is api.Made and not result.existed]
 
 
