@@ -152,7 +152,7 @@ class Membership:
     def _recover(self, call: Call, request: ChangeMembers) -> None:
         node = self._node
         others = [other for other in self._members().values() if other.id != node.member]
-        if living := [peer.member.name for peer in self._peers.peers.values() if peer.control.connected]:
+        if living := [peer.member.name for number, peer in self._peers.peers.items() if self._lives(number)]:
             raise FsError(
                 Code.BUSY,
                 f"{living[0]} answers too. Where there is no leader all the same, take the one that has applied most, "
