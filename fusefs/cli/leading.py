@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import msgspec
 import trio
 
-from fusefs.cli.query import ASK_TIMEOUT_S
+from fusefs.cli.query import ASK_TIMEOUT_S, REACHED_TIMES
 from metadata.api import CATALOGUE, GetStatus, MemberAddress, StatusReply
 from node.host.cluster import ClusterConfig, Member
 from node.host.keys import client_security
@@ -31,9 +32,11 @@ async def asking_leader(
     """Yield a function that puts a request to the leader and returns the reply's body; requests must be repeatable.
 
     It raises FsError: UNREACHABLE when no leader is found in ``find_s``. One that cluster.toml does not name yet is
-    found through those that it does.
+    found through those that it does. A refusal counts where all refuse, or where none has let this command in within
+    the time that ``status`` gives them: a single member may have been replaced at its address.
     """
     connections: dict[int, Connection] = {}
+    patient_until = trio.current_time() + REACHED_TIMES * ASK_TIMEOUT_S
 
     async def connect(number: int, entry: Member | MemberAddress) -> None:
         security = client_security(config, keys, entry.public_key)
@@ -50,15 +53,17 @@ async def asking_leader(
                     await connect(entry.member, entry)
 
     async def ask(request: msgspec.Struct, timeout_s: float) -> Any:
+        nonlocal patient_until
         last = FsError(Code.UNREACHABLE, "no metadata member answers")
         deadline = trio.current_time() + find_s
         target = 0
         while trio.current_time() < deadline:
             refusals = [connection.failure for connection in connections.values() if connection.failure is not None]
-            if len(refusals) == len(connections):
-                raise refusals[0]
             able = [number for number, connection in connections.items() if connection.connected]
+            if refusals and not able and (len(refusals) == len(connections) or trio.current_time() > patient_until):
+                raise refusals[0]
             if able:
+                patient_until = math.inf
                 target = target if target in able else able[0]
                 try:
                     return (await connections[target].call(request, timeout_s=timeout_s)).body
