@@ -13,17 +13,18 @@ from metadata.server.recovery import memberships
 from metadata.server.roster import members_of
 from metadata.server.stable import Stable
 from metadata.state.command import CommandKind, Refound, encode_command
-from node.wire.limits import TERMS_SKIPPED
+from node.wire.limits import MEMBERS_SKIPPED, TERMS_SKIPPED
 
 
-def go_on_alone(stable: Stable, own: int, highest: int, wall_ns: int) -> None:
+def go_on_alone(stable: Stable, own: int, wall_ns: int) -> None:
     """Before the member takes part: declare all of its log committed, with entries behind it that remove the others.
     Durable on return, all or nothing; they take effect as any others do, when they are applied.
 
-    ``highest``: the last member that it has heard of. The log may lack its coming; removing it all the same gives up
-    all numbers so far, so that their members stop and no new one is taken for them."""
+    The log may lack the coming of members. Removing a number far ahead gives up all below it, so that their members
+    stop and no new one is taken for them."""
     store = stable.store
     *_, conf = memberships(store)
+    highest = max(stable.directory.highest, own, *members_of(conf)) + MEMBERS_SKIPPED
     steps = [ConfChangeItem(ConfChangeKind.REMOVE, other) for other in sorted({*members_of(conf), highest} - {own})]
     if own not in conf.voters:
         steps.insert(0, ConfChangeItem(ConfChangeKind.ADD_VOTER, own))

@@ -122,8 +122,8 @@ class MetadataMember:
         self._formable = trio.Event()
         self._alone = alone
         self._serving = trio.CancelScope()
-        self._pins = FilePins(disk, f"{self._data}/{PEERS}")
-        self.peers = Peers(place.own.id, self._incarnation(), self._pins, place.config.members, connect=self._connect)
+        pins = FilePins(disk, f"{self._data}/{PEERS}")
+        self.peers = Peers(place.own.id, self._incarnation(), pins, place.config.members, connect=self._connect)
         self.server = self._make_server(place.own.address)
         self.peer_server = self._make_server(place.own.peer_address, members_only=True)
         for method in CATALOGUE:
@@ -291,8 +291,7 @@ class MetadataMember:
             stable, backups = Recovery(self._disk, directory, config, alone=self._alone).open(self._trailing)
             with closing(stable):
                 if self._alone:
-                    highest = max(self._pins.highest, *(member.id for member in config.members))
-                    go_on_alone(stable, self.place.own.id, highest, self._wall_ns())
+                    go_on_alone(stable, self.place.own.id, self._wall_ns())
                 self.parts = parts = Parts(
                     self.place, self._disk, directory, stable, backups, self.peers, self.server, let_in=self._let_in,
                     connect=self._connect_server, report=self._report, tick=self._tick, wall_ns=self._wall_ns,

@@ -67,11 +67,6 @@ class FilePins:
             )
         return file.members
 
-    @property
-    def highest(self) -> int:
-        """The highest number of a member that was ever met."""
-        return max(self._members, default=0)
-
     def get(self, member: int) -> bytes:
         return self._members.get(member, b"")
 

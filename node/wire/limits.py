@@ -289,6 +289,7 @@ AUDIT_ROWS = 2048  # of a slice: about a millisecond
 AUDIT_ROWS_MAX = 16_384
 SESSIONS_SKIPPED = 1_000_000  # where a member goes on alone: numbers that lost entries may have given to living mounts
 TERMS_SKIPPED = 1_000_000
+MEMBERS_SKIPPED = 100
 INODES_SKIPPED = 1_000_000_000
 VOTERS_BEHIND_S = 10.0  # of most of those that a removal or a promotion would leave as voters
 PROMOTE_LAG_MAX = 1000  # entries that a learner may lack and still become a voter

@@ -19,6 +19,7 @@ from metadata.state.records import decode_inode, encode
 from node.host import lmdbrows
 from node.host.cluster import load_cluster
 from node.host.seal import unseal
+from node.wire.limits import MEMBERS_SKIPPED
 from tests.harness import FUSEFS, Cluster, free_port, need_fuse, run, wait_for, write_synced
 
 pytestmark = pytest.mark.root
@@ -211,7 +212,7 @@ def test_one_member_goes_on_where_the_others_are_lost(three: Cluster, tmp_path: 
     write_synced(mount / "later", "too")
     done = run(Path(FUSEFS).with_name("fusefs-meta"), "--cluster", former, "--name", min(lost), check=False)
     assert done.returncode == 7 and "has gone on without it" in done.stderr, "two of them would be a second service"
-    assert join(three, "metadata-4") == 4
+    assert join(three, "metadata-4") == 4 + MEMBERS_SKIPPED
     assert (three.mount(tmp_path / "other") / "later").read_text() == "too"
 
 

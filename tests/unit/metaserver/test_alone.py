@@ -13,6 +13,7 @@ import trio.testing
 from metadata import api
 from metadata.raft.messages import ConfState
 from node.wire.errors import Code, FsError
+from node.wire.limits import MEMBERS_SKIPPED
 from tests.harness import rot
 from tests.unit.metaserver.test_member import beat
 from tests.unit.metaserver.world import Session, World, make, without_a_thread, world
@@ -67,10 +68,11 @@ async def test_it_has_what_it_had_and_takes_new_members(
         with pytest.raises(FsError) as ended:
             await session.do(make(b"on what may be lost"))
         assert ended.value.code is Code.UNKNOWN_SESSION
-        await made.add(5)
-        await made.start(5)
+        newcomer = 5 + MEMBERS_SKIPPED
+        await made.add(newcomer)
+        await made.start(newcomer)
         await trio.sleep(5)
-        await made.promote(5)
+        await made.promote(newcomer)
         (made_now,) = await new.do(make(b"new"))
         assert made_now.attr.ino > last.attr.ino, "a program may still be in what is lost"
 
@@ -87,7 +89,8 @@ async def test_a_change_of_members_that_only_it_has_counts_too(
             await made.call(leader, api.ChangeMembers("add", "metadata-4", "ipc://m4", "ipc://p4"), 0.2)
         await recover(made, leader)
         node = made[leader].node
-        assert node is not None and node.stable.conf == ConfState((leader,)) and node.stable.directory.highest == 4
+        assert node is not None and node.stable.conf == ConfState((leader,))
+        assert node.stable.directory.highest == 4 + MEMBERS_SKIPPED
 
 
 async def test_damage_that_shows_only_as_it_begins_alone_does_not_cost_the_volume(

@@ -13,6 +13,7 @@ import trio.testing
 from metadata import api
 from node.host.cluster import ClusterConfig
 from node.wire.errors import FsError
+from node.wire.limits import MEMBERS_SKIPPED
 from storage.api import Heartbeat, ServerStatus
 from tests.unit.metaserver.test_alone import recover
 from tests.unit.metaserver.world import World, without_a_thread, world
@@ -123,7 +124,7 @@ async def test_one_that_goes_on_alone_gives_up_whom_it_has_only_heard_of(tmp_pat
         made.config = old if file == "old" else made.config
         await recover(made, 3)
         assert not made[3].peers.peers
-        await made.add(5)  # under number 4 it would be taken for one that has lost its data
+        await made.add(4 + MEMBERS_SKIPPED)  # under number 4 it would be taken for one that has lost its data
 
 
 async def test_nobody_goes_on_alone_while_one_answers_that_it_has_only_heard_of(tmp_path: Path) -> None:
@@ -132,3 +133,20 @@ async def test_nobody_goes_on_alone_while_one_answers_that_it_has_only_heard_of(
         await trio.sleep(1)
         with pytest.raises(FsError, match="metadata-4 answers too"):
             await made.call(3, api.ChangeMembers("recover", "metadata-3"))
+
+
+async def test_one_that_goes_on_alone_gives_up_whom_it_has_never_heard_of(tmp_path: Path) -> None:
+    async with world(tmp_path, 3) as made:
+        await follows(made, 3, await made.leader())
+        old = made.config
+        await made.running[3].stop()
+        await join(made, 4)
+        for running in made.running.values():
+            await running.crash()
+        newest, made.config = made.config, old
+        await made.start(3)
+        await recover(made, 3)
+        made.config = newest
+        with pytest.RaisesGroup(pytest.RaisesExc(FsError, match="has gone on without it"), flatten_subgroups=True):
+            with trio.fail_after(10):
+                await made.make(4).run(trio.Event())
