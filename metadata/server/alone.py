@@ -1,8 +1,8 @@
 """The way out where most voters have lost their data for good: one member goes on alone.
 
 This is outside of Raft, which can only wait. What the others had committed without this one is lost, and should most
-of them come back after all, there are two services. So the volume is founded anew: a former member that reaches a
-present one stops for good, and a former leader refuses the chunk servers that have heard of it, so deletes nothing.
+of them come back after all, there are two services. So the volume is founded anew: a former member that a present one
+lets in stops for good, and a former leader refuses the chunk servers that have heard of it, so deletes nothing.
 """
 
 from __future__ import annotations
