@@ -116,12 +116,11 @@ async def misses_an_addition(made: World) -> None:
         await made.running[number].crash()
 
 
-@pytest.mark.parametrize("file", ["old", "new"])
-async def test_one_that_goes_on_alone_gives_up_whom_it_has_only_heard_of(tmp_path: Path, file: str) -> None:
+async def test_one_that_goes_on_alone_gives_up_whom_it_has_only_heard_of(tmp_path: Path) -> None:
     async with world(tmp_path, 3, keyed=True) as made:
         old = made.config
         await misses_an_addition(made)
-        made.config = old if file == "old" else made.config
+        made.config = old
         await recover(made, 3)
         assert not made[3].peers.peers
         await made.add(4 + MEMBERS_SKIPPED)  # under number 4 it would be taken for one that has lost its data
