@@ -94,6 +94,7 @@ class File(Struct, eq=False):
     serving: int = 0  # the generation of the wish that is granted now
     behind: bool = False  # written below what is under way
     lookers: int = 0  # wait until nothing is written through
+    line: list[object] = []  # writes that wait to be buffered, because the first of them ``replaces``
     position: int = 0  # up to where background write-back has taken bytes
     requests: deque[Flush] = field(default_factory=deque)
 
@@ -132,6 +133,10 @@ class File(Struct, eq=False):
     def concluded(self) -> bool:
         """Whether nothing that was written here can come after what others write from now on."""
         return self.private or self.dead is not None or not (self.dirty or self.running)
+
+    def replaces(self, offset: int, length: int) -> bool:
+        """Whether a write there would replace dirty bytes while others are committed before they return."""
+        return self.through > 0 and bool(self.dirty.pieces(offset, offset + length))
 
     def reserve(self, generation: int) -> None:
         """The journal has taken what is dirty up to a generation."""

@@ -91,6 +91,10 @@ class Flushing:
         """Of a step that begins now."""
         return trio.current_time() + self._step_s
 
+    def moves(self, file: File) -> bool:
+        """Whether the last attempt of a file's task was answered, and the one under way still has time."""
+        return not file.stuck and trio.current_time() < max(file.moving_until, self._committer.patient_until)
+
     def step(self, file: File) -> float:
         """The deadline of a write-back step that begins now; it also extends the wait of those who flush the file."""
         if self._committer.patient_until > file.patience:  # data move, and all wait for that: their commit needs time

@@ -83,9 +83,24 @@ class Turns:
         """Wait until those have had their turn. TIMEOUT."""
         await self._until(lambda: not file.lookers, "what was written before could not be committed")
 
-    async def _until(self, over: Callable[[], bool], story: str) -> None:
-        with killable(), trio.move_on_after(self._wait_max_s):
-            while not over():
-                await self._moved.park()
-        if not over():
-            raise FsError(Code.TIMEOUT, f"{story} in time")
+    async def until_free(self, file: File, offset: int, length: int, moves: Callable[[File], bool]) -> None:
+        """Wait until a write ``replaces`` nothing, behind those that came before: who is passed again and again would
+        time out. TIMEOUT, but not while the file ``moves``."""
+        place = object()
+        file.line.append(place)
+        try:
+            await self._until(
+                lambda: file.line[0] is place and not file.lookers and not file.replaces(offset, length),
+                "earlier writes could not be committed", lambda: moves(file),
+            )
+        finally:
+            file.line.remove(place)
+            self._moved.unpark_all()
+
+    async def _until(self, over: Callable[[], bool], story: str, moves: Callable[[], bool] = lambda: False) -> None:
+        while not over():
+            with killable(), trio.move_on_after(self._wait_max_s):
+                while not over():
+                    await self._moved.park()
+            if not over() and not moves():
+                raise FsError(Code.TIMEOUT, f"{story} in time")

@@ -172,7 +172,7 @@ class WriteBack:
 
     async def _turn(self, handle: Handle, append: bool, offset: int, length: int, paged: Optional[bool]) -> None:
         """Return when a write may go into the buffer: no recall waits for the file, and the buffer holds its kind."""
-        file, program, deadline = handle.file, paged is False, self._flushing.deadline()
+        file, program, waited = handle.file, paged is False, False
         if program and file.through and self._closing.size(file.ino) is not None:
             with trio.move_on_after(THROUGH_WAIT_S):
                 await self._turns.until_written_through(file)
@@ -188,10 +188,9 @@ class WriteBack:
                 await self._bring_late(file)
             elif program and file.journaled and not file.exclusive and self._options.write_through:
                 await self._closing.given(file)  # among the bytes of that batch it could not be taken back
-            elif program and file.through and not append and file.dirty.pieces(offset, offset + length):
-                if trio.current_time() >= deadline:  # others have gone first, and each may take as long
-                    raise FsError(Code.TIMEOUT, "earlier writes to this place could not be committed in time")
-                await self._turns.until_written_through(file)  # nor could it where it has replaced their bytes
+            elif program and not append and (file.replaces(offset, length) or (file.line and not waited)):
+                await self._turns.until_free(file, offset, length, self._flushing.moves)  # nor in place of others
+                waited = True
             elif (file.append_base is not None) == append:
                 return
             elif file.dirty or file.running or file.requests:

@@ -6,6 +6,7 @@ import pytest
 import trio
 import trio.testing
 
+from fusefs.client.closing import Closing
 from fusefs.client.handles import Handle
 from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
@@ -52,5 +53,28 @@ def test_one_that_overlaps_a_failed_one_arrives_whole_and_alone() -> None:
             await trio.testing.wait_all_tasks_blocked()
             await first.write(mine, 3, b"y" * SIZE)
         assert await contents(second, mine.ino) == b"old" + b"y" * SIZE
+
+    with_two_mounts(scene)
+
+
+def test_those_that_overlap_take_turns_on_a_slow_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def slowly(request: object) -> None:
+        await trio.sleep(ClientOptions().request_timeout_s / 5)
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        mine, _ = await looked_at(truth, first, second)
+        monkeypatch.setattr(Closing, "owned", lambda *_: False)  # as where others keep looking at it
+        truth.world.store.before.append(slowly)
+        done: list[int] = []
+
+        async def write(writer: int) -> None:
+            for _ in range(2):
+                await first.write(mine, 0, bytes([writer]) * SIZE)
+                done.append(writer)
+
+        async with trio.open_nursery() as nursery:
+            for writer in range(7):
+                nursery.start_soon(write, writer)
+        assert done[:7] == done[7:]
 
     with_two_mounts(scene)
