@@ -294,6 +294,10 @@ class Committer:
         """Whether nobody knows what became of an append, or of a cut."""
         return file in self._doubtful or file in self.cuts
 
+    def doubted(self, file: File) -> int:
+        """Up to which generation appended bytes may have landed though nobody knows; 0: none."""
+        return self._doubtful[file][1][-1].generation if file in self._doubtful else 0
+
     async def settle(self, file: File, deadline: float) -> None:
         """Learn what became of an append whose outcome is unknown: it must not be made twice. So of a cut."""
         if file in self.cuts:

@@ -94,7 +94,7 @@ class Unwritten:
     def refused(self, file: File, generation: int) -> None:
         """Sync: a write of this generation returns with an error, and nothing of it is under way. Its bytes must not
         come later: the program may try again, and others write there. But an append that is in doubt is settled."""
-        if file.append_base is None or not self._committer.doubts(file):
+        if generation > self._committer.doubted(file):
             file.dirty.take_back(generation, appended=file.append_base is not None)
             self.account(file)
 

@@ -189,7 +189,7 @@ class WriteBack:
             elif program and file.journaled and not file.exclusive and self._options.write_through:
                 await self._closing.given(file)  # among the bytes of that batch it could not be taken back
             elif program and not append and (file.replaces(offset, length) or (file.line and not waited)):
-                await self._turns.until_free(file, offset, length, self._flushing.moves)  # nor in place of others
+                await self._turns.until_free(file, offset, length, self._flushing.moves)  # nor over dirty ones
                 waited = True
             elif (file.append_base is not None) == append:
                 return

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+from typing import Any
+
 import pytest
 import trio
 import trio.testing
@@ -10,11 +13,12 @@ from fusefs.client.closing import Closing
 from fusefs.client.handles import Handle
 from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
+from metadata.api import Submit
 from node.wire.errors import Code, FsError
 from node.wire.limits import LOG_DATA_COMMIT_BYTES
 from storage.api import Put
 
-from .test_leases import Truth, with_two_mounts
+from .test_leases import Link, Truth, with_two_mounts
 from .test_shared_writes import looked_at
 from .world import always, contents, once
 
@@ -24,6 +28,18 @@ SIZE = LOG_DATA_COMMIT_BYTES + 1  # so it needs chunk servers
 async def fail(volume: Volume, handle: Handle, offset: int) -> None:
     with pytest.raises(FsError):
         await volume.write(handle, offset, b"x" * SIZE)
+
+
+def refuse(link: Link, code: Code | None) -> None:
+    """From now on the service answers changes so; None: it executes them."""
+
+    async def call(request: Any, *data: Any, timeout_s: float) -> Any:
+        if code is not None and isinstance(request, Submit):
+            await trio.sleep(0.05)
+            raise FsError(code, "injected")
+        return await Link.call(link, request, *data, timeout_s=timeout_s)
+
+    link.call = call
 
 
 @pytest.mark.parametrize("refusal", [Code.NO_SPACE, Code.UNREACHABLE])
@@ -76,5 +92,21 @@ def test_those_that_overlap_take_turns_on_a_slow_line(monkeypatch: pytest.Monkey
             for writer in range(7):
                 nursery.start_soon(write, writer)
         assert done[:7] == done[7:]
+
+    with_two_mounts(scene)
+
+
+def test_an_append_that_is_refused_behind_one_in_doubt_does_not_come_later() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        _, log = await looked_at(truth, first, second, os.O_RDWR | os.O_APPEND)
+        refuse(truth.links[1], Code.UNREACHABLE)
+        with pytest.raises(FsError, match="TIMEOUT"):
+            await second.write(log, 0, b" doubtful")
+        refuse(truth.links[1], Code.NO_SPACE)
+        with pytest.raises(FsError, match="NO_SPACE"):
+            await second.write(log, 0, b" refused")
+        refuse(truth.links[1], None)
+        await second.write(log, 0, b" new")
+        assert await contents(first, log.ino) == b"old doubtful new"
 
     with_two_mounts(scene)
