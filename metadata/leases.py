@@ -357,8 +357,7 @@ class LeaseTable:
         exclusively for a while, because it may look again."""
         self.cooling.begin(inos, self._cool_s * READING_COOLS, now_s, spared=session)
         self.counts["given"] += 1
-        if session in self._silent:  # it is back, and would be fenced for owing this before that can be executed
-            self.prolong(session, now_s)
+        self.prolong(session, now_s)  # if it was away, it would be fenced for owing this before that can be executed
         return self.recall(session, inos)
 
     def given(self, session: int, number: int, inos: Collection[int]) -> None:

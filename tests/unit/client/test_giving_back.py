@@ -183,3 +183,27 @@ def test_a_second_copy_that_the_first_has_paid_for_recalls_nothing() -> None:
         assert await contents(second, one.ino) == b"given"
 
     with_two_mounts(play)
+
+
+def test_who_comes_back_with_such_a_batch_just_before_his_leases_end_is_not_fenced() -> None:
+    async def play(truth: Truth, first: Volume, second: Volume) -> None:
+        (one,) = await made(truth, first, b"f")
+        table, propose = truth.leasing.table, truth.node.propose
+
+        def propose_as_they_end(*arguments: Any) -> None:
+            propose(*arguments)
+            truth.node.propose = propose
+            table.lapse(end_s)
+            truth.leasing.look_after()
+
+        await first.write(one, 0, b"given")
+        lose(truth.links[0], lambda request: True, never)
+        await first.flush(one)
+        await trio.sleep(1)
+        end_s, truth.node.propose = table._until_s[first._session.id], propose_as_they_end
+        await trio.sleep_until(end_s - 1)
+        lose(truth.links[0], lambda request: not giving(request), never)
+        await trio.sleep(2)
+        assert table.counts["given"] == 1 and not table.counts["fenced"]
+
+    with_two_mounts(play)
