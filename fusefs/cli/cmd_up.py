@@ -176,6 +176,8 @@ async def _watch(cluster: Cluster, mount_pid: int | None, wish: Wish, asked: tri
         if mount_pid is not None:
             nursery.start_soon(_report_mount, str(wish.mount), mount_pid, output)
         await cluster.watch(output)
+        if not wish.only:
+            await cluster.wait_none_left()
         nursery.cancel_scope.cancel()
 
 

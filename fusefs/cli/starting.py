@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 import shutil
 import signal
 import socket
@@ -23,6 +24,7 @@ from metadata.api import StatusReply
 from node.host.cluster import ClusterConfig, split_address
 from node.host.daemon import stop_signals
 from node.host.exitcodes import Exit
+from node.host.libc import pidfd_open
 from node.host.paths import replace_file
 from node.rpc.names import bound_sockets
 from node.rpc.security import CurveKeys
@@ -205,6 +207,19 @@ class Cluster:
         async with trio.open_nursery() as nursery:
             for child in self.children.values():
                 nursery.start_soon(self._report_end, child, output)
+
+    async def wait_none_left(self) -> None:
+        """Return when no server runs in the directory, whoever has started it: ``up --only`` replaces ours."""
+        while living := self._layout.living():
+            try:
+                pidfd = pidfd_open(max(living.values()))
+            except OSError:  # it has just ended, or its pid cannot be told
+                await trio.sleep(ASK_EVERY_S)
+                continue
+            try:
+                await trio.lowlevel.wait_readable(pidfd)
+            finally:
+                os.close(pidfd)
 
     async def _report_end(self, child: Child, output: Output) -> None:
         code = await _wait_ended(child)

@@ -64,3 +64,18 @@ def test_down_stops_a_server_whose_lock_has_gone(cluster: Cluster) -> None:
     with hooked("cmd_down.WAIT_S = 10", "down", cluster.directory) as command:
         assert command.wait(SOON_S) == 0
     assert not cluster.pids()
+
+
+def test_a_foreground_up_stays_with_servers_that_were_started_again(cluster: Cluster) -> None:
+    """One after the other, so that none is left of those that it has started itself."""
+    with hooked("", "up", cluster.directory) as command:
+        try:
+            assert command.stdout and b"ready\n" in command.stdout
+            for name, pid in cluster.server_pids().items():
+                cluster.kill(pid)
+                cluster.start(name)
+            assert command.poll() is None and len(cluster.server_pids()) == 2
+            cluster.down()
+            command.wait(SOON_S)
+        finally:
+            command.kill()  # else a failure would wait for it
