@@ -12,6 +12,7 @@ from metadata.placement import write_quorum
 from node.host.cluster import ClusterConfig
 from node.host.exitcodes import UsageError
 from node.host.lock import lock_holder
+from node.host.paths import full_path
 from node.wire.errors import Code, FsError
 
 CONFIG_NAME = "cluster.toml"
@@ -102,7 +103,7 @@ def _absolute(path: str | os.PathLike[str]) -> Path:
     And for one that is not UTF-8, in which LMDB opens nothing."""
     if not os.fspath(path):
         raise UsageError("the path of the cluster is empty")
-    full = os.path.abspath(path)
+    full = full_path(path)
     shown = os.fsencode(full).decode(errors="replace")
     if shown != full:
         raise UsageError(f"the path of the cluster, {shown}, is not UTF-8; use another directory")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import getopt
-import os
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from fusefs.mount.launch import MountFailed, MountRequest, start_background
 from fusefs.mount.options import parse_options, split_options
 from node.host.cluster import load_cluster
 from node.host.exitcodes import UsageError, describe
+from node.host.paths import full_path
 from node.host.streams import harmless
 
 FAILED = 32  # "mount failure" in mount(8)
@@ -58,7 +58,7 @@ def run(call: Call) -> None:
     if any("remount" in split_options(text) for text in call.options):
         raise UsageError(f"the kernel changes a mount by itself: mount -i -o remount,ro {call.directory}")
     parse_options(call.options, sloppy=call.sloppy)
-    cluster_path = Path(os.path.abspath(call.source))
+    cluster_path = Path(full_path(call.source))
     load_cluster(cluster_path)
     mount = table.absolute(call.directory)
     table.check_mount_point(mount)

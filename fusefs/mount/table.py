@@ -17,6 +17,7 @@ from pathlib import Path
 from fusefs.mount.state import find_state
 from node.host.identity import is_ending
 from node.host.libc import LIBC, checked, syscall
+from node.host.paths import full_path
 from node.wire.errors import Code, FsError
 
 log = logging.getLogger(__name__)  # commands come here too: they set up no log, and must not print one
@@ -258,7 +259,7 @@ def is_dead(path: str) -> bool:
 def absolute(path: str | os.PathLike[str]) -> str:
     """Resolve a mount point, as the mount table shows it, without touching what is mounted there: it may be dead, or
     its process may hang."""
-    full = os.path.abspath(path)
+    full = full_path(path)
     for _ in range(LINKS_MAX):
         directory, name = os.path.split(full)
         full = os.path.join(os.path.realpath(directory), name)
@@ -266,7 +267,7 @@ def absolute(path: str | os.PathLike[str]) -> str:
             target = os.readlink(full)  # for which the kernel asks nobody where something is mounted
         except OSError:
             break
-        full = os.path.abspath(os.path.join(os.path.dirname(full), target))
+        full = full_path(os.path.join(os.path.dirname(full), target))
     return full
 
 

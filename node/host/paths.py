@@ -14,6 +14,12 @@ from node.wire.errors import Code, FsError
 from node.wire.limits import SOCKET_PATH_BYTES_MAX
 
 
+def full_path(path: str | os.PathLike[str]) -> str:
+    """As os.path.abspath, but ``link/..`` is what it is for the kernel: the parent of where the link leads."""
+    above, dots, rest = os.path.join(Path(path).absolute(), "").rpartition("/../")
+    return os.path.normpath(os.path.join(os.path.realpath(above + dots), rest) if dots else rest)
+
+
 def fsync_directory(path: Path) -> None:
     """Make creations, renames and removals in a directory durable. OSError ends the caller's work."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)

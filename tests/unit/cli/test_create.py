@@ -11,6 +11,7 @@ import pytest
 
 from fusefs.cli.create import Flags, check_flags, check_same, create_cluster, peer_of
 from fusefs.cli.layout import can_do_without, config_path_of, layout_of, names_of
+from fusefs.mount import table
 from node.host.cluster import load_cluster, machine_of, split_address
 from node.host.exitcodes import Exit, UsageError, exit_code
 from node.host.keys import load_keys
@@ -23,6 +24,16 @@ GIB = 1 << 30
 
 def mode(path: Path) -> int:
     return stat.S_IMODE(os.stat(path).st_mode)
+
+
+def test_two_dots_after_a_link_lead_where_they_do_for_other_programs(tmp_path: Path) -> None:
+    far = tmp_path.resolve() / "far"
+    (far / "below").mkdir(parents=True)
+    (tmp_path / "link").symlink_to("far/below")
+    (tmp_path / "second").symlink_to("link/../m")
+    assert layout_of(tmp_path / "link/../d").directory == far / "d"
+    assert layout_of(tmp_path / "link/d").directory == tmp_path / "link/d", "other links stay"
+    assert table.absolute(tmp_path / "link/../m") == table.absolute(tmp_path / "second") == str(far / "m")
 
 
 def test_the_default_cluster(tmp_path: Path) -> None:
