@@ -64,6 +64,7 @@ class Healer:
         self._key: object = None  # what the last decision was made of
         self._rounds = 0
         self._reports = 0
+        self._earlier: dict[str, float] = {}  # the totals when this leadership began
         self._damaged: dict[int, tuple[list[GroupDigest], list[bytes]]] = {}  # by server: of groups; blocks
         self._tasks = Tasks()
         self._operator = trio.Lock()  # what one command has proposed is applied before the next is checked
@@ -91,7 +92,7 @@ class Healer:
         await self._rows()
 
     def _begin(self) -> None:
-        self._term = self._group.term
+        self._term, self._earlier = self._group.term, self._totals()
         self.healing = Healing(self._term, self._now_s(), noout_s=self._noout_s, ask_s=self._ask_s)
         self._asked_s = self._now_s() - self._ask_s
         self._asked, self._compared = set(), set()
@@ -344,8 +345,10 @@ class Healer:
     def _with_losses(self, missing: int) -> int:
         return missing + self.losses.count * self._machine.replicas
 
+    def _totals(self) -> dict[str, float]:
+        counts = {**self.healing.counts, "pulled": self.healing.orders.pulled}
+        return {f"heal_{name}": self._earlier.get(f"heal_{name}", 0) + value for name, value in counts.items()}
+
     def statistics(self) -> dict[str, float]:
-        """Totals of this leadership."""
-        book, lost = self.healing.orders, self.losses.count
-        counts: dict[str, float] = {f"heal_{name}": value for name, value in self.healing.counts.items()}
-        return {**counts, "heal_under_way": book.under_way(), "heal_pulled": book.pulled, "lost_blocks": lost}
+        """Totals of all this member's leaderships, and how it stands in the last."""
+        return {**self._totals(), "heal_under_way": self.healing.orders.under_way(), "lost_blocks": self.losses.count}

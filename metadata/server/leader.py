@@ -439,7 +439,7 @@ class Leader:
 
     def statistics(self) -> dict[str, float]:
         alive = sum(beat.alive for beat in self.fleet.beats.values())
-        return {**self._counts, "sessions": len(self._sessions), "servers_alive": alive}
+        return {**self._counts, "servers_alive": alive}
 
 
 def next_rows(rows: int, took_s: float) -> int:

@@ -80,6 +80,7 @@ INCARNATION = "INCARNATION"  # which life of the directory this is; made before 
 PEERS = "PEERS"
 EPOCH_AGE = "EPOCH_AGE"  # for how long this member has seen the epoch of garbage collection; may be lost
 DIFFERS = "DIFFERS"  # why this member may not serve any more: its state is not that of the others
+_LEADER_KNOWS = ("servers_alive", "heal_under_way", "lost_blocks", "moving_stuck")  # stale at any other member
 _LOOK_S = 0.01
 
 
@@ -511,11 +512,11 @@ class Parts:
     def statistics(self) -> dict[str, float]:
         found: dict[str, float] = {}
         parts = self.node, self.service, self.leader, self.collector, self.mover, self.healer, self.audits, self.backups
-        for part in parts:
+        for part in (self.node.machine, *parts):
             found |= part.statistics()
-        if self.node.settled:  # others do not know
-            found["under_replicated_blocks"] = self.healer.under_replicated()
-        return found
+        if self.node.settled:
+            return found | {"under_replicated_blocks": self.healer.under_replicated()}
+        return {name: value for name, value in found.items() if name not in _LEADER_KNOWS}
 
 
 def volume_owner() -> tuple[int, int]:

@@ -527,7 +527,7 @@ class Node:
             "term": self.core.term,
             "applied": self.stable.applied,
             "proposals": len(self._proposals),
-            "reads": len(self._reads),
+            "reads_waiting": len(self._reads),
             "read_rounds": self._reads.rounds,
             **self.ticker.statistics(),
             **self.stable.statistics(),
