@@ -86,6 +86,7 @@ class Registration(ABC):
         self._relied = 0  # the last session with which locks ended, or changes that were not brought
         self._orphans_after = 0
         self._fence = self._lapsed = 0
+        self._renewed_s = clock_s()
         self.room_bytes = 0
         self.log_room_bytes = -1  # as in RenewSessionReply
         self.id = self.incarnation = 0
@@ -185,6 +186,7 @@ class Registration(ABC):
             self.leases.drop_all()
         self.leases.prolonged(tickets[-1], reply.lease_term, self.now_s())
         self.leases.adopt(reply.lease_term)
+        self._renewed_s = self._clock_s()
         self._renewed()
         self.take_epochs(reply.gc_epoch, reply.pg_epoch)
         self._orphans_after = reply.orphans[-1] if len(reply.orphans) >= ORPHANS_PAGE_MAX else 0  # 0: that was all
@@ -359,6 +361,12 @@ class Registration(ABC):
                 self.leases.adopt(error.hint)
                 if error.hint < self.leases.term:  # from a leader that does not know yet that it is none any more
                     await trio.sleep(PAUSE_S_MIN)
+
+    def unready(self) -> Optional[str]:
+        """Why requests would wait or fail, None when the service has answered lately."""
+        if not self._opened.is_set():
+            return self._leader.parted or "no session"
+        return "no metadata leader answers" if self._clock_s() - self._renewed_s > LEASE_S else None
 
     def statistics(self) -> dict[str, Any]:
         return {

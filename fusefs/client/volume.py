@@ -567,6 +567,10 @@ class Volume:
         """The kernel dropped its last reference to this inode: what is remembered of it may go."""
         self._holds.forgotten(ino)
 
+    def unready(self) -> Optional[str]:
+        """Why requests would wait or fail, None when the service has answered lately."""
+        return self._session.unready()
+
     def statistics(self) -> dict[str, Any]:
         """Counters and gauges: session, requests, dirty bytes, caches, open handles."""
         return {

@@ -433,7 +433,7 @@ class _Kernel:
             from node.host.http import serve_http
 
             metrics = mount_metrics(profile, lambda: flat(self._statistics()))
-            await nursery.start(serve_http, options.http, metrics, lambda: None, lambda: None)
+            await nursery.start(serve_http, options.http, metrics, lambda: None, self._volume.unready)
         if options.keep_awake:
             nursery.start_soon(Wakeup(lambda: profile.count).run)
 

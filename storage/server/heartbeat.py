@@ -45,6 +45,7 @@ class Heartbeats:
         self._woken = trio.Event()
         self._target = next(iter(self._members))
         self._answered: Optional[bool] = None  # None: never tried
+        self._problem: Optional[str] = "not registered yet"
         self._registered = False  # once, since the start
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -91,15 +92,20 @@ class Heartbeats:
             if not self._answered:
                 _log.info("registered as server %d with member %d", reply.body.server, self._target)
             self._answered = self._registered = True
+            self._problem = None
             self._take(heartbeat, reply.body)
             self._meet(reply.body.members)
             return True
         return self._silent(f"no metadata leader answers ({problem})")
 
+    def unready(self) -> Optional[str]:
+        """Why no leader counts on this server, None when one does."""
+        return self._problem
+
     def _silent(self, why: str) -> bool:
         if self._answered is not False:
             _log.warning("%s", why)
-        self._answered = False
+        self._answered, self._problem = False, why
         return False
 
     def _meet(self, members: Sequence[api.MemberAddress]) -> None:

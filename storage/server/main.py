@@ -233,7 +233,7 @@ async def _serve_store(place: Place, life: Lifecycle, store: BlockStore, transpo
             metrics = Metrics("chunk")
             for prefix, statistics in counted.items():
                 metrics.collect_from(prefix, statistics)
-            await nursery.start(serve_http, http, metrics, _fine, _fine)
+            await nursery.start(serve_http, http, metrics, _fine, heartbeats.unready)
         await nursery.start(cleaning.run)
         await nursery.start(scrubbing.run)
         await nursery.start(describe_when_asked, lambda: _flat(counted))
@@ -267,7 +267,7 @@ def _telling(healing: Healing, heartbeats: Heartbeats) -> Callable[[bytes], None
 
 
 def _fine() -> None:
-    """Whoever answers at all is healthy: a failed disk ends the process."""
+    """Whoever answers at all is healthy: a failed disk ends the process, and no restart helps one that hangs."""
 
 
 async def _watchdog() -> None:

@@ -94,7 +94,8 @@ async def test_a_server_is_silent_while_its_disk_hangs(nursery: trio.Nursery, st
     for pause_s, heard in ((STORE_HUNG_S - 1, 1), (STORE_HUNG_S + 1, 0)):
         store.pause_s, member.asked = pause_s, 0
         await commit(committer, 1 << 20)
-        assert member.asked == heard and await beats.beat()
+        assert (beats.unready() is None) == bool(heard)
+        assert member.asked == heard and await beats.beat() and beats.unready() is None
 
 
 async def test_what_waits_is_grouped_up_to_a_bound(nursery: trio.Nursery) -> None:
