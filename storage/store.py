@@ -550,6 +550,7 @@ class BlockStore:
             **self._totals, "blocks": self._at.blocks, "used_bytes": self.used_bytes, "stored_bytes": self.stored_bytes,
             "quarantined_bytes": self.quarantined_bytes, "unconfirmed_bytes": self.unconfirmed_bytes,
             "segments": len(self._segments.numbers), "catalog_pending": self._catalog.pending(),
+            "capacity_bytes": self.capacity_bytes,
         }
 
 

@@ -297,6 +297,7 @@ class Blocks:
     def statistics(self) -> dict[str, Any]:
         return {
             "cache_bytes": self.cache.bytes + self._pieces_here.bytes,
+            "cache_bytes_max": self.cache.bytes_max + self._pieces_here.bytes_max,
             "cache_hits": self.cache.hits + self._pieces_here.hits,
             "cache_misses": self.cache.misses + self._pieces_here.misses,
             "fetching": len(self._fetches),

@@ -96,7 +96,7 @@ class Facts:
         self._recalled: OrderedDict[int, int] = OrderedDict()  # their ctimes, until their attributes are known again
         self._types: OrderedDict[int, int] = OrderedDict()  # modes, the oldest first
         self._erased: dict[int, deque[tuple[int, int]]] = {}  # in files, by what the journal has still to bring
-        self._max = bytes_max
+        self.bytes_max = bytes_max
         self.listed_max = min(bytes_max // _LISTED_BYTES, LEASES_USED_MAX)  # names that fit with their attributes
         self._unused: list[int] = []  # evicted since ``on_unused`` was told last
         self.on_unused: Callable[[tuple[int, ...]], None] = lambda inos: None
@@ -156,14 +156,14 @@ class Facts:
     def _add(self, ino: int, record: Record) -> Record:
         self._records[ino] = record
         self.bytes += record.weight
-        if self.bytes > self._max or len(self._records) > LEASES_USED_MAX:
+        if self.bytes > self.bytes_max or len(self._records) > LEASES_USED_MAX:
             self._evict()
         return record
 
     def relieve(self, ino: int) -> None:
         """Forget a directory of which so many single names were asked for that they take more than there is for all."""
         record = self._records.get(ino)
-        if record is not None and not record.complete and record.weight > self._max:
+        if record is not None and not record.complete and record.weight > self.bytes_max:
             self.drop(ino)
 
     def drop(self, ino: int) -> None:
@@ -364,7 +364,7 @@ class Facts:
         record = self.take(ino)
         old = 0 if record.layout is None else _EXTENT_BYTES * len(record.layout.extents)
         new = 0 if layout is None else _EXTENT_BYTES * len(layout.extents)
-        if new > self._max:
+        if new > self.bytes_max:
             layout, new = None, 0
         record.layout = layout
         if new != old:
@@ -446,13 +446,13 @@ class Facts:
     def _weigh(self, record: Record, change: int) -> None:
         record.weight += change
         self.bytes += change
-        if self.bytes > self._max and change > 0:
+        if self.bytes > self.bytes_max and change > 0:
             self._evict()
 
     def _evict(self) -> None:
         """The newest record stays, whatever it weighs, until another one comes."""
         records = self._records
-        while (self.bytes > self._max and len(records) > 1) or len(records) > LEASES_USED_MAX:
+        while (self.bytes > self.bytes_max and len(records) > 1) or len(records) > LEASES_USED_MAX:
             ino, record = records.popitem(last=False)
             self.bytes -= record.weight
             self.evicted += 1

@@ -561,6 +561,7 @@ class Leases:
             "drops": self.drops,
             "inodes": len(self.facts),
             "bytes": self.facts.bytes,
+            "bytes_max": self.facts.bytes_max,
             "evicted": self.facts.evicted,
             "doubtful": len(self._doubtful),
         }

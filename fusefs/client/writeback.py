@@ -418,6 +418,7 @@ class WriteBack:
     def statistics(self) -> dict[str, Any]:
         return {
             "dirty_bytes": self._unwritten.bytes,
+            "dirty_bytes_max": self._options.dirty_bytes_max,
             "dirty_files": len(self._unwritten),
             "flushes": self._flushing.served,
             "commits": self._committer.commits,

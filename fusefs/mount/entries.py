@@ -305,6 +305,7 @@ class KernelNames:
     def statistics(self) -> dict[str, Any]:
         return {
             "names_bytes": self._told.weight(self._clock_s()),
+            "names_bytes_max": self._bytes_max,
             "names": len(self._told),
             "asked": len(self._asked),
             "contended": self._contended,

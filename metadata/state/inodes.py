@@ -68,7 +68,9 @@ class Inodes:
 
     def statistics(self) -> dict[str, int]:
         """Counters for people and metrics."""
-        return {"inode_cache": len(self._cache), "next_sequence": self.next_sequence}
+        return {
+            "inode_cache": len(self._cache), "inode_cache_max": INODE_CACHE_MAX, "next_sequence": self.next_sequence,
+        }
 
     def find(self, ino: int) -> Inode | None:
         """Return the inode, or None where there is none."""

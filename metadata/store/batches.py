@@ -24,7 +24,7 @@ class Batches:
     def __init__(self, disk: Disk, path: str, cache_bytes: int) -> None:
         self._disk = disk
         self._path = path
-        self._bytes_max = cache_bytes
+        self.bytes_max = cache_bytes
         self._cache: dict[int, tuple[Sequence[Entry], int]] = {}  # oldest first; each with the bytes it counts for
         self._files: dict[int, File] = {}
         self.cached_bytes = 0
@@ -34,7 +34,7 @@ class Batches:
         size += _BATCH_BYTES + len(entries) * _ENTRY_BYTES
         self._cache[position] = (entries, size)
         self.cached_bytes += size
-        while self.cached_bytes > self._bytes_max and len(self._cache) > 1:
+        while self.cached_bytes > self.bytes_max and len(self._cache) > 1:
             _, size = self._cache.pop(next(iter(self._cache)))
             self.cached_bytes -= size
 

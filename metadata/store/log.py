@@ -449,6 +449,7 @@ class LogStore:
             "segments": len(self._chain),
             "batches": self._index.batches(),
             "cached_bytes": self._batches.cached_bytes,
+            "cached_bytes_max": self._batches.bytes_max,
             "unsynced_bytes": writer.end - writer.stable if writer is not None else 0,
             "records": self._records,
             "syncs": self._syncs,

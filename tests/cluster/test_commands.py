@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import IO
 
 import pytest
+from prometheus_client.parser import text_string_to_metric_families
 
 from fusefs.mount import table
 from fusefs.mount.state import label_of, states_of
@@ -386,19 +387,33 @@ def test_no_start_only_writes(cluster: Cluster) -> None:
 
 def test_servers_and_mounts_serve_metrics(cluster: Cluster, tmp_path: Path) -> None:
     need_fuse()
+    caches = {
+        "dirty_bytes": "volume_write_back_dirty_bytes", "block_cache_bytes": "volume_blocks_cache_bytes",
+        "lease_cache_bytes": "volume_leases_bytes", "kernel_names_bytes": "mount_cache_names_bytes",
+        "kernel_inodes_bytes": "pruner_bytes",
+    }  # fmt: skip
+    budgets = "".join(f'{key} = "{number}MiB"\n' for number, key in enumerate(caches, 10))
     member, first, second, mount = (f"127.0.0.1:{free_port()}" for _ in range(4))
     run(FUSEFS, "up", cluster.directory, "--no-start", "--servers", "2")
     text = cluster.config.read_text()
     for own in (member, first):
         text = text.replace('http = ""', f'http = "{own}"', 1)
-    cluster.config.write_text(f'{text}\n[storage]\nhttp = "{second}"\n')
+    cluster.config.write_text(f'{text}\n[storage]\nhttp = "{second}"\n[client]\n{budgets}')
     cluster.up()
     (cluster.mount(tmp_path / "mnt", "-o", f"http={mount}") / "d").mkdir()
     lines = dict.fromkeys((first, second), b"fusefs_chunk_store_blocks 0.0")
     lines |= {member: b"fusefs_meta_member_", mount: b'_count{operation="mkdir"} 1.0'}
+    told: dict[str, float] = {}
     for address, line in lines.items():
         with urllib.request.urlopen(f"http://{address}/metrics", timeout=60) as answer:
-            assert line in answer.read()
+            assert line in (page := answer.read())
+        told |= {one.name: one.value for kind in text_string_to_metric_families(page.decode()) for one in kind.samples}
+    for number, name in enumerate(caches.values(), 10):
+        assert told[f"fusefs_mount_client_{name}"] < told[f"fusefs_mount_client_{name}_max"]
+        assert told[f"fusefs_mount_client_{name}_max"] == pytest.approx(number << 20, rel=0.001)
+    for name in ("log_cached_bytes", "inode_cache"):
+        assert told[f"fusefs_meta_member_{name}"] < told[f"fusefs_meta_member_{name}_max"]
+    assert told["fusefs_chunk_store_capacity_bytes"] > 0
 
 
 def test_copies_are_chosen_when_a_volume_is_made(cluster: Cluster) -> None:

@@ -228,7 +228,7 @@ def test_a_walk_takes_no_lease_from_what_is_in_use(bound: str, monkeypatch: pyte
         used, *others = [(await first.mknod(ROOT_INO, b"%d" % n, 0o100644, 0, 0, 0)).ino for n in range(200)]
         table._max = 50
         if bound == "bytes":
-            session.leases.facts._max = 30 * facts.Record().weight
+            session.leases.facts.bytes_max = 30 * facts.Record().weight
         await second.getattr(used)
         lost = 0
         for ino in others:

@@ -195,7 +195,7 @@ async def play(seed: int) -> None:
         away_s = rng.choice((0, 0, 3, 40))
         programs = Programs(rng, fenced=away_s > SESSION_LEASE_S)
         volumes = [await link.mount(ClientOptions()) for link in truth.links]
-        volumes[0]._session.leases.facts._max = rng.choice((6000, 1 << 20))
+        volumes[0]._session.leases.facts.bytes_max = rng.choice((6000, 1 << 20))
         for _ in range(ROUNDS):
             async with trio.open_nursery() as workers:
                 for volume in rng.choices(volumes, k=rng.randint(1, 4)):
