@@ -118,7 +118,7 @@ class Hedging:
         return {
             "asked": self.asked,
             "hedged": self.hedged,
-            "patience_small_ms": round(self._small.patience_s * 1000, 3),
-            "patience_large_ms": round(self._large.patience_s * 1000, 3),
+            "patience_small_s": self._small.patience_s,
+            "patience_large_s": self._large.patience_s,
             "avoided": len(self._avoided),
         }

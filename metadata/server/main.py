@@ -30,6 +30,13 @@ from node.wire.errors import FatalDiskError, FsError
 
 PROGRAM = "fusefs-meta"
 SWITCH_INTERVAL_S = 1e-3  # the loop gets the interpreter back soon from the thread that loads a snapshot
+COUNTERS = (
+    "envelopes_sent envelopes_dropped envelopes_received strangers turns elections read_rounds ticks stalls lost_s"
+    " state_commits log_records log_syncs submits reads queries overloaded released time_slices precedences grants"
+    " recalls recalled_again broken seized fenced reclaimed given expired registered tables reclaims gc_rounds"
+    " gc_listed gc_adopted gc_deleted gc_kept gc_advanced moved_blocks moved_bytes moved_requests heal_substitutes"
+    " heal_moves heal_pulled audits_compared audits_disputed"
+).split()  # of a member's statistics, those that never fall
 log = get_logger(__name__)
 
 
@@ -66,7 +73,7 @@ async def _serve(place: Place, life: Lifecycle, transport: Transport, alone: boo
             from node.host.metrics import Metrics
 
             metrics = Metrics("meta")
-            metrics.collect_from("member", member.statistics)
+            metrics.collect_from("member", member.statistics, COUNTERS)
             await nursery.start(serve_http, http, metrics, lambda: None, member.unready)
         await nursery.start(describe_when_asked, member.statistics)
         async with trio.open_nursery() as serving:

@@ -5,10 +5,11 @@ Import this and ``node.host.http`` only where metrics are asked for: their libra
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -22,9 +23,12 @@ class Metrics:
         self._prefix = f"fusefs_{service}"
         self.registry = CollectorRegistry()
 
-    def collect_from(self, prefix: str, statistics: Callable[[], Mapping[str, float]]) -> None:
-        """Show what a ``statistics()`` returns, read when somebody asks: it costs nothing in between."""
-        self.registry.register(_Statistics(f"{self._prefix}_{prefix}", statistics))
+    def collect_from(
+        self, prefix: str, statistics: Callable[[], Mapping[str, float]], counters: Collection[str] = ()
+    ) -> None:
+        """Show what a ``statistics()`` returns, read when somebody asks: it costs nothing in between. ``counters``
+        names the figures that never fall; the others are gauges."""
+        self.registry.register(_Statistics(f"{self._prefix}_{prefix}", statistics, counters))
 
     def render(self) -> bytes:
         """The text that a scrape gets."""
@@ -32,8 +36,9 @@ class Metrics:
 
 
 class _Statistics(Collector):
-    def __init__(self, prefix: str, statistics: Callable[[], Mapping[str, float]]) -> None:
+    def __init__(self, prefix: str, statistics: Callable[[], Mapping[str, float]], counters: Collection[str]) -> None:
         self._prefix = prefix
+        self._counters = frozenset(counters)
         self._statistics = statistics
 
     def describe(self) -> Iterable[Metric]:
@@ -41,6 +46,6 @@ class _Statistics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         for name, value in self._statistics().items():
-            family = GaugeMetricFamily(f"{self._prefix}_{name}", name.replace("_", " "))
-            family.add_metric((), value)
-            yield family
+            kind = CounterMetricFamily if name in self._counters else GaugeMetricFamily
+            spelled = re.sub(r"_s(?=_|$)", "_seconds", name)
+            yield kind(f"{self._prefix}_{spelled}", spelled.replace("_", " "), value)

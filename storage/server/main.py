@@ -55,6 +55,15 @@ from storage.store import BlockStore, StoreOptions
 
 PROGRAM = "fusefs-chunk"
 SWITCH_INTERVAL_S = 1e-4  # the disk thread must get the interpreter back at once when a sync returns
+COUNTERS = {  # of the statistics of each part, those that never fall
+    "store": "stored touched deleted commits fetched corrupt refused",
+    "commit": "groups inline batches operations",
+    "request": "puts gets touches overloaded rejected_blocks",
+    "cleaning": "purged moved moved_bytes compacted freed_bytes",
+    "healing": "synced dropped pulled pulled_bytes touched bad_copies",
+    "scrubbing": "verified verified_bytes damaged rewritten passes",
+    "table": "stale_blocks differences_sent differences_taken",
+}
 _log = logging.getLogger(__name__)
 
 
@@ -232,7 +241,7 @@ async def _serve_store(place: Place, life: Lifecycle, store: BlockStore, transpo
 
             metrics = Metrics("chunk")
             for prefix, statistics in counted.items():
-                metrics.collect_from(prefix, statistics)
+                metrics.collect_from(prefix, statistics, COUNTERS[prefix].split())
             await nursery.start(serve_http, http, metrics, _fine, heartbeats.unready)
         await nursery.start(cleaning.run)
         await nursery.start(scrubbing.run)

@@ -22,9 +22,12 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fusefs.mount import table
+from fusefs.mount.metrics import COUNTERS as MOUNT_COUNTERS
 from fusefs.mount.state import label_of, states_of
+from metadata.server.main import COUNTERS as MEMBER_COUNTERS
 from node.host.cluster import load_cluster
 from node.host.lock import lock_holder
+from storage.server.main import COUNTERS as CHUNK_COUNTERS
 from tests.harness import (
     FUSEFS, Cluster, contained, free_port, need_fuse, refused, run, wait_for, without, write_synced,
 )
@@ -414,6 +417,10 @@ def test_servers_and_mounts_serve_metrics(cluster: Cluster, tmp_path: Path) -> N
     for name in ("log_cached_bytes", "inode_cache"):
         assert told[f"fusefs_meta_member_{name}"] < told[f"fusefs_meta_member_{name}_max"]
     assert told["fusefs_chunk_store_capacity_bytes"] > 0
+    counters = [f"mount_client_{name}" for name in MOUNT_COUNTERS]
+    counters += [f"meta_member_{name}" for name in MEMBER_COUNTERS if name != "lost_s"] + ["meta_member_lost_seconds"]
+    counters += [f"chunk_{part}_{name}" for part, names in CHUNK_COUNTERS.items() for name in names.split()]
+    assert not [name for name in counters if f"fusefs_{name}_total" not in told]
 
 
 def test_copies_are_chosen_when_a_volume_is_made(cluster: Cluster) -> None:
