@@ -101,7 +101,7 @@ def main() -> None:
                 for system in systems:
                     print(f"{group} {repeat + 1}/{repeats} {system.name}", file=sys.stderr, flush=True)
                     for row, value, unit in GROUPS[group](system, scale):
-                        if not rows or row in rows:
+                        if not rows or row in rows or group in options.only.split(","):
                             table.setdefault(row, {}).setdefault(system.name, []).append(value)
                             units[row] = unit
         if "memory" in groups:
