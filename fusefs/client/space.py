@@ -137,8 +137,10 @@ class Space:
         await self._closing.given(file)
         if not file.placed:
             await self._writeback.flush(file)
+        if file.through:  # it may be taken back
+            await self._writeback.written_through(file)
         pieces = file.dirty.pieces(0, None)  # before asking: what is committed meanwhile is here or there
-        size = max((await self._attr(file)).size, file.dirty.end, pieces[-1].end if pieces else 0)
+        size = max((await self._attr(file)).size, pieces[-1].end if pieces else 0)
         if not 0 <= offset < size:
             raise FsError(Code.BEYOND_END, f"offset {offset} of {size} bytes")
         at = offset

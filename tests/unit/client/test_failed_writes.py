@@ -110,3 +110,17 @@ def test_an_append_that_is_refused_behind_one_in_doubt_does_not_come_later() -> 
         assert await contents(first, log.ino) == b"old doubtful new"
 
     with_two_mounts(scene)
+
+
+def test_a_seek_is_not_shown_one_that_is_taken_back() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        _, handle = await looked_at(truth, first, second)
+        await second.setattr(handle.ino, size=3 * SIZE)
+        refuse(truth.links[1], Code.NO_SPACE)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fail, second, handle, SIZE)
+            await trio.sleep(0.01)
+            with pytest.raises(FsError, match="BEYOND_END"):
+                await second.seek(handle, 3, data=True)
+
+    with_two_mounts(scene)
