@@ -28,7 +28,7 @@ from node.host.cluster import ClusterConfig, load_cluster
 from node.host.exitcodes import Exit, UsageError
 from node.host.libc import pidfd_open
 from node.host.lock import LivenessLock
-from node.host.paths import private_directory
+from node.host.paths import private_directory, replace_file
 from node.host.units import format_size
 
 
@@ -144,11 +144,14 @@ async def _run(layout: Layout, config: ClusterConfig, names: list[str], wish: Wi
                 at_the_end.callback(_stop, cluster, layout, wish, output, everything=not (asked.is_set() or wish.only))
             if asked.is_set():
                 raise click.Abort
+            if not wish.detach and not wish.only:
+                replace_file(layout.up_pid, f"{os.getpid()}\n".encode())
             _announce(layout, config, cluster, mount_pid, wish, output)
             if not wish.detach:
                 await _watch(cluster, mount_pid, wish, asked, output)
-    if not wish.detach and not asked.is_set() and cluster.failed:
-        raise Failure("no server is left running")
+            unasked = not wish.detach and not asked.is_set() and (wish.only or layout.up_pid.exists())
+    if unasked and cluster.failed:
+        raise Failure(f"{wish.only} does not run any more" if wish.only else "no server is left running")
     return not cluster.refused
 
 

@@ -38,6 +38,11 @@ class Layout:
         """Held while ``fusefs up`` starts or watches the cluster."""
         return self.run / "up.lock"
 
+    @property
+    def up_pid(self) -> Path:
+        """Of a ``fusefs up`` in the foreground. Who stops the cluster removes it first: so that one knows why."""
+        return self.run / "up.pid"
+
     def data(self, name: str) -> Path:
         return self.directory / name
 

@@ -76,6 +76,14 @@ def test_a_foreground_up_stays_with_servers_that_were_started_again(cluster: Clu
                 cluster.start(name)
             assert command.poll() is None and len(cluster.server_pids()) == 2
             cluster.down()
-            command.wait(SOON_S)
+            assert command.wait(SOON_S) == 0, "it was asked for, whatever had happened before"
         finally:
             command.kill()  # else a failure would wait for it
+
+
+def test_a_foreground_up_fails_when_all_servers_are_killed(cluster: Cluster) -> None:
+    with hooked("", "up", cluster.directory) as command:
+        assert command.stdout and b"ready\n" in command.stdout
+        cluster.kill(*cluster.server_pids().values())
+        assert command.wait(SOON_S) == 1
+    assert not list(cluster.directory.glob("run/*.pid"))
