@@ -108,6 +108,8 @@ def _configuration(layout: Layout, flags: Flags, wish: Wish) -> ClusterConfig:
     if not layout.config_path.exists():
         if wish.only:
             raise UsageError(f"--only {wish.only}: there is no cluster in {layout.directory} yet")
+        if wish.mount and wish.start:
+            table.check_mount_point(wish.mount)
         create_cluster(layout, flags)
     config = load_cluster(layout.config_path)
     check_same(flags, config)

@@ -537,6 +537,11 @@ def test_mount_points_that_are_refused(running: Cluster, mounted: Path, tmp_path
     assert "not a directory" in refused("mount", running.config, tmp_path / "file", code=1)
 
 
+def test_no_cluster_is_made_for_a_mount_point_that_is_refused(cluster: Cluster, tmp_path: Path) -> None:
+    assert "does not exist" in refused("up", cluster.directory, "--mount", tmp_path / "missing", code=1)
+    assert not cluster.directory.exists()
+
+
 def test_a_mount_that_the_kernel_refuses_says_why(running: Cluster, tmp_path: Path) -> None:
     """As in a container; the reason is known to fusermount3 only."""
     need_fuse()
