@@ -42,7 +42,8 @@ def check_not_running(layout: Layout, names: list[str]) -> None:
     if living:
         who = ", ".join(f"{name} is process {pid}" for name, pid in living.items())
         dead = [name for name in names if name not in living]
-        hint = f"start the rest with --only {dead[0]}" if dead else f"stop it with: {layout.down_command}"
+        hint = f"start the rest: {layout.start_command(dead[0])}" if dead else f"stop it with: {layout.down_command}"
+        hint += f", and likewise {', '.join(dead[1:])}" if dead[1:] else ""
         raise Failure(f"{layout.directory} is up already ({who}); {hint}")
 
 
