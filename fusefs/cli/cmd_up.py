@@ -15,7 +15,6 @@ import click
 import trio
 
 from fusefs.cli.cmd_down import bring_down, end_mount
-from fusefs.cli.cmd_mount import start as start_mount
 from fusefs.cli.create import Flags, check_flags, check_same, create_cluster
 from fusefs.cli.layout import Layout, can_do_without, layout_of, names_of
 from fusefs.cli.options import as_addresses, as_size, client_keys, output_of, with_json
@@ -23,7 +22,6 @@ from fusefs.cli.output import Failure, Output, Progress, count
 from fusefs.cli.starting import Cluster, asked_to_stop, check_not_running, check_ports, listening
 from fusefs.cli.unmounting import mounts_here
 from fusefs.mount import table
-from fusefs.mount.launch import MountRequest
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.exitcodes import Exit, UsageError
 from node.host.libc import pidfd_open
@@ -199,9 +197,8 @@ async def _start(cluster: Cluster, layout: Layout, names: list[str], wish: Wish,
                 await cluster.wait_joined(wish.only)
             mount_pid = None
             if wish.mount:
-                request = MountRequest(layout.config_path, wish.mount)
                 with Progress(f"mounting on {wish.mount}"):
-                    mount_pid = await trio.to_thread.run_sync(start_mount, request)
+                    mount_pid = await cluster.mount(wish.mount)
         except BaseException:
             cluster.stop_started()
             raise

@@ -20,6 +20,7 @@ from fusefs.cli.notifications import Notifications
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Child, start
 from fusefs.cli.query import Answers, ask_all
+from fusefs.mount.launch import MountFailed, MountRequest, check_answer, spawn
 from metadata.api import StatusReply
 from node.host.cluster import ClusterConfig, split_address
 from node.host.daemon import stop_signals
@@ -130,7 +131,7 @@ class Cluster:
         data is left out if the others can do without it."""
         code = await _wait_ended(child)
         said = child.last_words().removeprefix("fusefs-meta: ").removeprefix("fusefs-chunk: ")
-        why = f"{child.name}: {said if said and code >= 0 else _how_ended(code)} (log: {child.log})"
+        why = f"{child.name}: {said if said and code > 0 else _how_ended(code)} (log: {child.log})"
         whole = len(self.children) + len(self.refused) == len(self._config.processes)
         if code != Exit.INTEGRITY or not whole or not can_do_without(self._config, {*self.refused, child.name}):
             raise Failure(why, code if code > 0 else Exit.FAILED)
@@ -161,6 +162,25 @@ class Cluster:
                     if self._joined(name, await ask_all(self._config, self._keys, ASK_S)):
                         break
                     await trio.sleep(ASK_EVERY_S)
+
+    async def mount(self, path: str) -> int:
+        """Start a mount; return its pid when it serves. It is ended with the servers: ``down`` cannot find it while
+        Python loads there."""
+        request = MountRequest(self._layout.config_path, path)
+        process, pipe = spawn(request)
+        with pipe:
+            try:
+                async with self._failing_if_one_ends():
+                    await trio.lowlevel.wait_readable(pipe)
+            except BaseException:
+                process.terminate()
+                process.wait()
+                raise
+            try:
+                check_answer(request, process, pipe.read())
+            except MountFailed as error:
+                raise Failure(str(error), error.code) from None
+        return process.pid
 
     def _joined(self, name: str, answers: Answers) -> bool:
         if answers.leader is None or all(name != server.name for server in self._config.servers):
@@ -232,6 +252,8 @@ class Cluster:
 def _how_ended(code: int) -> str:
     if code == -signal.SIGBUS:
         return "was killed by SIGBUS, as when the disk does not read a page of its database"
+    if not code:
+        return "was told to stop"
     return f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
 
 

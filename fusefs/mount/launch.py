@@ -10,6 +10,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import BinaryIO
 
 from node.host.exitcodes import Exit
 
@@ -44,7 +45,15 @@ class MountFailed(Exception):
 
 
 def start_background(request: MountRequest) -> subprocess.Popen[bytes]:
-    """Start the mount and return when it serves; what it warns of is printed. Raises MountFailed.
+    """Start the mount and return when it serves; what it warns of is printed. Raises MountFailed."""
+    process, pipe = spawn(request)
+    with pipe:
+        check_answer(request, process, pipe.read())
+    return process
+
+
+def spawn(request: MountRequest) -> tuple[subprocess.Popen[bytes], BinaryIO]:
+    """Start the mount process; return it and the pipe through which it answers.
 
     The child stays in this process group until it has mounted: on an automount point the kernel lets only the
     group of the helper through.
@@ -58,13 +67,16 @@ def start_background(request: MountRequest) -> subprocess.Popen[bytes]:
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
         os.close(write_fd)
-    with open(read_fd, "rb") as pipe:
-        answer = pipe.read()
+    return process, open(read_fd, "rb")
+
+
+def check_answer(request: MountRequest, process: subprocess.Popen[bytes], answer: bytes) -> None:
+    """Print what a mount that serves warns of; raise MountFailed for one that does not."""
     if answer.startswith(SERVING):
         if warning := answer.removeprefix(SERVING).decode(errors="replace"):
             with contextlib.suppress(OSError):
                 print(f"{request.mount}: {warning}", file=sys.stderr)
-        return process
+        return
     code = process.wait()
     text = answer.removeprefix(_FAILED).decode(errors="replace").strip()
     text = text or f"the mount process ended with {code} and said nothing"

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from node.host.cluster import load_cluster
-from tests.harness import Cluster, wait_for
+from tests.harness import Cluster, need_fuse, wait_for
 
 SOON_S = 30
 
@@ -26,6 +26,20 @@ def test_down_stops_what_has_only_just_been_started(cluster: Cluster) -> None:
     hook = "starting.Cluster._until_ready = lambda *_: os._exit(main.main(['down', sys.argv[2]]))"
     with hooked(hook, "up", cluster.directory, "--detach") as command:
         assert command.wait(SOON_S) == 0
+    assert not cluster.pids()
+
+
+def test_down_ends_a_mount_process_that_up_has_only_just_started(cluster: Cluster, tmp_path: Path) -> None:
+    """Python still loads there, so ``down`` cannot find it. It would wait for the servers, and ``up`` for it."""
+    need_fuse()
+    (tmp_path / "mnt").mkdir()
+    loading = "import sys, time; print('loading', flush=True); time.sleep(20)"
+    hook = "from fusefs.mount.launch import MountRequest\n"
+    hook += f"MountRequest.command = lambda it: [sys.executable, '-c', {loading!r}, it.cluster_path]"
+    with hooked(hook, "up", cluster.directory, "--mount", tmp_path / "mnt", "--detach") as command:
+        assert command.stdout and b"loading\n" in command.stdout
+        cluster.down()
+        assert command.wait(10) == 1
     assert not cluster.pids()
 
 
