@@ -126,7 +126,7 @@ def _end_living(mount: LocalMount, output: Output) -> None:
 def _stop_servers(layout: Layout, failures: list[str]) -> list[str]:
     """Ask all servers to stop, wait for each, remove their pid files; return their names."""
     with contextlib.suppress(OSError):
-        layout.up_pid.unlink()
+        layout.wanted.unlink()
     names = [path.stem for path in layout.run.glob("*.pid")]
     unlocked = [name for name in names if layout.holder(name) is None and started(layout, name)]
     servers = _servers(layout) | {name: Ending(functools.partial(started, layout, name)) for name in unlocked}

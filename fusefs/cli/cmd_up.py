@@ -145,11 +145,11 @@ async def _run(layout: Layout, config: ClusterConfig, names: list[str], wish: Wi
             if asked.is_set():
                 raise click.Abort
             if not wish.detach and not wish.only:
-                replace_file(layout.up_pid, f"{os.getpid()}\n".encode())
+                replace_file(layout.wanted, b"")
             _announce(layout, config, cluster, mount_pid, wish, output)
             if not wish.detach:
                 await _watch(cluster, mount_pid, wish, asked, output)
-            unasked = not wish.detach and not asked.is_set() and (wish.only or layout.up_pid.exists())
+            unasked = not wish.detach and not asked.is_set() and (wish.only or layout.wanted.exists())
     if unasked and cluster.failed:
         raise Failure(f"{wish.only} does not run any more" if wish.only else "no server is left running")
     return not cluster.refused

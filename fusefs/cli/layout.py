@@ -39,9 +39,9 @@ class Layout:
         return self.run / "up.lock"
 
     @property
-    def up_pid(self) -> Path:
-        """Of a ``fusefs up`` in the foreground. Who stops the cluster removes it first: so that one knows why."""
-        return self.run / "up.pid"
+    def wanted(self) -> Path:
+        """Made by ``fusefs up`` in the foreground. ``down`` removes it first, so ``up`` knows why its servers end."""
+        return self.run / "wanted"
 
     def data(self, name: str) -> Path:
         return self.directory / name
