@@ -78,6 +78,24 @@ async def test_a_new_leaders_term_is_adopted_and_named_at_once(autojump_clock: o
         assert world.member.requests[-1].lease_term == 4
 
 
+async def test_to_hear_of_a_new_term_at_the_deadline_is_a_timeout(autojump_clock: trio.testing.MockClock) -> None:
+    """As in a mount that was stopped. EIO would not tell that the change may have been made, as it is here."""
+    world = World()
+
+    def elect(request: object) -> None:
+        if isinstance(request, api.Submit):
+            world.term = 2
+            world.member.before.append(lambda again: autojump_clock.jump(8.0) if again == request else None)
+            raise FsError(Code.UNREACHABLE, "the answer is lost")
+
+    async with world.mount(request_timeout_s=7.0) as volume:
+        world.member.after.append(elect)
+        with pytest.raises(FsError) as raised:
+            await volume.mkdir(ROOT_INO, b"d", 0o755, 0, 0)
+        world.member.after.clear()
+        assert raised.value.code is Code.TIMEOUT and world.machine.files == 2
+
+
 async def test_silence_is_a_timeout_at_the_deadline_and_nothing_comes_later(autojump_clock: object) -> None:
     world = World()
     async with world.mount(request_timeout_s=7.0) as volume:
