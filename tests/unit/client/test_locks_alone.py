@@ -47,6 +47,7 @@ FENCES = 100
 PROGRAMS = 3  # of each mount
 STEPS = 20
 PATIENCE_S = 3000.0  # of the clock that jumps
+RETOLD_S = 20.0  # by then a close that the service had not heard of was told again
 
 _LOST = (Code.IO, Code.UNKNOWN_SESSION, Code.TIMEOUT, Code.FENCED, Code.STALE)
 
@@ -66,7 +67,7 @@ class Locks(Truth):
         self.ended: set[int] = set()
         self.under_way: Counter[int] = Counter()  # inode -> programs that may change something
         self.changes = 0
-        self.value: dict[int, int] = {}
+        self.value: dict[int, int] = {}  # inode -> its counter, unless a fence or a failed write leaves that open
         self.seen_kinds: Counter[str] = Counter()
 
     def apply(self, data: bytes) -> Outcome:
@@ -75,6 +76,7 @@ class Locks(Truth):
         self.leasing.applied(outcome)
         self.notices.applied(outcome)
         for session in (*outcome.fenced, *outcome.ended):
+            self.value.clear()
             known = machine.session(session)
             self.ended.update(identity(session, fence) for fence in range(FENCES if known is None else known.fence))
         if outcome.journal and not isinstance(outcome.reply, FsError):
@@ -246,15 +248,19 @@ class Program:
         if not await self.lock(ino, whole=True):
             return
         handle = self.handles[ino]
-        was_dead = self.identity() in truth.ended
+        me = self.identity()
+        was_dead = me in truth.ended
         value = int(bytes(await self.volume.read(handle, 0, 10)) or b"0")
         assert not was_dead, "a session that was fenced was shown something"
-        if not truth.ended:
-            assert value == truth.value[ino], f"inode {ino}: {value} was read, it is {truth.value[ino]}"
+        if me not in truth.ended:
+            assert value == truth.value.get(ino, value), f"inode {ino}: {value} was read, it is {truth.value[ino]}"
         if self.rng.random() < 0.5:
             await trio.sleep(self.rng.expovariate(20.0))
-        truth.value[ino] = value + 1
+        if me not in truth.ended:
+            truth.value.pop(ino, None)
         await self.volume.write(handle, 0, b"%010d" % (value + 1))
+        if me not in truth.ended:
+            truth.value[ino] = value + 1
         want = self.held(True, 0, END, False)
         truth.give_up(ino, want)
         self.holds.discard((ino, True))
@@ -335,12 +341,12 @@ async def play(
             assert not volume.locking.statistics()["files_here"] or loss or cuts  # else a close was not answered
         counts["ended"] = len(truth.ended)
         assert cuts or loss or not truth.ended, "a mount that was there was fenced"
-        if not truth.ended:
-            for volume in volumes:
-                for ino in inos:
-                    assert int(await contents(volume, ino) or b"0") == truth.value[ino]
-            if not loss and not cuts:
-                assert not truth.world.machine.locked(inos)
+        for volume in volumes:
+            for ino, value in list(truth.value.items()):
+                assert int(await contents(volume, ino) or b"0") == value
+        if (loss or cuts) and truth.world.machine.locked(inos):
+            await trio.sleep(RETOLD_S)
+        assert not truth.world.machine.locked(inos), "a lock has outlived its last descriptor"
         truth.world.check()
         nursery.cancel_scope.cancel()
     return counts
