@@ -83,12 +83,13 @@ class Crowd(Generic[M]):
     async def run(self, truth: Leader, *programs: Callable[[], Awaitable[None]]) -> None:
         """Chunk servers take their time meanwhile, and leaders may come and go."""
         truth.world.store.before.append(lambda _: self.pause(self.rng.choice((0, 0.05, 1))))
-        async with trio.open_nursery() as nursery:
-            for program in programs:
-                nursery.start_soon(program)
-            while self.rng.random() < 0.3:
-                await self.pause(20)
-                truth.elect()
+        with truth.troubled():
+            async with trio.open_nursery() as nursery:
+                for program in programs:
+                    nursery.start_soon(program)
+                while self.rng.random() < 0.3:
+                    await self.pause(20)
+                    truth.elect()
 
 
 Scene = Callable[[Leader, Sequence[Volume]], Awaitable[None]]

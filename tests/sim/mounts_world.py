@@ -116,7 +116,10 @@ class Sea(Troubled):
     def _brought(self, outcome: Outcome) -> None:
         """What was foretold happened."""
         if isinstance(outcome.reply, FsError):
-            if outcome.reply.code not in (Code.FENCED, Code.UNKNOWN_SESSION):
+            sessions = [mount.volume._session for mount in self.mounts]
+            awaited = any(one.id == outcome.session and outcome.sequence in one._window._unacked for one in sessions)
+            late = outcome.reply.code is Code.STALE_SEQUENCE and not awaited  # a copy that was long on its way
+            if not late and outcome.reply.code not in (Code.FENCED, Code.UNKNOWN_SESSION):
                 raise Violation("a journal fits", str(outcome.reply))
             return
         failed = [one for one in outcome.reply.results if isinstance(one, api.Failed)]
@@ -268,7 +271,7 @@ async def _play(number: int, crowded: bool, unruly: bool) -> dict[str, int]:
             if rng.random() < 0.5 or unruly:
                 disturbing.start_soon(sea.take_servers_away)
             disturbing.start_soon(sea.fail_over, UNRULY_ELECTIONS if unruly else rng.choice((0, 0, 1, 3)))
-            with trio.fail_after(WORK_S):
+            with trio.fail_after(WORK_S), sea.troubled():
                 async with trio.open_nursery() as programs:
                     for mount in sea.mounts * TASKS:
                         programs.start_soon(mount.crowd if crowded else mount.work)

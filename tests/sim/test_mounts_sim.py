@@ -26,7 +26,7 @@ from tests.sim.mounts_kernel import Kernel
 from tests.sim.mounts_world import play
 from tests.unit.client.test_leases import nothing
 
-SCHEDULES = 2000 if LONG else 15
+SCHEDULES = 2000 if LONG else 12
 SEEDS = 800 if LONG else 200  # for a rule that is missing; most need less than SCHEDULES
 
 

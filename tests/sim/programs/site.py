@@ -373,7 +373,7 @@ async def _play(kind: type[Site], number: int, harsh: bool) -> Counter[str]:
         site.loss = loss
         nursery.start_soon(site.tick)
         nursery.start_soon(site.reclaim)
-        with trio.fail_after(WORK_S):
+        with trio.fail_after(WORK_S), site.troubled():
             await site.work()
         with trio.fail_after(SETTLE_S):
             await site.settle()

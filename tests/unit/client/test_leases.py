@@ -10,6 +10,7 @@ import os
 import random
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 from unittest import mock
@@ -261,6 +262,10 @@ class Truth:
         self.local = 0  # changes that the mounts made by themselves
         self.lose_recall: Callable[[], bool] = lambda: False  # then answers overtake it, and what is shown may be old
         self.recalls_lost = 0
+
+    def troubled(self) -> AbstractContextManager[None]:
+        """Within this, programs work; a schedule may add troubles of its own (``tests/sim/outages.py``)."""
+        return nullcontext()
 
     def elect(self) -> None:
         """Another leader, who knows nothing of leases."""

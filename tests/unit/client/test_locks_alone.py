@@ -314,7 +314,7 @@ async def play(
             inos.append(attr.ino)
             truth.value[attr.ino] = 0
         await volumes[0].syncfs()
-        with trio.move_on_after(PATIENCE_S) as patience:
+        with trio.move_on_after(PATIENCE_S) as patience, truth.troubled():
             async with trio.open_nursery() as workers:
                 for volume in volumes:
                     for owner in range(PROGRAMS):

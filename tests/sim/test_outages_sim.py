@@ -1,0 +1,49 @@
+"""All simulations of whole mounts once more, while messages of one kind are lost (``tests/sim/outages.py``)."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from contextlib import nullcontext
+from functools import partial
+
+import pytest
+
+from node.wire.limits import REQUEST_TIMEOUT_S
+from tests.harness import LONG, seed
+from tests.seeded import replayable
+from tests.sim import test_beliefs_sim
+from tests.sim.beliefs import watched
+from tests.sim.outages import lossy
+from tests.sim.troubles import judged
+from tests.unit.client import test_locks_alone
+
+SCHEDULES = 100 if LONG else 1
+PLAYS = test_beliefs_sim.PLAYS | {
+    "locks": lambda seed: judged(seed, partial(test_locks_alone.play, elections=seed % 4, loss=0.01), seed),
+}
+SHORT = ("crowded", "locks")
+TRUSTING = ("one file", "given back", "moves", "two directories", "access lists")  # their programs expect no failure
+HASTY = ("mounts", "crowded", "unruly", "locks")  # the others choose their own time-outs, and their checkers go by them
+TIMEOUTS_S = (2.0, 4.0, REQUEST_TIMEOUT_S)
+
+
+def play(kind: str, number: int) -> Counter[str]:
+    """One schedule, every tenth with a look at what mounts believe; return the outages of each kind."""
+    timeout_s = TIMEOUTS_S[number % len(TIMEOUTS_S)] if kind in HASTY else 0.0
+    with lossy(number, brief=kind in TRUSTING, timeout_s=timeout_s) as counts:
+        with watched() if number % 10 == 7 else nullcontext():
+            PLAYS[kind](number)
+    return counts
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("kind", PLAYS if LONG else SHORT)
+def test_all_holds_while_one_kind_of_message_is_lost(kind: str) -> None:
+    base = seed("outages") if LONG or os.environ.get("SEED") else 0  # a short run is to notice changes, not to search
+    counts: Counter[str] = Counter()
+    for number in range(base, base + SCHEDULES):
+        with replayable(number):
+            counts += play(kind, number)
+    print(dict(counts))
+    assert counts
