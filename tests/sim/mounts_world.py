@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import random
 import stat
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any, Optional
 from unittest import mock
 
@@ -87,7 +87,7 @@ class Sea(Troubled):
             self.counts["batches"] += 1
             body: Any = decode_command(data).body
             if tuple(body.ops) != (api.Release(()),):  # else it asks what became of a mutation, which may have failed
-                self._brought(outcome)
+                self._brought(outcome, body.ops)
             for ino in outcome.touched:
                 for key in (ino, (ino, DATA), (ino, SIZE)):
                     value = self._now(key)
@@ -113,7 +113,7 @@ class Sea(Troubled):
                     self.history.cut(key, now)
         return outcome
 
-    def _brought(self, outcome: Outcome) -> None:
+    def _brought(self, outcome: Outcome, ops: Sequence[api.Op]) -> None:
         """What was foretold happened."""
         if isinstance(outcome.reply, FsError):
             sessions = [mount.volume._session for mount in self.mounts]
@@ -123,8 +123,15 @@ class Sea(Troubled):
                 raise Violation("a journal fits", str(outcome.reply))
             return
         failed = [one for one in outcome.reply.results if isinstance(one, api.Failed)]
-        if failed:
+        if failed and not (failed[0].code is Code.STALE and self._left_over(outcome.session, ops)):
             raise Violation("a journal fits", str(failed))
+
+    def _left_over(self, session: int, ops: Sequence[api.Op]) -> bool:
+        """Whether this is only what a close could not write back, of a file that may have been removed since."""
+        if len(ops) != 1 or not isinstance(ops[0], api.Commit):
+            return False
+        files = [one.volume._files.get(ops[0].ino) for one in self.mounts if one.volume._session.id == session]
+        return any(file is not None and not file.handles and not file.journaled for file in files)
 
     def _touched(self, ino: int, session: int) -> None:
         """A session had the leader change this. What it has written there and not brought yet is newer all the same."""
