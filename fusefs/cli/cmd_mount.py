@@ -32,14 +32,9 @@ def mount(context: click.Context, cluster: str, mnt: str, options: tuple[str, ..
     if foreground:
         replace_process(request)
     with Progress(f"mounting {mnt}"):
-        process = start(request)
+        try:
+            process = start_background(request).pid
+        except MountFailed as error:
+            raise Failure(str(error), error.code) from None
     output = output_of(context)
     output.document({"mount": request.mount, "cluster": str(request.cluster_path), "pid": process})
-
-
-def start(request: MountRequest) -> int:
-    """Start a mount in the background and return the pid of its process. Raises Failure with its reason and code."""
-    try:
-        return start_background(request).pid
-    except MountFailed as error:
-        raise Failure(str(error), error.code) from None
