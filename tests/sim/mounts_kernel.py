@@ -296,12 +296,15 @@ class MappingKernel(Kernel):
             self._writing.pop(handle.ino).set()
 
     def writes_in_vain(self, ino: int, timeout_s: float) -> bool:
-        """Whether it is writing a page back through an open file that has ended, or has found no room for so long."""
+        """Whether it is writing a page back through an open file that has ended, or has waited so long for room or
+        behind appends."""
         if ino not in self._through:
             return False
         handle, began_s = self._through[ino]
         late = trio.current_time() >= began_s + timeout_s
-        return handle.file.dead is not None or (late and not self._volume.has_room())
+        file = handle.file
+        appending = file.append_base is not None and bool(file.dirty)
+        return file.dead is not None or (late and (appending or not self._volume.has_room()))
 
     async def forget(self, inos: Collection[int]) -> None:
         await super().forget(inos)

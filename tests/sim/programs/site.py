@@ -239,7 +239,7 @@ class Site(Troubled, ABC):
 
     def lost(self, machine: Machine, ino: int) -> None:
         """Files that were open in a session that is lost "answer EIO from then on" (README), also for mapped pages.
-        And "stores to a mapping are lost, and that is told" where there is no room for them until the deadline.
+        And stores to a mapping are lost, and that is told, where they wait for room or appends until the deadline.
         Such pages were never taken, so the checkers go on as before."""
         if machine.sound and not machine.kernel.writes_in_vain(ino, self.timeout_s):
             self.counts["given up"] += 1
