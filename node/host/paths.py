@@ -15,9 +15,15 @@ from node.wire.limits import SOCKET_PATH_BYTES_MAX
 
 
 def full_path(path: str | os.PathLike[str]) -> str:
-    """As os.path.abspath, but ``link/..`` is what it is for the kernel: the parent of where the link leads."""
-    above, dots, rest = os.path.join(Path(path).absolute(), "").rpartition("/../")
-    return os.path.normpath(os.path.join(os.path.realpath(above + dots), rest) if dots else rest)
+    """As os.path.abspath, but ``link/..`` is what it is for the kernel: the parent of where the link leads. The working
+    directory and mount points on the way are not asked anything: they may be of a mount that hangs."""
+    full = here = "/" if os.path.isabs(path) else os.getcwd()
+    for name in Path(path).parts:
+        if name == ".." and not Path(here).is_relative_to(full):
+            with contextlib.suppress(OSError):  # it is no link
+                full = os.path.realpath(os.path.join(os.path.dirname(full), os.readlink(full)))
+        full = os.path.normpath(os.path.join(full, name))
+    return full
 
 
 def fsync_directory(path: Path) -> None:

@@ -36,6 +36,20 @@ def test_two_dots_after_a_link_lead_where_they_do_for_other_programs(tmp_path: P
     assert table.absolute(tmp_path / "link/../m") == table.absolute(tmp_path / "second") == str(far / "m")
 
 
+def test_two_dots_ask_nothing_of_a_mount_that_may_hang(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    top = tmp_path.resolve()
+    (top / "m" / "below").mkdir(parents=True)
+    monkeypatch.chdir(top / "m" / "below")
+    links: list[str] = []
+    readlink = os.readlink
+    with monkeypatch.context() as hanging:
+        hanging.delattr(os, "lstat")
+        hanging.setattr(os, "readlink", lambda path: links.append(path) or readlink(path))
+        found = [layout_of(path).directory for path in ("../../d", top / "m/../d")]
+    assert found == [top / "d"] * 2
+    assert links == [str(top / "m")], "which the kernel answers by itself at a mount point"
+
+
 def test_the_default_cluster(tmp_path: Path) -> None:
     layout = layout_of(tmp_path / "new" / "d")
     create_cluster(layout, Flags())
