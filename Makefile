@@ -8,7 +8,7 @@ ONLY ?=
 JSON ?=
 README ?=
 PYTEST_ARGS ?=
-ifneq ($(LONG),)
+ifneq ($(filter-out 0,$(LONG)),)
 # Long tests are expected to take long, and to print the stack of a thread that runs can crash Python 3.11.
 export PYTEST_ADDOPTS += -o faulthandler_timeout=0
 endif

@@ -20,6 +20,8 @@ from node.wire.limits import BUFFER_BYTES_MAX, BUFFERS_KEPT_BYTES
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts what runs in the background
     signal.signal(signal.SIGINT, signal.default_int_handler)  # else the commands under test would ignore it too
 os.environ.pop("PYTHONUNBUFFERED", None)  # the commands buffer their output as they do for users
+if os.environ.get("LONG") == "0":  # tests only look whether it is set
+    del os.environ["LONG"]
 keep_freed_buffers(buffer_bytes_max=BUFFER_BYTES_MAX, kept_bytes_max=BUFFERS_KEPT_BYTES)  # as servers do, and as fast
 
 
