@@ -91,7 +91,7 @@ async def stream_snapshot(
                 return True
             delivered, answered_s = True, trio.current_time()
             if trio.current_time() - moved_s > load_s + source.chunks:
-                raise FsError(Code.TIMEOUT, f"not loaded within {load_s + source.chunks:g} s")
+                raise FsError(Code.IO, f"not loaded within {load_s + source.chunks:g} s")  # TIMEOUT would be resumed
         except FsError as error:
             patience_s = load_s if source.chunks is not None else stall_s
             if error.code not in _RESUMABLE or trio.current_time() - max(moved_s, answered_s) > patience_s:

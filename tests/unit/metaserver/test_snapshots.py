@@ -230,6 +230,20 @@ async def test_a_stream_that_stands_still_is_given_up(tmp_path: Path, nursery: t
     nursery.cancel_scope.cancel()
 
 
+async def test_a_stream_is_given_up_whose_receiver_answers_and_never_ends_loading(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """Its sender keeps the log and a view of the state for as long as it lasts."""
+    monkeypatch.setattr("metadata.server.snapshots.in_thread", lambda *_: trio.sleep_forever())
+    pair = Pair(tmp_path, MemoryEngine())
+    await pair.start(nursery)
+    began_s = trio.current_time()
+    with trio.fail_after(60), pytest.raises(FsError, match="not loaded within 12 s"):
+        await pair.stream(filled(), load_s=5.0)
+    assert trio.current_time() - began_s > 12
+    nursery.cancel_scope.cancel()
+
+
 async def test_a_snapshot_that_was_overtaken_by_entries_gives_its_room_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
 ) -> None:
