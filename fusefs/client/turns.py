@@ -72,16 +72,23 @@ class Turns:
     async def until_written_through(self, file: File) -> None:
         """Wait for writes that are committing now, whatever becomes of them. TIMEOUT: they still do. No new ones begin
         meanwhile: asynchronous writes overlap for ever."""
+        with self.looking(file):
+            await self._until(lambda: not file.through, "what is being written could not be committed")
+
+    @contextmanager
+    def looking(self, file: File) -> Iterator[None]:
+        """Somebody waits for what was written before: programs write no more meanwhile."""
         file.lookers += 1
         try:
-            await self._until(lambda: not file.through, "what is being written could not be committed")
+            yield
         finally:
             file.lookers -= 1
             self._moved.unpark_all()
 
-    async def until_looked(self, file: File) -> None:
-        """Wait until those have had their turn. TIMEOUT."""
-        await self._until(lambda: not file.lookers, "what was written before could not be committed")
+    async def until_looked(self, file: File, moves: Callable[[File], bool]) -> None:
+        """Wait until those have had their turn. TIMEOUT, but not while the file ``moves``."""
+        story = "what was written before could not be committed"
+        await self._until(lambda: not file.lookers, story, lambda: moves(file))
 
     async def until_free(self, file: File, offset: int, length: int, moves: Callable[[File], bool]) -> None:
         """Wait until a write ``replaces`` nothing, behind those that came before: who is passed again and again would

@@ -25,6 +25,7 @@ from node.wire.types import ROOT_INO
 from .test_leases import Link, Truth, change_here, with_two_mounts
 from .test_recalls import Kernel, Slow
 from .test_shared_writes import looked_at, recalled
+from .world import World, contents, own_directory
 
 
 class Losing(Kernel):
@@ -429,3 +430,27 @@ def test_that_a_file_is_gone_is_told_at_once_although_no_lease_says_so() -> None
         assert trio.current_time() < began + 1
 
     with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("at_once", [False, True])
+async def test_a_page_is_not_passed_by_appends_for_ever(at_once: bool, autojump_clock: object) -> None:
+    """As the head of a busy log: munmap(2) waits for it."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle, _ = await volume.create(await own_directory(volume), b"log", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"....")
+        log = await volume.open(handle.ino, os.O_WRONLY | os.O_APPEND)
+        log.direct, lines = True, 1
+        await volume.write(log, 0, b"line")
+        world.member.before.append(lambda _: trio.sleep(0.01))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(volume.write, handle, 0, b"head", paged=True))
+            while nursery.child_tasks:
+                if at_once and volume.follows(log, log.flags):
+                    volume.take(log, [(0, b"line")])
+                else:
+                    await volume.write(log, 0, b"line")
+                lines += 1
+                assert lines < 200
+                await trio.sleep(0.002)
+        assert await contents(volume, handle.ino) == b"head" + b"line" * lines
