@@ -122,16 +122,19 @@ class Sea(Troubled):
             if not late and outcome.reply.code not in (Code.FENCED, Code.UNKNOWN_SESSION):
                 raise Violation("a journal fits", str(outcome.reply))
             return
-        failed = [one for one in outcome.reply.results if isinstance(one, api.Failed)]
-        if failed and not (failed[0].code is Code.STALE and self._left_over(outcome.session, ops)):
-            raise Violation("a journal fits", str(failed))
+        for op, result in zip(ops, outcome.reply.results):
+            if isinstance(result, api.Failed):
+                if result.code is Code.STALE and self._left(outcome.session, op):
+                    return  # the rest was skipped, and is sent again
+                raise Violation("a journal fits", str(result))
 
-    def _left_over(self, session: int, ops: Sequence[api.Op]) -> bool:
-        """Whether this is only what a close could not write back, of a file that may have been removed since."""
-        if len(ops) != 1 or not isinstance(ops[0], api.Commit):
+    def _left(self, session: int, op: api.Op) -> bool:
+        """Whether this is what a close could not write back, of a file that was there and has been removed since. The
+        timer tries such bytes again, and a recall puts them into the journal, while the removal awaits its answer."""
+        if not isinstance(op, api.Commit) or op.ino not in self.known:
             return False
-        files = [one.volume._files.get(ops[0].ino) for one in self.mounts if one.volume._session.id == session]
-        return any(file is not None and not file.handles and not file.journaled for file in files)
+        files = [one.volume._files.get(op.ino) for one in self.mounts if one.volume._session.id == session]
+        return any(file and not file.handles and (not file.journaled or file.ledger.last) for file in files)
 
     def _touched(self, ino: int, session: int) -> None:
         """A session had the leader change this. What it has written there and not brought yet is newer all the same."""
