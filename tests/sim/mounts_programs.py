@@ -324,6 +324,7 @@ class Mount:
                 await self.volume.fsync(handle)
             except FsError:
                 sea.doomed(handle.ino, value)
+                sea.retried.add(value)
                 self.kernel.writes(handle.ino)
                 raise
             finally:

@@ -52,6 +52,7 @@ class Sea(Troubled):
         self.begun: dict[int, int] = {}  # what is being written through, and what was there when that began
         self.synced: dict[int, int] = {}  # file -> what was in it when a program heard that this is durable
         self.unsynced: set[int] = set()  # what programs have stored in mapped pages, and not heard of
+        self.retried: set[int] = set()  # or have heard that it failed: such a page stays dirty, also where it arrived
         self.failed: set[int] = set()  # what could not be written, as programs were told, or will be
         self.unwritten: set[int] = set()  # and the files
         self.written: dict[int, set[int]] = {}  # session -> what it has taken from programs and not brought
@@ -91,7 +92,7 @@ class Sea(Troubled):
             for ino in outcome.touched:
                 for key in (ino, (ino, DATA), (ino, SIZE)):
                     value = self._now(key)
-                    if value and value not in self.history.of(key):  # done by a file's own task, and not foretold
+                    if value and self._unforetold(outcome.session, body.ops, key, value):
                         later = self._later(outcome.session, key)
                         self.history.note_before(key, value, later, self.begun.get(value))
                     elif value and not isinstance(key, int):
@@ -112,6 +113,13 @@ class Sea(Troubled):
                 else:
                     self.history.cut(key, now)
         return outcome
+
+    def _unforetold(self, session: int, ops: Sequence[api.Op], key: Key, value: int) -> bool:
+        """Whether a batch has made a value that a file's own task has brought, or a mapped page that is tried again."""
+        if value not in self.history.of(key):
+            return True
+        committed = any(isinstance(op, api.Commit) and key == (op.ino, DATA) for op in ops)
+        return committed and value in self.retried and value not in self._later(session, key)
 
     def _brought(self, outcome: Outcome, ops: Sequence[api.Op]) -> None:
         """What was foretold happened."""
