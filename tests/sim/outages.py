@@ -122,9 +122,11 @@ class Outages:
         with ExitStack() as patches:
             for peer, owner, name, instead in ways:
                 patches.enter_context(mock.patch.object(owner, name, partial(instead, peer, getattr(owner, name))))
-            for session in [link.volume._session for link in links if timeout_s]:
-                options = replace(session._options, request_timeout_s=timeout_s)
-                patches.enter_context(mock.patch.object(session, "_options", options))
+            for volume in [link.volume for link in links if timeout_s]:
+                options = replace(volume._session._options, request_timeout_s=timeout_s)
+                patches.enter_context(mock.patch.object(volume._session, "_options", options))
+                patches.enter_context(mock.patch.object(volume._writeback._turns, "_wait_max_s", timeout_s))
+                patches.enter_context(mock.patch.object(volume._writeback._flushing, "_step_s", timeout_s))
             yield
 
 
