@@ -194,7 +194,7 @@ class WriteBack:
             elif (file.append_base is not None) == append:
                 return
             elif file.dirty or file.running or file.requests:
-                with self._turns.looking(file) if paged else nullcontext():  # or appends pass it for ever
+                with self._turns.looking(file):  # or those of the other kind pass it for ever
                     await self.flush(file)  # appends and other writes are not mixed in one buffer
             else:
                 file.append_base, file.end_known = None, False

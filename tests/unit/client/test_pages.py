@@ -454,3 +454,26 @@ async def test_a_page_is_not_passed_by_appends_for_ever(at_once: bool, autojump_
                 assert lines < 200
                 await trio.sleep(0.002)
         assert await contents(volume, handle.ino) == b"head" + b"line" * lines
+
+
+@pytest.mark.parametrize("appends", [False, True])
+async def test_nor_is_a_write_by_those_of_the_other_kind(appends: bool, autojump_clock: object) -> None:
+    """The kernel lets others write while an asynchronous one waits."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle, _ = await volume.create(await own_directory(volume), b"log", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"....")
+        log = await volume.open(handle.ino, os.O_WRONLY | os.O_APPEND)
+        head, line = partial(volume.write, handle, 0, b"head"), partial(volume.write, log, 0, b"line")
+        once, busy = (line, head) if appends else (head, line)
+        await busy()
+        count = 1
+        world.member.before.append(lambda _: trio.sleep(0.01))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(once)
+            while nursery.child_tasks:
+                await busy()
+                count += 1
+                assert count < 200
+                await trio.sleep(0.002)
+        assert await contents(volume, handle.ino) == b"head" + b"line" * (1 if appends else count)
