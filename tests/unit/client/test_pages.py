@@ -432,14 +432,19 @@ def test_that_a_file_is_gone_is_told_at_once_although_no_lease_says_so() -> None
     with_two_mounts(scene)
 
 
+async def log_with_a_head(volume: Volume) -> tuple[Handle, Handle]:
+    """A file of four bytes, open for writing anywhere and for appending."""
+    handle, _ = await volume.create(await own_directory(volume), b"log", 0o644, os.O_RDWR, 0, 0)
+    await volume.write(handle, 0, b"....")
+    return handle, await volume.open(handle.ino, os.O_WRONLY | os.O_APPEND)
+
+
 @pytest.mark.parametrize("at_once", [False, True])
 async def test_a_page_is_not_passed_by_appends_for_ever(at_once: bool, autojump_clock: object) -> None:
     """As the head of a busy log: munmap(2) waits for it."""
     world = World(alone=True)
     async with world.mount() as volume:
-        handle, _ = await volume.create(await own_directory(volume), b"log", 0o644, os.O_RDWR, 0, 0)
-        await volume.write(handle, 0, b"....")
-        log = await volume.open(handle.ino, os.O_WRONLY | os.O_APPEND)
+        handle, log = await log_with_a_head(volume)
         log.direct, lines = True, 1
         await volume.write(log, 0, b"line")
         world.member.before.append(lambda _: trio.sleep(0.01))
@@ -461,9 +466,7 @@ async def test_nor_is_a_write_by_those_of_the_other_kind(appends: bool, autojump
     """The kernel lets others write while an asynchronous one waits."""
     world = World(alone=True)
     async with world.mount() as volume:
-        handle, _ = await volume.create(await own_directory(volume), b"log", 0o644, os.O_RDWR, 0, 0)
-        await volume.write(handle, 0, b"....")
-        log = await volume.open(handle.ino, os.O_WRONLY | os.O_APPEND)
+        handle, log = await log_with_a_head(volume)
         head, line = partial(volume.write, handle, 0, b"head"), partial(volume.write, log, 0, b"line")
         once, busy = (line, head) if appends else (head, line)
         await busy()
