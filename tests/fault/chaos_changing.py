@@ -277,8 +277,10 @@ class Changing(Program):
             os.unlink(tree / "deep" / name)
         if tree.parent != parents[0]:
             os.rename(tree, parents[0] / "tree")
-        for path in (parents[0] / "tree/deep", parents[0] / "tree", parents[0], parents[1], self.top):
-            fsync_directory(path)
+        # All, even if one fails: each tells of its own loss, and one in each step would outlast what is excused
+        with contextlib.ExitStack() as syncs:
+            for path in (self.top, parents[1], parents[0], parents[0] / "tree", parents[0] / "tree/deep"):
+                syncs.callback(fsync_directory, path)
         self.journal.note("done moved", f"moved-{self.number}", 1)
         self.checked = True
 
