@@ -19,12 +19,11 @@ from fusefs.cli.create import Flags, check_flags, check_same, create_cluster
 from fusefs.cli.layout import Layout, can_do_without, layout_of, names_of
 from fusefs.cli.options import as_addresses, as_size, client_keys, output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress, count
-from fusefs.cli.starting import Cluster, asked_to_stop, check_not_running, check_ports, listening
+from fusefs.cli.starting import Cluster, asked_to_stop, check_not_running, check_ports, listening, wait_gone
 from fusefs.cli.unmounting import mounts_here
 from fusefs.mount import table
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.exitcodes import Exit, UsageError
-from node.host.libc import pidfd_open
 from node.host.lock import LivenessLock
 from node.host.paths import private_directory, replace_file
 from node.host.units import format_size
@@ -216,11 +215,7 @@ async def _cancel_when(event: trio.Event, scope: trio.CancelScope) -> None:
 
 async def _report_mount(mount: str, pid: int, output: Output) -> None:
     """Say so when the mount ends by itself."""
-    pidfd = pidfd_open(pid)
-    try:
-        await trio.lowlevel.wait_readable(pidfd)
-    finally:
-        os.close(pidfd)
+    await wait_gone(pid)
     output.warning(f"{mount} is no longer mounted")
 
 

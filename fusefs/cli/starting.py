@@ -233,14 +233,9 @@ class Cluster:
         """Return when no server runs in the directory, whoever has started it: ``up --only`` replaces ours."""
         while living := self._layout.living():
             try:
-                pidfd = pidfd_open(max(living.values()))
+                await wait_gone(max(living.values()))
             except OSError:  # it has just ended, or its pid cannot be told
                 await trio.sleep(ASK_EVERY_S)
-                continue
-            try:
-                await trio.lowlevel.wait_readable(pidfd)
-            finally:
-                os.close(pidfd)
 
     async def _report_end(self, child: Child, output: Output) -> None:
         code = await _wait_ended(child)
@@ -255,6 +250,15 @@ def _how_ended(code: int) -> str:
     if not code:
         return "was told to stop"
     return f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
+
+
+async def wait_gone(pid: int) -> None:
+    """Return when a process has ended, whoever has started it. OSError where there is none."""
+    pidfd = pidfd_open(pid)
+    try:
+        await trio.lowlevel.wait_readable(pidfd)
+    finally:
+        os.close(pidfd)
 
 
 async def _wait_ended(child: Child) -> int:
