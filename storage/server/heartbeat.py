@@ -18,6 +18,7 @@ BAD_BLOCKS_MAX = 256  # in one heartbeat; the others go with the next
 _INTERVAL_S_MAX = 60.0
 _SPACE_S = 0.1
 _RETRY_S = 0.25  # while no leader answers
+_UNTRIED = "not registered yet"
 _log = logging.getLogger(__name__)
 
 
@@ -44,8 +45,7 @@ class Heartbeats:
         self._interval_s = interval_s
         self._woken = trio.Event()
         self._target = next(iter(self._members))
-        self._answered: Optional[bool] = None  # None: never tried
-        self._problem: Optional[str] = "not registered yet"
+        self._problem: Optional[str] = _UNTRIED  # None: the last heartbeat was answered
         self._registered = False  # once, since the start
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -89,10 +89,9 @@ class Heartbeats:
                 self._target = self._next(error, tried)
                 continue
             self._interval_s = min(max(reply.body.interval_s, SERVER_BEAT_S_MIN), _INTERVAL_S_MAX)
-            if not self._answered:
+            if self._problem is not None:
                 _log.info("registered as server %d with member %d", reply.body.server, self._target)
-            self._answered = self._registered = True
-            self._problem = None
+            self._problem, self._registered = None, True
             self._take(heartbeat, reply.body)
             self._meet(reply.body.members)
             return True
@@ -103,9 +102,9 @@ class Heartbeats:
         return self._problem
 
     def _silent(self, why: str) -> bool:
-        if self._answered is not False:
+        if self._problem in (None, _UNTRIED):
             _log.warning("%s", why)
-        self._answered, self._problem = False, why
+        self._problem = why
         return False
 
     def _meet(self, members: Sequence[api.MemberAddress]) -> None:
