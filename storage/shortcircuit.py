@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Optional
 
 from node.host.disk import SystemFile
 from node.wire.errors import Code, FsError
-from node.wire.limits import PIECE_TABLES_MAX, SHORT_CIRCUIT_FILES_MAX
+from node.wire.limits import SHORT_CIRCUIT_FILES_MAX
 from node.wire.types import Buffer
 from storage.block import PieceTable, Steps, as_a_whole, read_pieces, take
 from storage.records import SEGMENT_HEADER_BYTES, unpack_segment_header
@@ -29,7 +29,8 @@ class SegmentReader:
     the disk."""
 
     def __init__(self, directory: str, store: bytes) -> None:
-        """Read the store of this identity in a directory. Raises INVALID when that is no absolute path."""
+        """Read the store of this identity in a directory. Raises INVALID when that is no absolute path. No tables of
+        pieces are remembered before ``keep_tables``."""
         if not os.path.isabs(directory):
             raise FsError(Code.INVALID, f"{directory!r} is no absolute path")
         self.directory = directory
@@ -39,6 +40,7 @@ class SegmentReader:
         self._read: set[int] = set()  # since the last ``tidy``
         # Of blocks that were read in part. By name too: a store that is put back from a backup writes its places anew
         self._tables: OrderedDict[tuple[bytes, int, int], PieceTable] = OrderedDict()
+        self._tables_max = 0
 
     def read(self, place: Located, block: bytes, offset: int, length: int) -> Buffer:
         """Return verified plaintext of a block that lies there.
@@ -78,9 +80,16 @@ class SegmentReader:
         if not as_a_whole(place.stored, place.length, offset, length):
             with self._lock:
                 self._tables[key] = pieces.table
-                if len(self._tables) > PIECE_TABLES_MAX:
+                if len(self._tables) > self._tables_max:
                     self._tables.popitem(last=False)
         return plain
+
+    def keep_tables(self, count: int) -> None:
+        """Remember so many tables of pieces at most, those used last. Does not wait for the disk."""
+        with self._lock:
+            self._tables_max = count
+            while len(self._tables) > count:
+                self._tables.popitem(last=False)
 
     @property
     def tables(self) -> int:

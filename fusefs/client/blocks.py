@@ -91,15 +91,15 @@ class Blocks:
         *,
         cache_bytes_max: int,
         timeout_s: float,
-        short_circuit: bool = False,
+        short_circuit_bytes: int = 0,
     ) -> None:
         self._nursery = nursery
         self._timeout_s = timeout_s
-        self._fetcher = Fetcher(placement, codec, nursery, logged, short_circuit=short_circuit)
+        self._fetcher = Fetcher(placement, codec, nursery, logged, short_circuit_bytes=short_circuit_bytes)
         self.short = self._fetcher.short
         self._fetches: dict[bytes, _Fetch] = {}
         self._parts: OrderedDict[bytes, int] = OrderedDict()  # block -> pieces of it that were fetched
-        self._pieces_here = BlockCache(min(PIECES_HERE_BYTES, cache_bytes_max // 16) if short_circuit else 0)
+        self._pieces_here = BlockCache(min(PIECES_HERE_BYTES, cache_bytes_max // 16) if self.short.on else 0)
         self.cache = BlockCache(cache_bytes_max - self._pieces_here.bytes_max)
 
     def came(self, block: bytes, plain: bytes) -> None:

@@ -74,7 +74,7 @@ class Fetcher:
     """Asks chunk servers, and ``logged``, with a deadline, for what they do not have. Any number of tasks."""
 
     def __init__(
-        self, placement: Placement, codec: Codec, nursery: trio.Nursery, logged: Logged, *, short_circuit: bool = False
+        self, placement: Placement, codec: Codec, nursery: trio.Nursery, logged: Logged, *, short_circuit_bytes: int = 0
     ) -> None:
         self._logged = logged
         self._placement = placement
@@ -86,7 +86,7 @@ class Fetcher:
         self._suspects: dict[int, dict[bytes, None]] = {}  # server -> bad copies it has not been told of
         self.hedging = Hedging()
         self.pace = Pace(TRY_TIMEOUT_S)  # one for all servers: what comes from them shares the line of this host
-        self.short = ShortCircuit(placement, nursery, self._suspect, on=short_circuit)
+        self.short = ShortCircuit(placement, nursery, self._suspect, bytes_max=short_circuit_bytes)
         self.requests = 0
         self.bad = 0
         self.from_log = 0

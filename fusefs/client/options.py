@@ -45,7 +45,7 @@ class ClientOptions:
     sync_names: bool = False  # but not names: a change of one is durable when it returns
     write_through: bool = True  # a file that others can see: commit before write returns; False: at close and fsync
     log_data_bytes: int = limits.LOG_DATA_COMMIT_BYTES  # of one commit, that may go into the log entry; 0: none
-    short_circuit: bool = False  # read blocks of chunk servers on this host from their files
+    short_circuit_bytes: int = 0  # of memory, to read blocks of chunk servers on this host from their files; 0: do not
     lease_bytes_max: int = limits.LEASE_CACHE_BYTES  # of memory for what is cached under leases
     host: str = ""  # shown by `fusefs status`
     version: str = ""

@@ -20,7 +20,7 @@ from node.host.diskreads import DiskReads
 from node.threads import in_thread
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
-    LOCATE_BLOCKS_MAX, PIECE_TABLE_BYTES, PLACE_BYTES, PLACES_MAX, SHORT_CIRCUIT_AGAIN_S, SHORT_CIRCUIT_IDLE_S,
+    LOCATE_BLOCKS_MAX, PIECE_TABLE_BYTES, PLACE_BYTES, SHORT_CIRCUIT_AGAIN_S, SHORT_CIRCUIT_IDLE_S,
     SHORT_CIRCUIT_LOOP_BYTES, SHORT_CIRCUIT_PAUSE_S, SHORT_CIRCUIT_READING_MAX, SHORT_CIRCUIT_S, SHORT_CIRCUIT_THREADS,
 )
 from node.wire.types import Buffer
@@ -32,12 +32,15 @@ CALL_S = 5.0
 
 
 class ShortCircuit:
-    """Where blocks lie on this host. ``suspect`` is told (server, block) of bytes that are wrong there."""
+    """Where blocks lie on this host. ``suspect`` is told (server, block) of bytes that are wrong there.
+    ``bytes_max``: of memory, half for places and half for the servers' tables of pieces; 0 turns it off."""
 
     def __init__(
-        self, placement: Placement, nursery: trio.Nursery, suspect: Callable[[int, bytes], None], *, on: bool
+        self, placement: Placement, nursery: trio.Nursery, suspect: Callable[[int, bytes], None], *, bytes_max: int
     ) -> None:
-        self.on = on
+        self._bytes_max = bytes_max
+        self._places_max = bytes_max // 2 // PLACE_BYTES
+        self.on = self._places_max > 0
         self._placement = placement
         self._nursery = nursery
         self._suspect = suspect
@@ -67,7 +70,7 @@ class ShortCircuit:
         """These will be read: ask where they lie. Returns at once."""
         wanted: dict[int, list[bytes]] = {}
         for block in blocks:
-            if len(self._asked) < PLACES_MAX and (server := self._hope(block)) is not None:
+            if len(self._asked) < self._places_max and (server := self._hope(block)) is not None:
                 wanted.setdefault(server, []).append(block)
                 self._asked.add(block)
         for server, theirs in wanted.items():
@@ -107,11 +110,16 @@ class ShortCircuit:
             if (known := self._stores.get(server)) is not None and known.store != store.store:
                 self._forget(server)
             self._stores[server] = store
+            self._share_tables()
         for block, place in here:
             self._places[block] = server, place
-        while len(self._places) > PLACES_MAX:
+        while len(self._places) > self._places_max:
             self._places.popitem(last=False)
         return True
+
+    def _share_tables(self) -> None:
+        for store in self._stores.values():
+            store.keep_tables(self._bytes_max // 2 // PIECE_TABLE_BYTES // len(self._stores))
 
     async def _readable(self, server: int, store: SegmentReader, place: Located) -> bool:
         with trio.move_on_after(SHORT_CIRCUIT_S):
@@ -131,6 +139,7 @@ class ShortCircuit:
     def _forget(self, server: int) -> None:
         if server in self._stores:
             self._former.append(self._stores.pop(server))
+            self._share_tables()
             self._keep_tidy()
         for block in [block for block, (where, _) in self._places.items() if where == server]:
             del self._places[block]
@@ -219,6 +228,7 @@ class ShortCircuit:
             "short_circuit_failures": self.failures,
             "places_bytes": len(self._places) * PLACE_BYTES
             + sum(store.tables for store in self._stores.values()) * PIECE_TABLE_BYTES,
+            "places_bytes_max": self._bytes_max,
         }
 
 

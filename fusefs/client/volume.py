@@ -104,7 +104,7 @@ class Volume:
             logdata.block,
             cache_bytes_max=options.cache_bytes_max,
             timeout_s=options.request_timeout_s,
-            short_circuit=options.short_circuit,
+            short_circuit_bytes=options.short_circuit_bytes,
         )
         self._session.journal.moves = self._writer.moves
         order, coming = Order(), Coming()

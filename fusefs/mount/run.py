@@ -87,7 +87,7 @@ def client_options(config: ClusterConfig, options: MountOptions) -> ClientOption
         read_ahead_blocks=config.client.read_ahead_blocks,
         chain=config.client.chain,
         log_data_bytes=config.client.log_data_bytes,
-        short_circuit=config.client.short_circuit,
+        short_circuit_bytes=config.client.short_circuit_bytes if config.client.short_circuit else 0,
         read_only=options.read_only,
         leases=config.client.leases if options.leases is None else options.leases,
         local_names=not sync,

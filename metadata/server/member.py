@@ -342,7 +342,7 @@ class Parts:
         self._place, self._peers, self._server, self._let_in = place, peers, server, let_in
         self._report, self._tick = report, tick
         self._members = {member.id: member for member in config.members}
-        machine = Machine(stable.engine)
+        machine = Machine(stable.engine, config.metadata.inode_cache_bytes)
         self.introduced = machine.introduced  # the chunk servers that are let in
         if machine.formatted and machine.cluster != config.cluster_id_bytes:
             raise FsError(Code.FOREIGN_CLUSTER, f"{place.data}: holds the volume of cluster {machine.cluster.hex()}")

@@ -95,7 +95,8 @@ class Recovery:
 
     def _open_log(self, *, sole_voter: bool) -> LogStore:
         path, cluster_id = self._directory.log_path, self._directory.identity.cluster_id
-        return LogStore.open(self._disk, path, cluster_id=cluster_id, sole_voter=sole_voter)
+        cache_bytes = self._config.metadata.log_cache_bytes
+        return LogStore.open(self._disk, path, cluster_id=cluster_id, sole_voter=sole_voter, cache_bytes=cache_bytes)
 
     def _committed(self) -> SnapshotMeta | None:
         """Return what the state holds, None where it is damaged or gone."""

@@ -12,21 +12,25 @@ from metadata.state.records import Inode, ShardRecord, decode_inode, decode_shar
 from metadata.state.tables import Tables
 from metadata.state.turn import Turn
 from node.wire.errors import Code, FsError
-from node.wire.limits import INODE_CACHE_MAX
 from node.wire.types import SEQUENCE_BITS
 
 SLOT = 0  # every inode number belongs to slot 0 until directories are spread over slots
 INO_MAX = (1 << 64) - 2
 XATTRS_AT_ONCE = 16  # a freed inode's extended attributes are deleted with it, up to so many
+_INODE_BYTES = 750  # of memory for one in the cache, beside name, target and extents
+_EXTENT_BYTES = 250
 
 
 class Inodes:
     """The inodes of one shard. Numbers are slot << 44 | sequence and are never given twice."""
 
-    def __init__(self, tables: Tables, blocks: Blocks) -> None:
+    def __init__(self, tables: Tables, blocks: Blocks, cache_bytes_max: int) -> None:
         self._tables = tables
         self._blocks = blocks
         self._cache: dict[int, Inode] = {}
+        self._costs: dict[int, int] = {}  # bytes of each in there, as it was loaded or last written
+        self._cache_bytes = 0
+        self._cache_bytes_max = cache_bytes_max
         self._dirty: dict[int, Inode] = {}
         self._saved = ShardRecord()
         self.next_sequence = 1
@@ -37,7 +41,7 @@ class Inodes:
     def reload(self) -> None:
         """Forget what is cached: the tables were replaced."""
         assert not self._dirty
-        self._cache.clear()
+        self._drop_cache()
         value = self._tables.get(keys.SHARD_KEY)
         self._saved = ShardRecord() if value is None else decode_shard(value)
         self.next_sequence = self._saved.next_sequence
@@ -49,6 +53,7 @@ class Inodes:
         put = self._tables.put
         for ino, inode in self._dirty.items():
             put(keys.inode(ino), encode(inode))
+            self._count(inode)
         self._dirty.clear()
         saved = self._saved
         if (self.next_sequence, self.files, self.bytes) != (saved.next_sequence, saved.files, saved.bytes):
@@ -63,13 +68,25 @@ class Inodes:
     def trim(self) -> None:
         """Bound the cache. Between entries only: within one, the cache is the truth."""
         assert not self._dirty
-        if len(self._cache) > INODE_CACHE_MAX:
-            self._cache.clear()
+        if self._cache_bytes > self._cache_bytes_max:
+            self._drop_cache()
+
+    def _drop_cache(self) -> None:
+        self._cache.clear()
+        self._costs.clear()
+        self._cache_bytes = 0
+
+    def _count(self, inode: Inode) -> None:
+        cost = _INODE_BYTES + len(inode.name) + len(inode.target) + len(inode.extents) * _EXTENT_BYTES
+        self._cache_bytes += cost - self._costs.get(inode.ino, 0)
+        self._costs[inode.ino] = cost
 
     def statistics(self) -> dict[str, int]:
         """Counters for people and metrics."""
         return {
-            "inode_cache": len(self._cache), "inode_cache_max": INODE_CACHE_MAX, "next_sequence": self.next_sequence,
+            "inode_cache_bytes": self._cache_bytes,
+            "inode_cache_bytes_max": self._cache_bytes_max,
+            "next_sequence": self.next_sequence,
         }
 
     def find(self, ino: int) -> Inode | None:
@@ -82,6 +99,7 @@ class Inodes:
             if value is None:
                 return None
             inode = self._cache[ino] = decode_inode(value)
+            self._count(inode)
         return inode
 
     def load(self, ino: int) -> Inode:
@@ -145,6 +163,7 @@ class Inodes:
         self.files -= 1
         self.bytes -= inode.stored
         self._cache.pop(ino, None)
+        self._cache_bytes -= self._costs.pop(ino, 0)
         self._dirty.pop(ino, None)
         self._tables.delete(keys.inode(ino))
         if inode.rows:

@@ -33,7 +33,7 @@ from metadata.state.shard import Shard
 from metadata.state.tables import Tables
 from metadata.state.turn import Turn
 from node.wire.errors import Code, FsError
-from node.wire.limits import INODES_SKIPPED, NAME_BYTES_MAX, ORPHANS_PAGE_MAX
+from node.wire.limits import INODE_CACHE_BYTES, INODES_SKIPPED, NAME_BYTES_MAX, ORPHANS_PAGE_MAX
 from node.wire.types import slot_of
 
 ENTRY_TIME_MAX_NS = 1 << 62  # the year 2116: a leader's clock beyond is wrong, and must not use up the time there is
@@ -57,14 +57,14 @@ class Outcome:
 
 
 class Machine:
-    """The root machine and shard 0 over one set of tables."""
+    """The root machine and shard 0 over one set of tables. No outcome depends on ``inode_cache_bytes``."""
 
-    def __init__(self, tables: Tables) -> None:
+    def __init__(self, tables: Tables, inode_cache_bytes: int = INODE_CACHE_BYTES) -> None:
         self._tables = tables
         self._applied = Applied()
         self._sessions = Sessions(tables)
         self._root = Root(tables, self._sessions)
-        self._shard = Shard(tables, self._sessions)
+        self._shard = Shard(tables, self._sessions, inode_cache_bytes)
         self._queries = Queries(tables, self._shard)
         self._auditor = Auditor(tables)
         self.inventory = Inventory(tables, self._shard.inodes)

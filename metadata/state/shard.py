@@ -66,11 +66,11 @@ decode_reply = msgspec.msgpack.Decoder(SubmitReply).decode
 class Shard:
     """Puts the concerns together and applies shard commands."""
 
-    def __init__(self, tables: Tables, sessions: Sessions) -> None:
+    def __init__(self, tables: Tables, sessions: Sessions, inode_cache_bytes: int) -> None:
         self.sessions = sessions
         self.logged = Logged(tables)
         self.blocks = Blocks(tables, self.logged)
-        self.inodes = Inodes(tables, self.blocks)
+        self.inodes = Inodes(tables, self.blocks, inode_cache_bytes)
         self.data = Data(tables, self.inodes, self.blocks)
         self.files = Files(self.inodes, self.data, self.logged)
         self.attributes = Attributes(tables, self.inodes, self.files)

@@ -58,8 +58,11 @@ class MetadataOptions(msgspec.Struct, frozen=True, kw_only=True):
     ``gc_interval``: how often the leader collects blocks that nothing references. ``silent``: a chunk server without a
     heartbeat for so long is suspect; ``noout``: and after so long it is given up, and its groups get a substitute for
     good. ``compare``: how often the leader compares what the chunk servers hold. ``placement``: how servers are chosen
-    for data (``metadata.placement``)."""
+    for data (``metadata.placement``). ``log_cache_bytes``, ``inode_cache_bytes``: for the newest entries of the log and
+    the inodes that a member keeps decoded."""
 
+    log_cache_bytes: Size = limits.LOG_CACHE_BYTES
+    inode_cache_bytes: Size = limits.INODE_CACHE_BYTES
     map_bytes: Size = limits.STATE_MAP_BYTES
     commit_entries: Positive = limits.STATE_COMMIT_ENTRIES
     commit_interval: Seconds = limits.STATE_COMMIT_S
@@ -87,7 +90,8 @@ class StorageOptions(msgspec.Struct, frozen=True, kw_only=True):
 class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Defaults of every mount. ``lease_cache_bytes``: for what a mount remembers of inodes and names, and a
     quarter as much again for the order of large directories;
-    ``kernel_names_bytes``, ``kernel_inodes_bytes``: for its lists of what the kernel was told and may name.
+    ``kernel_names_bytes``, ``kernel_inodes_bytes``: for its lists of what the kernel was told and may name;
+    ``short_circuit_bytes``: for where blocks and their pieces lie on its own host.
     ``log_data_bytes``: a synced write that is not larger goes into the log entry, and to the chunk servers later."""
 
     dirty_bytes: Size = limits.DIRTY_BYTES_MAX
@@ -95,6 +99,7 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     lease_cache_bytes: Size = limits.LEASE_CACHE_BYTES
     kernel_names_bytes: Size = limits.KERNEL_NAMES_BYTES
     kernel_inodes_bytes: Size = limits.KERNEL_INODES_BYTES
+    short_circuit_bytes: Size = limits.SHORT_CIRCUIT_BYTES
     read_ahead_blocks: Annotated[int, msgspec.Meta(ge=0)] = limits.READ_AHEAD_BLOCKS
     log_data_bytes: Annotated[int, msgspec.Meta(ge=0, le=limits.LOG_DATA_COMMIT_BYTES, extra={"unit": "size"})] = (
         limits.LOG_DATA_COMMIT_BYTES

@@ -1,4 +1,5 @@
-"""Every bound of the system in one place. Bytes, counts and seconds; relations are asserted at import."""
+"""The bounds of formats, protocols and budgets, in one place; what tunes a single module stands at the top of that.
+Bytes, counts and seconds; relations are asserted at import."""
 
 from __future__ import annotations
 
@@ -170,7 +171,7 @@ LOCK_ASK_S = 2.0  # a waiter asks this often whether its turn has come, should t
 DIRECTORY_DEPTH_MAX = 16_384  # directories between the root and the target of a directory's rename
 RECLAIM_ROWS_MAX = 4096  # of one paced step
 RECLAIM_BLOCKS_MAX = 16_384  # block names in one command of the garbage collector
-INODE_CACHE_MAX = 16_384
+INODE_CACHE_BYTES = 16 * MIB  # of inodes that a member keeps decoded
 INVENTORY_ROWS_MAX = 256  # inodes or rows of extents that are looked at for one request of an auditor
 INVENTORY_PLACE_BYTES_MAX = 64  # of where it goes on
 
@@ -310,10 +311,9 @@ WINDOW_GROUPS = 7  # of one file: on their way to the chunk servers, or there an
 DIRTY_BYTES_MAX = 64 * MIB
 BLOCK_CACHE_BYTES = 64 * MIB
 READ_AHEAD_BLOCKS = 8
-PLACES_MAX = 16_384  # blocks of which a mount remembers where chunk servers of its own host have them
-PLACE_BYTES = 400  # of memory for one of them
-PIECE_TABLES_MAX = 1024  # of blocks there that are read in part, for each server
-PIECE_TABLE_BYTES = 2048  # of memory for one of them
+SHORT_CIRCUIT_BYTES = 12 * MIB  # to know where chunk servers of the mount's host have blocks; half of it for each of:
+PLACE_BYTES = 400  # of memory for one block
+PIECE_TABLE_BYTES = 2048  # and for the pieces of one that is read in part
 SHORT_CIRCUIT_THREADS = 4
 SHORT_CIRCUIT_LOOP_BYTES = 256 * KIB  # so much is read and verified without one: the hop would take longer
 SHORT_CIRCUIT_READING_MAX = 16  # at a time; more are asked for

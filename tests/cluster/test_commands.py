@@ -393,7 +393,7 @@ def test_servers_and_mounts_serve_metrics(cluster: Cluster, tmp_path: Path) -> N
     caches = {
         "dirty_bytes": "volume_write_back_dirty_bytes", "block_cache_bytes": "volume_blocks_cache_bytes",
         "lease_cache_bytes": "volume_leases_bytes", "kernel_names_bytes": "mount_cache_names_bytes",
-        "kernel_inodes_bytes": "pruner_bytes",
+        "kernel_inodes_bytes": "pruner_bytes", "short_circuit_bytes": "volume_blocks_places_bytes",
     }  # fmt: skip
     budgets = "".join(f'{key} = "{number}MiB"\n' for number, key in enumerate(caches, 10))
     member, first, second, mount = (f"127.0.0.1:{free_port()}" for _ in range(4))
@@ -402,6 +402,7 @@ def test_servers_and_mounts_serve_metrics(cluster: Cluster, tmp_path: Path) -> N
     for own in (member, first):
         text = text.replace('http = ""', f'http = "{own}"', 1)
     cluster.config.write_text(f'{text}\n[storage]\nhttp = "{second}"\n[client]\n{budgets}')
+    cluster.configure({"metadata": {"log_cache_bytes": "1MiB", "inode_cache_bytes": "2MiB"}})
     cluster.up()
     (cluster.mount(tmp_path / "mnt", "-o", f"http={mount}") / "d").mkdir()
     lines = dict.fromkeys((first, second), b"fusefs_chunk_store_blocks 0.0")
@@ -414,8 +415,8 @@ def test_servers_and_mounts_serve_metrics(cluster: Cluster, tmp_path: Path) -> N
     for number, name in enumerate(caches.values(), 10):
         assert told[f"fusefs_mount_client_{name}"] < told[f"fusefs_mount_client_{name}_max"]
         assert told[f"fusefs_mount_client_{name}_max"] == pytest.approx(number << 20, rel=0.001)
-    for name in ("log_cached_bytes", "inode_cache"):
-        assert told[f"fusefs_meta_member_{name}"] < told[f"fusefs_meta_member_{name}_max"]
+    for number, name in enumerate(("log_cached_bytes", "inode_cache_bytes"), 1):
+        assert 0 < told[f"fusefs_meta_member_{name}"] < told[f"fusefs_meta_member_{name}_max"] == number << 20
     assert told["fusefs_chunk_store_capacity_bytes"] > 0
     counters = [f"mount_client_{name}" for name in MOUNT_COUNTERS]
     counters += [f"meta_member_{name}" for name in MEMBER_COUNTERS if name != "lost_s"] + ["meta_member_lost_seconds"]

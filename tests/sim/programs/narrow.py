@@ -33,7 +33,7 @@ LIMITS: dict[str, dict[str, float]] = {
 SOMETIMES: dict[str, dict[str, float]] = {
     "node.wire.limits": {
         "RESULT_WINDOW": 6, "COMMIT_EXTENTS_MAX": 64, "SUBMIT_EXTENTS_MAX": 64, "PURGES_MAX": 1, "WINDOW_GROUPS": 2,
-        "LOCAL_LOCKS_MAX": 1, "LOCAL_LOCKED_FILES_MAX": 1, "INODE_CACHE_MAX": 2, "ORPHANS_PAGE_MAX": 1,
+        "LOCAL_LOCKS_MAX": 1, "LOCAL_LOCKED_FILES_MAX": 1, "INODE_CACHE_BYTES": 2 * KIB, "ORPHANS_PAGE_MAX": 1,
         "ROOM_BYTES_MAX": 16 * KIB,
     },
     "fusefs.client.commit": {"BOUNDS_KEPT_MAX": 1},

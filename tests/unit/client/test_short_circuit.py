@@ -20,7 +20,9 @@ from node.host import diskreads
 from node.host.disk import SystemFile
 from node.host.uring import open_ring
 from node.wire.errors import Code
-from node.wire.limits import LOCATE_BLOCKS_MAX, MIB, PIECE_TABLE_BYTES, SHORT_CIRCUIT_AGAIN_S, SHORT_CIRCUIT_PAUSE_S
+from node.wire.limits import (
+    LOCATE_BLOCKS_MAX, MIB, PIECE_TABLE_BYTES, SHORT_CIRCUIT_AGAIN_S, SHORT_CIRCUIT_BYTES, SHORT_CIRCUIT_PAUSE_S,
+)
 from node.wire.types import ROOT_INO, Buffer
 from storage import api as storage
 from storage.segments import segment_name
@@ -38,7 +40,7 @@ def _ask_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def reading(
-    world: World, tmp_path: Path, *, data: bytes = DATA, known: bool = True, on: bool = True
+    world: World, tmp_path: Path, *, data: bytes = DATA, known: bool = True, bytes_max: int = SHORT_CIRCUIT_BYTES
 ) -> AsyncIterator[tuple[Volume, Handle, ShortCircuit]]:
     """A file open in a new mount, which has been told (``known``) where its blocks lie."""
     async with world.mount() as writer:
@@ -50,7 +52,7 @@ async def reading(
     for store in world.stores.values():
         store.directory = tmp_path / f"storage-{store.ident}"
         store.directory.mkdir()
-    async with world.mount(short_circuit=on, read_ahead_blocks=0) as volume:
+    async with world.mount(short_circuit_bytes=bytes_max, read_ahead_blocks=0) as volume:
         ino = (await volume.lookup(ROOT_INO, b"f")).ino
         handle = await volume.open(ino, os.O_RDONLY)
         short = volume._blocks.short
@@ -124,6 +126,16 @@ async def test_little_is_read_without_threads_where_the_kernel_does_it(
         assert short.statistics()["places_bytes"] > SIZE // MIB * PIECE_TABLE_BYTES
 
 
+@pytest.mark.parametrize("bytes_max", [1, 1000, 5000, 10_000])
+async def test_what_is_remembered_keeps_within_its_budget(tmp_path: Path, bytes_max: int) -> None:
+    async with reading(World(), tmp_path, bytes_max=bytes_max) as (volume, handle, short):
+        for at in range(200_000, SIZE, MIB):
+            await check(volume, handle, at)
+            await settled(short)
+            assert short.statistics()["places_bytes"] <= bytes_max
+        assert short.reads or bytes_max < 5000
+
+
 async def test_whole_blocks_too(tmp_path: Path) -> None:
     world = World()
     async with reading(world, tmp_path) as (volume, handle, _short):
@@ -134,7 +146,7 @@ async def test_whole_blocks_too(tmp_path: Path) -> None:
 
 async def test_switched_off(tmp_path: Path) -> None:
     world = World()
-    async with reading(world, tmp_path, on=False) as (volume, handle, short):
+    async with reading(world, tmp_path, bytes_max=0) as (volume, handle, short):
         await check(volume, handle, 500_000)
         assert not world.stores[1].located and not short.reads
 

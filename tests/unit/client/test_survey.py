@@ -15,7 +15,7 @@ from fusefs.client import survey
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import KIB, MIB
+from node.wire.limits import KIB, MIB, SHORT_CIRCUIT_BYTES
 from node.wire.types import ROOT_INO
 
 from .test_leases import Truth, with_two_mounts
@@ -65,7 +65,7 @@ async def samples(size: int, segments: Path | None = None, **options: int) -> As
         for number in range(FILES):
             await put(volume, number, sample(number, size))
     world.store.directory = segments
-    async with world.mount(short_circuit=segments is not None, **options) as volume:
+    async with world.mount(short_circuit_bytes=0 if segments is None else SHORT_CIRCUIT_BYTES, **options) as volume:
         await volume.getattr(ROOT_INO)
         yield Samples(world, volume, await list_all(volume, ROOT_INO), size)
 

@@ -35,6 +35,7 @@ from metadata.state.command import (
 from metadata.state.machine import Machine
 from metadata.store.engine_memory import MemoryEngine
 from node.wire.codec import Codec
+from node.wire import limits
 from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 from storage import api as storage
@@ -324,7 +325,7 @@ class World:
     engine: MemoryEngine = field(default_factory=MemoryEngine)
 
     def __post_init__(self) -> None:
-        self.machine = Machine(self.engine)
+        self.machine = Machine(self.engine, limits.INODE_CACHE_BYTES)  # as narrowed just now
         self.now_ns = 1_000_000_000_000
         self._mounts = 0
         self._random = 0

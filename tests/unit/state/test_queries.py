@@ -7,7 +7,7 @@ import pytest
 
 from metadata import api
 from metadata.server.leasing import spoken_of
-from metadata.state import inodes as inodes_module
+from metadata.state.machine import Machine
 from metadata.state import query as query_module
 from node.wire.errors import Code, FsError
 from node.wire.limits import BODY_BYTES_MAX
@@ -110,16 +110,33 @@ def test_the_volume_counts_inodes_and_covered_bytes(world: World) -> None:
     assert world.ask(api.StatVolume()) == api.VolumeStat(0, 0, 2, 5)
 
 
-def test_queries_change_nothing_and_the_cache_stays_small(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queries_change_nothing_and_the_cache_stays_small(world: World) -> None:
     inos = [world.make(b"%d" % number) for number in range(50)]
     digest = world.machine.digest()
-    monkeypatch.setattr(inodes_module, "INODE_CACHE_MAX", 10)
+    world.machine, sizes = Machine(world.tables, inode_cache_bytes=10_000), []
     for ino in inos:
         world.ask(api.GetAttr(ino))
-        assert world.machine.statistics()["inode_cache"] <= 10
+        sizes.append(world.machine.statistics()["inode_cache_bytes"])
+    assert 9000 < max(sizes) <= 10_000
     assert world.machine.digest() == digest
     world.make(b"more")
     world.sound()
+
+
+def test_an_inode_counts_in_the_cache_with_what_it_holds_now(world: World) -> None:
+    def cached() -> int:
+        return world.machine.statistics()["inode_cache_bytes"]
+
+    before = cached()
+    ino = world.make(b"file")
+    empty = cached()
+    world.write(ino, api.Extent(0, 10, bytes(32), 0, 10), size=10)
+    assert before < empty < cached()
+    world.do(api.SetAttr(ino, size=0))
+    assert cached() == empty
+    world.do(api.Remove(ROOT, b"file"))
+    world.do(api.Release((ino,)))
+    assert cached() == before
 
 
 def test_pages_want_at_least_one_entry(world: World) -> None:

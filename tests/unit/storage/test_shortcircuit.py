@@ -11,7 +11,7 @@ import pytest
 from node.host.disk import SystemDisk
 from node.wire.errors import Code, FsError
 from node.wire.limits import PIECE_BYTES, SHORT_CIRCUIT_FILES_MAX
-from storage import api, shortcircuit
+from storage import api
 from storage.block import take
 from storage.catalog import MemoryCatalog
 from storage.records import SegmentHeader
@@ -46,7 +46,9 @@ def store(tmp_path: Path) -> BlockStore:
 
 @pytest.fixture
 def reader(tmp_path: Path, store: BlockStore) -> SegmentReader:
-    return SegmentReader(str(tmp_path / "segments"), store.identity)
+    made = SegmentReader(str(tmp_path / "segments"), store.identity)
+    made.keep_tables(100)
+    return made
 
 
 def descriptors(directory: Path) -> list[str]:
@@ -89,8 +91,8 @@ def test_step_by_step(store: BlockStore, reader: SegmentReader) -> None:
                     assert step_by_step(reader, where, name, offset, length) == data[offset : offset + length]
 
 
-def test_tables_that_are_remembered(store: BlockStore, reader: SegmentReader, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shortcircuit, "PIECE_TABLES_MAX", 2)
+def test_tables_that_are_remembered(store: BlockStore, reader: SegmentReader) -> None:
+    reader.keep_tables(2)
     for name in NAMES:
         if (one := place(store, name)).stored <= 2 * PIECE_BYTES:
             reader.read(one, name, 0, 1)
@@ -106,6 +108,8 @@ def test_tables_that_are_remembered(store: BlockStore, reader: SegmentReader, mo
     with pytest.raises(FsError):
         reader.read(api.Located(one.segment, one.offset, one.stored, one.length + 1), name, 0, 10)
     assert reader.tables == 1, "it was of no use"
+    reader.keep_tables(0)
+    assert reader.tables == 0
 
 
 @pytest.mark.parametrize("length", [100, 1 << 20])
@@ -156,6 +160,7 @@ def test_a_place_that_has_another_block_by_now(tmp_path: Path) -> None:
     store, before, now = open_store(tmp_path), api.name_block(plain(1, 1 << 19)), put(plain(2, 1 << 19))
     commit(store, now)
     reader, where = SegmentReader(str(tmp_path / "segments"), store.identity), place(store, now.block)
+    reader.keep_tables(100)
     reader.read(where, now.block, 0, 10)
     with pytest.raises(FsError) as caught:
         reader.read(where, before, PIECE_BYTES, 10)
