@@ -21,6 +21,7 @@ import trio
 
 from metadata.api import (
     CATALOGUE,
+    ChangeMembers,
     Elected,
     GetStatus,
     LocksGranted,
@@ -43,7 +44,7 @@ from metadata.server.leader import Leader
 from metadata.server.leasing import Leasing
 from metadata.server.locking import LockNotices
 from metadata.server.lineage import admit
-from metadata.server.membership import Membership
+from metadata.server.membership import Membership, lacks_state
 from metadata.server.mover import Mover
 from metadata.server.node import Hooks, Node
 from metadata.server.outbound import ChunkServers
@@ -313,6 +314,8 @@ class MetadataMember:
         elif isinstance(call.request, GetStatus):
             own = self.place.own
             call.reply(StatusReply(MemberStatus(own.id, own.name, own.address, "candidate", 0, 0, 0, 0, 0)))
+        elif isinstance(call.request, ChangeMembers) and call.request.action == "recover":  # it needs no leader
+            raise lacks_state(self.place.own.name)
         else:
             raise FsError(Code.NOT_LEADER, f"member {self.place.own.id} waits for the others")
 

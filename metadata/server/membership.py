@@ -32,6 +32,12 @@ from node.wire.limits import PROMOTE_LAG_MAX, SESSION_TEXT_BYTES_MAX, TRANSFER_W
 log = get_logger(__name__)
 
 
+def lacks_state(name: str) -> FsError:
+    """Why a member does not go on alone."""
+    advice = "recover another member, which still has its data"
+    return FsError(Code.STATE_DAMAGED, f"{name} does not have the whole state itself: {advice}")
+
+
 class Membership:
     """Handles ChangeMembers. ``members`` are all by number; ``configured`` the highest number in cluster.toml.
     ``alone`` has this member begin anew as the only one."""
@@ -159,7 +165,7 @@ class Membership:
                 "and stop the others",
             )
         if node.stable.store.damaged or not node.machine.formatted:
-            raise FsError(Code.STATE_DAMAGED, f"{request.name[:64]} does not have the whole state itself")
+            raise lacks_state(request.name[:64])
         member = self._find(request.name)  # only now: without a state it knows no members
         if member.id != node.member:
             raise FsError(Code.INVALID, f"this is not {member.name}")

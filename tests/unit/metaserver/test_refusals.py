@@ -99,6 +99,19 @@ async def test_no_member_goes_on_alone_that_has_lost_its_state(
         assert not made[1].is_to_be_alone
 
 
+async def test_no_member_goes_on_alone_that_was_wiped(tmp_path: Path, autojump_clock: object) -> None:
+    """It waits for the others and has no service yet."""
+    async with world(tmp_path, 3) as made:
+        await made.leader()
+        for running in made.running.values():
+            await running.crash()
+        shutil.rmtree(made[1].place.data)
+        await made.start(1)
+        with pytest.raises(FsError, match="does not have the whole state itself: recover another") as raised:
+            await made.call(1, api.ChangeMembers("recover", "metadata-1"))
+        assert not raised.value.retryable
+
+
 async def test_a_state_that_was_put_back_from_another_cluster_is_refused(
     tmp_path: Path, autojump_clock: object
 ) -> None:
