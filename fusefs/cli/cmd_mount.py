@@ -6,9 +6,9 @@ import click
 
 from fusefs.cli.layout import config_path_of
 from fusefs.cli.options import output_of, with_json
-from fusefs.cli.output import Failure, Progress
+from fusefs.cli.output import Progress
 from fusefs.mount import table
-from fusefs.mount.launch import MountFailed, MountRequest, replace_process, start_background
+from fusefs.mount.launch import MountRequest, replace_process, start_background
 from fusefs.mount.options import parse_options
 from fusefs.mount.plan import make_plan
 
@@ -32,9 +32,6 @@ def mount(context: click.Context, cluster: str, mnt: str, options: tuple[str, ..
     if foreground:
         replace_process(request)
     with Progress(f"mounting {mnt}"):
-        try:
-            process = start_background(request).pid
-        except MountFailed as error:
-            raise Failure(str(error), error.code) from None
+        process = start_background(request).pid
     output = output_of(context)
     output.document({"mount": request.mount, "cluster": str(request.cluster_path), "pid": process})

@@ -20,7 +20,7 @@ from fusefs.cli.notifications import Notifications
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Child, start
 from fusefs.cli.query import Answers, ask_all
-from fusefs.mount.launch import MountFailed, MountRequest, check_answer, spawn
+from fusefs.mount.launch import MountRequest, check_answer, spawn
 from metadata.api import StatusReply
 from node.host.cluster import ClusterConfig, split_address
 from node.host.daemon import stop_signals
@@ -176,10 +176,7 @@ class Cluster:
                 process.terminate()
                 process.wait()
                 raise
-            try:
-                check_answer(request, process, pipe.read())
-            except MountFailed as error:
-                raise Failure(str(error), error.code) from None
+            check_answer(request, process, pipe.read())
         return process.pid
 
     def _joined(self, name: str, answers: Answers) -> bool:

@@ -15,6 +15,7 @@ import pytest
 from fusefs.cli import main as cli_main
 from fusefs.cli.main import cli, main
 from fusefs.cli.output import Failure, Progress, count
+from fusefs.mount.launch import MountFailed
 from node.host.exitcodes import ConfigError, Exit
 from node.wire.errors import Code, FsError
 
@@ -45,6 +46,7 @@ def failing(monkeypatch: pytest.MonkeyPatch) -> Callable[[BaseException], None]:
         (ConfigError("cluster.toml: client.x: unknown key"), 2, "cluster.toml: client.x: unknown key"),
         (Failure("busy", Exit.FAILED), 1, "busy"),
         (Failure("no", Exit.INTEGRITY), 7, "no"),
+        (ExceptionGroup("", [MountFailed(Exit.UNAUTHORIZED, "wrong key")]), 5, "wrong key"),
         (PermissionError(13, "Permission denied", "/x"), 1, "/x: Permission denied"),
         (ExceptionGroup("", [FsError(Code.UNAUTHORIZED, "wrong key")]), 5, "wrong key"),
         (click.UsageError("no such option"), 2, "no such option"),
