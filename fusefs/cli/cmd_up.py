@@ -7,7 +7,7 @@ import shlex
 import shutil
 import sys
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,9 +24,11 @@ from fusefs.cli.unmounting import mounts_here
 from fusefs.mount import table
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.exitcodes import Exit, UsageError
-from node.host.lock import LivenessLock
+from node.host.lock import LivenessLock, lock_holder
 from node.host.paths import private_directory, replace_file
 from node.host.units import format_size
+
+LOOK_S = 0.5  # between looks for processes that other commands have started
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,12 +94,10 @@ def up(
         table.check_mount_point(wish.mount)
     _introduce(layout, config, output)
     private_directory(layout.run)
-    if wish.only:
-        trio.run(_run, layout, config, names, wish, output)
-    else:
-        with LivenessLock(layout.up_lock, str(layout.directory)):
-            if not trio.run(_run, layout, config, names, wish, output):
-                context.exit(Exit.FINDINGS)
+    lock = LivenessLock(layout.up_lock, str(layout.directory))
+    with nullcontext() if wish.only else lock:
+        if not trio.run(_run, layout, lock, config, names, wish, output):
+            context.exit(Exit.FINDINGS)
 
 
 def _configuration(layout: Layout, flags: Flags, wish: Wish) -> ClusterConfig:
@@ -130,7 +130,9 @@ def _names(config: ClusterConfig, wish: Wish) -> list[str]:
     return [wish.only]
 
 
-async def _run(layout: Layout, config: ClusterConfig, names: list[str], wish: Wish, output: Output) -> bool:
+async def _run(
+    layout: Layout, lock: LivenessLock, config: ClusterConfig, names: list[str], wish: Wish, output: Output
+) -> bool:
     """Start, mount, and unless detached watch until told to stop; then bring everything down. Return whether all that
     was to be started served."""
     check_ports(config, names)
@@ -147,7 +149,7 @@ async def _run(layout: Layout, config: ClusterConfig, names: list[str], wish: Wi
                 replace_file(layout.wanted, b"")
             _announce(layout, config, cluster, mount_pid, wish, output)
             if not wish.detach:
-                await _watch(cluster, mount_pid, wish, asked, output)
+                await _watch(cluster, layout, lock, mount_pid, wish, asked, output)
             unasked = not wish.detach and not asked.is_set() and (wish.only or layout.wanted.exists())
     if unasked and cluster.failed:
         raise Failure(f"{wish.only} does not run any more" if wish.only else "no server is left running")
@@ -171,16 +173,43 @@ def _stop(cluster: Cluster, layout: Layout, wish: Wish, output: Output, *, every
         raise
 
 
-async def _watch(cluster: Cluster, mount_pid: int | None, wish: Wish, asked: trio.Event, output: Output) -> None:
-    """Report what ends; return when told to stop or when no server is left."""
+async def _watch(
+    cluster: Cluster, layout: Layout, lock: LivenessLock, mount_pid: int | None, wish: Wish, asked: trio.Event,
+    output: Output,
+) -> None:
+    """Report what ends; return when told to stop or when nothing is left."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_cancel_when, asked, nursery.cancel_scope)
         if mount_pid is not None:
             nursery.start_soon(_report_mount, str(wish.mount), mount_pid, output)
         await cluster.watch(output)
         if not wish.only:
-            await cluster.wait_none_left()
+            await _wait_none_left(layout, lock, output)
         nursery.cancel_scope.cancel()
+
+
+async def _wait_none_left(layout: Layout, lock: LivenessLock, output: Output) -> None:
+    """Return when no server and no mount of the directory runs, whoever has started it: ``up --only`` replaces ours. A
+    mount without servers is not ended, which would lose what it has not stored; another ``up`` may start them."""
+    told = False
+    while True:
+        if pids := list(layout.living().values()):
+            told = False
+        elif pids := [pid for mount in mounts_here(layout.config_path) if (pid := mount.pid) is not None]:
+            lock.release()
+            if not told:
+                output.warning("no server runs, and what mounts have not stored yet is lost if this is stopped now; "
+                               f"start them again: {shlex.join(['fusefs', 'up', str(layout.directory), '--detach'])}")
+            told = True
+        elif (starter := lock_holder(layout.up_lock)) and starter != os.getpid():  # its servers are about to come
+            pids = [starter]
+        else:
+            return
+        with trio.move_on_after(LOOK_S):
+            try:
+                await wait_gone(max(pids))
+            except OSError:  # it has just ended, or its pid cannot be told
+                await trio.sleep(LOOK_S / 5)
 
 
 async def _start(cluster: Cluster, layout: Layout, names: list[str], wish: Wish, asked: trio.Event) -> int | None:

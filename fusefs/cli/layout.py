@@ -35,7 +35,7 @@ class Layout:
 
     @property
     def up_lock(self) -> Path:
-        """Held while ``fusefs up`` starts or watches the cluster."""
+        """Held while ``fusefs up`` starts or watches the cluster, until mounts have outlived all of its servers."""
         return self.run / "up.lock"
 
     @property

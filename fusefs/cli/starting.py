@@ -226,14 +226,6 @@ class Cluster:
             for child in self.children.values():
                 nursery.start_soon(self._report_end, child, output)
 
-    async def wait_none_left(self) -> None:
-        """Return when no server runs in the directory, whoever has started it: ``up --only`` replaces ours."""
-        while living := self._layout.living():
-            try:
-                await wait_gone(max(living.values()))
-            except OSError:  # it has just ended, or its pid cannot be told
-                await trio.sleep(ASK_EVERY_S)
-
     async def _report_end(self, child: Child, output: Output) -> None:
         code = await _wait_ended(child)
         if code:

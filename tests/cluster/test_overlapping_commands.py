@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
 
 from node.host.cluster import load_cluster
-from tests.harness import Cluster, need_fuse, wait_for
+from tests.harness import FUSEFS, Cluster, need_fuse, run, wait_for
 
 SOON_S = 30
 
@@ -101,3 +102,27 @@ def test_a_foreground_up_fails_when_all_servers_are_killed(cluster: Cluster) -> 
         cluster.kill(*cluster.server_pids().values())
         assert command.wait(SOON_S) == 1
     assert not list(cluster.directory.glob("run/*.pid"))
+
+
+def test_a_foreground_up_keeps_the_mount_for_servers_to_come_back(cluster: Cluster, tmp_path: Path) -> None:
+    """To unmount would be to give up what they have not stored yet."""
+    need_fuse()
+    mount, content = tmp_path / "mnt", os.urandom(1 << 20)
+    mount.mkdir()
+    words = [FUSEFS, "up", cluster.directory, "--mount", mount]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as command:
+        try:
+            assert command.stdout and "ready\n" in command.stdout
+            pids = cluster.server_pids()
+            cluster.kill(pids["storage-1"])
+            (mount / "file").write_bytes(content)
+            cluster.kill(pids["metadata-1"])
+            assert f"fusefs up {cluster.directory} --detach" in [command.stdout.readline() for _ in range(3)][-1]
+            cluster.up()
+            run(FUSEFS, "sync", mount)
+            assert (mount / "file").read_bytes() == content and command.poll() is None
+            cluster.kill(*cluster.server_pids().values())
+            cluster.kill(*cluster.pids())
+            assert command.wait(SOON_S) == 1, "nothing is left to wait for"
+        finally:
+            command.kill()  # else a failure would wait for it
