@@ -185,6 +185,8 @@ async def _watch(
         await cluster.watch(output)
         if not wish.only:
             await _wait_none_left(layout, lock, output)
+        elif mount_pid is not None:  # it may have what only that server takes, once it is started again
+            await wait_gone(mount_pid)
         nursery.cancel_scope.cancel()
 
 

@@ -126,3 +126,21 @@ def test_a_foreground_up_keeps_the_mount_for_servers_to_come_back(cluster: Clust
             assert command.wait(SOON_S) == 1, "nothing is left to wait for"
         finally:
             command.kill()  # else a failure would wait for it
+
+
+def test_a_foreground_up_of_one_server_keeps_its_mount_when_that_dies(cluster: Cluster, tmp_path: Path) -> None:
+    need_fuse()
+    mount = tmp_path / "mnt"
+    mount.mkdir()
+    cluster.up("--no-start")
+    cluster.start("metadata-1")
+    with hooked("", "up", cluster.directory, "--only", "storage-1", "--mount", mount) as command:
+        try:
+            assert command.stdout and b"ready\n" in command.stdout
+            cluster.kill(cluster.server_pids()["storage-1"])
+            cluster.start("storage-1")
+            assert command.poll() is None and mount.is_mount()
+            command.terminate()
+            assert command.wait(SOON_S) == 0 and not mount.is_mount()
+        finally:
+            command.kill()  # else a failure would wait for it
