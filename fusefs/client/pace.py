@@ -37,8 +37,8 @@ class Pace:
             self.blocks_max = BLOCKS_MIN
         self._used_s = now_s
 
-    def done(self, took_s: float, now_s: float, blocks: int = 0) -> None:
-        """A request was answered."""
+    def done(self, took_s: float, now_s: float, blocks: int = 0, flying_bytes: int = BYTES_MAX) -> None:
+        """A request was answered. ``flying_bytes`` were under way when it had begun."""
         steady = took_s <= min(1.25 * self.took_s, SLOW * self._timeout_s_min)  # as where only the sync is slow
         self._used_s, self.took_s = now_s, took_s
         self.timeout_s = min(max(self._timeout_s_min, 3.0 * took_s), TIMEOUT_S_MAX)
@@ -50,7 +50,8 @@ class Pace:
             self.bytes_max = max(self.bytes_max // 2, BYTES_MIN)
         else:
             more = self.bytes_max if took_s <= CALM * self._timeout_s_min else BYTES_MIN
-            self.bytes_max = min(self.bytes_max + more, BYTES_MAX)
+            shown = max(self.bytes_max, 2 * flying_bytes)  # little arrives soon on any line
+            self.bytes_max = min(self.bytes_max + more, shown, BYTES_MAX)
 
     def missed(self, timeout_s: float) -> None:
         """A request was not answered in so long. Where many share the line, none might ever be."""

@@ -349,7 +349,7 @@ class Writer:
                 size_bytes = sum([len(item.encoded.frame) for item in batch])
                 outbox.in_flight += 1
                 outbox.flying_bytes += size_bytes
-                self._nursery.start_soon(self._send, route, outbox, batch, size_bytes)
+                self._nursery.start_soon(self._send, route, outbox, batch, size_bytes, outbox.flying_bytes)
 
     def _batch(self, outbox: _Outbox) -> list[_Item]:
         batch: list[_Item] = []
@@ -369,7 +369,9 @@ class Writer:
             size += length
         return batch
 
-    async def _send(self, route: Route, outbox: _Outbox, batch: list[_Item], size_bytes: int) -> None:
+    async def _send(
+        self, route: Route, outbox: _Outbox, batch: list[_Item], size_bytes: int, flying_bytes: int
+    ) -> None:
         server, chain = route[0], route[1:]
         epoch = self._session.gc_epoch
         request = Put(
@@ -390,7 +392,7 @@ class Writer:
         try:
             answer = await self._placement.call(server, request, [item.encoded.frame for item in batch], timeout_s)
             outbox.moved_s = trio.current_time()
-            outbox.pace.done(outbox.moved_s - began_s, outbox.moved_s, len(batch))
+            outbox.pace.done(outbox.moved_s - began_s, outbox.moved_s, len(batch), flying_bytes)
             outbox.moves_until_s = outbox.moved_s + outbox.pace.timeout_s
             codes, copies = answer.body.codes, answer.body.copies
             self._placement.learn(answer.body.table)

@@ -83,6 +83,15 @@ async def test_a_large_file_can_be_read(mbit_per_s: int, autojump_clock: object)
         assert trio.current_time() - began_s < 3 * len(data) / (mbit_per_s * 125_000)
 
 
+async def test_small_files_that_arrive_soon_do_not_pass_for_a_fast_line(autojump_clock: object) -> None:
+    rng = random.Random(1)
+    async with mounted(5, alone=True) as (volume, line):
+        for number in range(5):
+            await volume.fsync(await write(volume, b"%d" % number, rng.randbytes(100_000)))
+        await volume.fsync(await write(volume, b"f", rng.randbytes(12 * MIB)))
+        assert line.sent_bytes < 1.2 * 3 * 12 * MIB, "little is sent twice"
+
+
 async def test_files_that_are_closed_arrive_too(autojump_clock: object) -> None:
     """While somebody makes directories, and syncs them."""
     data = random.Random(1).randbytes(6 * MIB)
