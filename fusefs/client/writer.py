@@ -35,6 +35,7 @@ log = logging.getLogger(__name__)
 
 TRY_TIMEOUT_S = 10.0
 LONGER_S = 5.0  # by which a deadline is put off at a time
+BETWEEN_S_MAX = 2.5  # from a put to the next, for a commit; less than from a failure to the next attempt
 IN_FLIGHT_MAX = 4  # requests to one server
 BATCH_BYTES = 2 * MIB  # enough waiting to begin another request beside those in flight
 LAG_BYTES_MAX = 8 * MIB  # beyond, a server is not given what is durable without it
@@ -169,6 +170,7 @@ class Writer:
         self._avoided: dict[frozenset[int], float] = {}  # the servers of chains that failed, and when
         self._outboxes: defaultdict[Route, _Outbox] = defaultdict(_Outbox)
         self._attempts: set[_Round] = set()  # under way
+        self._between_until_s = -math.inf  # the last put took long, and the next may be about to begin
         self.patient_until = 0.0  # puts that wait behind others for so long are on their way all the same
         self._sparing = Sparing()
         self._chained = 0
@@ -184,7 +186,7 @@ class Writer:
         has changed since is put again, so the placement epoch is that of the newest known table.
         """
         pause_s = PAUSE_S_MIN
-        epoch = 0
+        epoch, began_s = 0, trio.current_time()
         stored: dict[bytes, tuple[Encoded, int]] = {}  # and by which table
         while True:
             await self._placement.ready(deadline)
@@ -202,6 +204,8 @@ class Writer:
             if not attempt.failed:
                 blocks = [one for one, put in stored.values() if self._placement.changed(one.block, put)]
                 if not blocks:
+                    now_s = trio.current_time()
+                    self._between_until_s = max(self._between_until_s, now_s + min(now_s - began_s, BETWEEN_S_MAX))
                     return Touched(epoch, self._placement.pg_epoch)
                 if trio.current_time() >= deadline:
                     raise FsError(Code.TIMEOUT, "the placement of the data changed again and again")
@@ -281,8 +285,11 @@ class Writer:
         return deadline
 
     def moves(self) -> bool:
-        """Whether blocks are on their way, and all of them get further."""
-        return bool(self._attempts) and all(map(self._comes, self._attempts))
+        """Whether blocks are on their way, and all of them get further. Also for a moment after a slow put: where
+        files go one after the other, nothing is on its way while each is committed."""
+        if not self._attempts:
+            return trio.current_time() < self._between_until_s
+        return all(map(self._comes, self._attempts))
 
     def _comes(self, attempt: _Round) -> bool:
         """Whether enough servers for each block have taken something a moment ago."""

@@ -107,6 +107,21 @@ async def test_files_that_are_closed_arrive_too(autojump_clock: object) -> None:
             assert await contents(volume, attr.ino) == data
 
 
+async def test_a_sync_goes_on_waiting_between_two_files(autojump_clock: object) -> None:
+    """They go one after the other, and nothing is on the line while each is committed."""
+    world, line, rng = World(servers=1, replicas=1, alone=True), Line(3 * 125_000), random.Random(1)
+    world.stores[1].before.append(line)
+    async with world.mount() as volume:
+        directory = await own_directory(volume)
+        world.member.before.append(lambda request: trio.sleep(1.0) if isinstance(request, api.Submit) else None)
+        for number in range(6):
+            handle, _ = await volume.create(directory, b"%d" % number, 0o600, os.O_WRONLY, 0, 0)
+            await volume.write(handle, 0, rng.randbytes(4 * MIB + 1))
+            await volume.flush(handle)
+            await volume.release(handle)
+        await volume.syncfs()
+
+
 @pytest.mark.parametrize("then", ["INOS", "ENTRIES_MAX", "change", "question", "unmount"])
 async def test_a_tree_of_small_files_is_copied(
     then: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
