@@ -240,6 +240,8 @@ class Leader:
             )
         if record is not None and record.address != status.address:
             self._check_alone(status, record)
+        if record is not None and record.note:
+            self._check_vacant(status)
         wanted = self._registration(status, record)
         if record is not None and _same(record, wanted):
             self._note(call, record.server, request)
@@ -268,6 +270,14 @@ class Leader:
             )
         self._doubles[record.server] = since_s
         raise FsError(Code.RETRY, f"{record.name} has these data, and was heard a moment ago")
+
+    def _check_vacant(self, status: ServerStatus) -> None:
+        """Raise while another store serves where a drained or lost one says it is. That may still run on a host whose
+        name was given away, and would put the other one out (``_retire_namesakes``)."""
+        for other in self._machine.servers():
+            if other.address == status.address and not other.note and other.server not in self.fleet.unreached():
+                if not self.fleet.silent(other.server, self._node.running_s):
+                    raise FsError(Code.RETRY, f"this store is out, and {other.name} serves at {other.address} now")
 
     def _change_places(self, record: ServerRecord, wanted: RegisterServer) -> None:
         """A known store takes the place of another one, name and address: their disks were exchanged. The other one is

@@ -1,0 +1,93 @@
+"""Chunk servers that should be gone and run all the same: removed ones, and hosts that were restored from an image."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import trio
+import trio.testing
+from msgspec.structs import replace
+
+from metadata import api
+from node.rpc.server import Call, Server
+from node.wire.errors import Code, FsError
+from node.wire.limits import HEAL_ASK_S
+from storage import api as storage
+from tests.unit.metaserver.test_member import beat
+from tests.unit.metaserver.world import Session, World, without_a_thread, world
+
+
+@pytest.fixture(autouse=True)
+def simulated_time(autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trio.to_thread, "run_sync", without_a_thread)
+
+
+async def serve(made: World, heartbeat: storage.Heartbeat) -> trio.CancelScope:
+    """Run a chunk server that holds nothing and carries out no orders, until the scope is cancelled."""
+
+    async def run(task_status: trio.TaskStatus[trio.CancelScope]) -> None:
+        own = 0
+
+        def digests(call: Call) -> None:
+            if call.request.server != own:
+                raise FsError(Code.STALE, f"this is chunk server {own}")
+            empty = [storage.GroupDigest(group, 0, 0, bytes(16), 0) for group in call.request.wanted]
+            call.reply(storage.GroupDigestsReply(tuple(empty)))
+
+        server = Server(made.transport, heartbeat.status.address, cluster_id=made.config.cluster_id_bytes)
+        server.register(storage.CATALOGUE.by_request[storage.GroupDigests], digests)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(server.run)
+            own = (await made.ask(heartbeat)).server
+            task_status.started(nursery.cancel_scope)
+            while True:
+                await trio.sleep(1)
+                await made.ask(replace(heartbeat, lists=1))
+
+    scope: trio.CancelScope = await made.nursery.start(run)
+    return scope
+
+
+async def a_silence(made: World) -> None:
+    """Wait until who does not go on beating is silent."""
+    made.parts(1).leader.fleet.silent_after_s = 2.0
+    await trio.sleep(3)
+
+
+def records(made: World) -> list[api.ServerRecord]:
+    return list(made.parts(1).node.machine.servers())
+
+
+@pytest.mark.parametrize("how", ["lost", "drain"])
+async def test_a_removed_one_does_not_put_out_the_one_that_has_its_address_now(tmp_path: Path, how: str) -> None:
+    """The host's name was given to another machine: the old one is reached no more, but is heard."""
+    async with world(tmp_path, servers=2) as made:
+        await made.ask(beat(1))
+        await serve(made, beat(2))
+        await a_silence(made)
+        await made.ask(api.ChangeServer(how, "storage-1"))
+        await made.until(lambda: records(made)[0].note)
+        await serve(made, replace(beat(3), status=replace(beat(3).status, address="ipc://s1")))
+        await Session.open(made)
+        await made.until(lambda: records(made)[2].state == "serving")
+        for _ in range(2):
+            with suppress(FsError):
+                await made.call(1, replace(beat(1), lists=1))
+            await trio.sleep(0.1)
+            assert records(made)[2].state == "serving"
+            await trio.sleep(1)
+
+
+async def test_one_that_was_given_up_has_its_address_back_soon_after_the_other_has_ended(tmp_path: Path) -> None:
+    """As where its disk was not mounted."""
+    async with world(tmp_path, servers=1) as made:
+        await made.ask(beat(1))
+        empty = await serve(made, beat(1, uuid=b"e" * 16))
+        await made.until(lambda: records(made)[0].note == "lost")
+        empty.cancel()
+        await trio.sleep(0.1)
+        with trio.fail_after(2 * HEAL_ASK_S):
+            await serve(made, beat(1))
+        await made.until(lambda: [record.note for record in records(made)] == ["", "lost"])
