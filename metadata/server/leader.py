@@ -88,6 +88,7 @@ class Leader:
         self.fleet = self._new_fleet(0.0)
         self.reported: Callable[[int, Sequence[Report]], None] = lambda server, reports: None
         self.orders_for: Callable[[int], tuple[Order, ...]] = lambda server: ()
+        self.process_at: Callable[[ServerRecord], bytes] = lambda record: b""
         self._doubles: dict[int, float] = {}  # chunk servers that were met at a second place, and when first
         self._counts = {"expired": 0, "registered": 0, "tables": 0, "reclaims": 0}
 
@@ -240,6 +241,9 @@ class Leader:
             )
         if record is not None and record.address != status.address:
             self._check_alone(status, record)
+        elif record is not None and (there := self.process_at(record)) and there != call.incarnation:
+            # Others would drop what only this one has fetched, and nobody can read.
+            raise FsError(Code.RETRY, f"another process answers at {record.address}: is this host a copy of that one?")
         if record is not None and record.note:
             self._check_vacant(status)
         wanted = self._registration(status, record)

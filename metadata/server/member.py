@@ -403,6 +403,7 @@ class Parts:
         self._make_duties(connect, wall_ns)
         healer = self.healer
         leader.reported, leader.orders_for = healer.reported, healer.orders_for
+        leader.process_at = self.chunk_servers.process_at
         reporter.under_replicated, reporter.uncompared = healer.under_replicated, healer.uncompared
         self.service = Service(
             node,

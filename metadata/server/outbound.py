@@ -17,6 +17,11 @@ from node.wire.types import Buffer
 class Connection(Protocol):
     """What this module needs of node.rpc.client.Connection."""
 
+    peer_incarnation: bytes
+
+    @property
+    def connected(self) -> bool: ...
+
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None: ...
 
     async def call(self, request: Any, data: Any = (), *, timeout_s: float = ...) -> Any: ...
@@ -58,6 +63,13 @@ class ChunkServers:
                 await self._tasks.start(known[1].run)
                 self._known[record.server] = known  # only now: until it runs, it is cancelled with its caller
         return (await known[1].call(request, data, timeout_s=timeout_s)).body
+
+    def process_at(self, record: ServerRecord) -> bytes:
+        """The incarnation of the process at a server's address; empty unless a connection to there stands."""
+        known = self._known.get(record.server)
+        if known is None or known[0] != (record.address, record.public_key) or not known[1].connected:
+            return b""
+        return known[1].peer_incarnation
 
     def forget(self) -> None:
         """Close all connections: this member does not lead any more."""

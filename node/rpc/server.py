@@ -34,11 +34,14 @@ Handler = Callable[["Call"], "Awaitable[None] | None"]
 class _Peer:
     """One client's connection. ``gone`` is set when it is forgotten; its calls then answer into the void."""
 
-    __slots__ = ("id", "calls", "seen", "gone", "version", "consumed", "told", "pushed", "push_consumed", "known")
+    __slots__ = (
+        "id", "calls", "seen", "gone", "version", "consumed", "told", "pushed", "push_consumed", "known", "incarnation",
+    )
 
-    def __init__(self, identity: bytes, version: int, now: float, known: bytes) -> None:
+    def __init__(self, identity: bytes, version: int, now: float, theirs: hello.Hello) -> None:
         self.id = identity
-        self.known = known
+        self.known = theirs.known
+        self.incarnation = theirs.incarnation
         self.calls: dict[int, Call] = {}
         self.seen = now
         self.gone = False
@@ -78,6 +81,11 @@ class Call:
     def peer(self) -> bytes:
         """Names the connection that the request came on: where Server.notify reaches this client."""
         return self._peer.id
+
+    @property
+    def incarnation(self) -> bytes:
+        """Names the client's process."""
+        return self._peer.incarnation
 
     @property
     def known(self) -> bytes:
@@ -236,7 +244,7 @@ class Server:
         known = self._peers.get(identity)
         if known is not None:
             self._forget(known)
-        self._peers[identity] = _Peer(identity, version, trio.current_time(), theirs.known)
+        self._peers[identity] = _Peer(identity, version, trio.current_time(), theirs)
         self._send(identity, Kind.WELCOME, hello.encode_hello(incarnation()), request=header.request)
 
     def _on_request(self, identity: bytes, header: Header, head: bytes, data: list[memoryview]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trio
@@ -11,6 +12,8 @@ import trio.testing
 from msgspec.structs import replace
 
 from metadata import api
+from node.rpc import client
+from node.rpc.client import Connection
 from node.rpc.server import Call, Server
 from node.wire.errors import Code, FsError
 from node.wire.limits import HEAL_ASK_S
@@ -91,3 +94,30 @@ async def test_one_that_was_given_up_has_its_address_back_soon_after_the_other_h
         with trio.fail_after(2 * HEAL_ASK_S):
             await serve(made, beat(1))
         await made.until(lambda: [record.note for record in records(made)] == ["", "lost"])
+
+
+def done(order: storage.SyncGroup) -> storage.GroupReport:
+    return storage.GroupReport(order.order, order.group, order.groups, order.pg_epoch, True, 0, 0, 1, 1, 1, b"", 0)
+
+
+async def test_a_copy_that_is_not_at_its_address_does_not_report_for_the_store(tmp_path: Path) -> None:
+    """It has name, address and identity of the store. Were it believed, others would drop what only it has fetched."""
+    async with world(tmp_path, servers=2) as made:
+        for number in (1, 2):
+            await serve(made, beat(number))
+        machine = made.parts(1).node.machine
+        await made.until(lambda: machine.table)
+        await Session.open(made)
+        await made.ask(api.ChangeServer("drain", "storage-1"))
+        await trio.sleep(2)
+        copy = Connection(made.transport, "ipc://m1", api.CATALOGUE, cluster_id=made.config.cluster_id_bytes)
+        with mock.patch.object(client, "incarnation", lambda: b"c" * 16):
+            await made.nursery.start(copy.run)
+            await copy.wait_connected()
+        before = [group for group, row in enumerate(machine.table) if 1 in row]
+        for _ in range(5):
+            with suppress(FsError):
+                orders = (await copy.call(replace(beat(2), lists=1))).body.orders
+                await copy.call(replace(beat(2), lists=1, reports=tuple(map(done, orders))))
+            await trio.sleep(1)
+        assert [group for group, row in enumerate(machine.table) if 1 in row] == before

@@ -18,7 +18,8 @@ ORDERS = 50  # trio runs the tasks of one turn in any order
 class Connection:
     """Answers whether it runs."""
 
-    running = False
+    running = connected = False
+    peer_incarnation = b""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         self.running = True
