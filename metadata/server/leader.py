@@ -371,8 +371,11 @@ class Leader:
 
     def _answer(self, call: Call, server: int, request: Heartbeat) -> None:
         machine = self._machine
+        # Who is told of is let in. A drained server that is not removed was introduced, or is in every cluster.toml.
+        keys = {known.public_key for known in machine.introduced}
+        keys |= {known.public_key for known in machine.servers() if not known.note}
         addresses = tuple([
-            ServerAddress(known.server, known.address, known.public_key)
+            ServerAddress(known.server, known.address, known.public_key if known.public_key in keys else "")
             for known in machine.servers() if known.note != "lost"
         ])
         members = self._members()

@@ -121,3 +121,24 @@ async def test_a_copy_that_is_not_at_its_address_does_not_report_for_the_store(t
                 await copy.call(replace(beat(2), lists=1, reports=tuple(map(done, orders))))
             await trio.sleep(1)
         assert [group for group, row in enumerate(machine.table) if 1 in row] == before
+
+
+def keyed(heartbeat: storage.Heartbeat, key: str, **changes: str) -> storage.Heartbeat:
+    return replace(heartbeat, status=replace(heartbeat.status, public_key=key * 40, **changes))
+
+
+async def test_chunk_servers_are_not_told_the_key_of_a_removed_one(tmp_path: Path) -> None:
+    """They let in whomever they are told of."""
+
+    async def told() -> list[str]:
+        return [server.public_key for server in (await made.ask(beat(1))).servers]
+
+    async with world(tmp_path, servers=1) as made:
+        await made.ask(beat(1))
+        await made.ask(api.ChangeServer("introduce", "storage-2", "ipc://s2", "k" * 40))
+        await made.ask(keyed(beat(2), "k"))
+        await made.ask(api.ChangeServer("drain", "storage-2"))
+        await made.until(lambda: records(made)[1].note == "drained")
+        assert "k" * 40 in await told(), "rows may still have to read from it"
+        await made.ask(api.ChangeServer("remove", "storage-2"))
+        assert "k" * 40 not in await told()
