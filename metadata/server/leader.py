@@ -252,7 +252,7 @@ class Leader:
         elif ("register", status.uuid) in self._pending:
             raise FsError(Code.RETRY, "the registration is on its way")
         else:
-            then = partial(self._registered, call)
+            then = partial(self._registered, call, record.public_key if record is not None else "")
             if record is not None:
                 self._change_places(record, wanted)
             self._propose(("register", status.uuid), CommandKind.REGISTER_SERVER, wanted, then)
@@ -316,7 +316,7 @@ class Leader:
             public_key, note,
         )
 
-    def _registered(self, call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
+    def _registered(self, call: Call, former_key: str, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
         reply = outcome.reply if outcome is not None else error
         if not isinstance(reply, ServerRecord):
             assert isinstance(reply, FsError), reply
@@ -325,7 +325,9 @@ class Leader:
         self._counts["registered"] += 1
         log.info("chunk server registered", server=reply.server, name=reply.name, address=reply.address)
         self._retire_namesakes(reply.server, reply.address)
-        if any(one.name == reply.name and one.public_key != reply.public_key for one in self._machine.introduced):
+        # A namesake elsewhere, with a key that this store never had, is another server: this one may be a removed one.
+        own = [one for one in self._machine.introduced if one.address == reply.address or one.public_key == former_key]
+        if any(one.name == reply.name and one.public_key != reply.public_key for one in own):
             anew = IntroduceServer(reply.name, reply.address, reply.public_key)  # its former key is let in no more
             self._propose(("introduce", reply.name), CommandKind.INTRODUCE_SERVER, anew)
         self._note(call, reply.server, call.request)

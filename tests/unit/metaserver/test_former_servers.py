@@ -142,3 +142,28 @@ async def test_chunk_servers_are_not_told_the_key_of_a_removed_one(tmp_path: Pat
         assert "k" * 40 in await told(), "rows may still have to read from it"
         await made.ask(api.ChangeServer("remove", "storage-2"))
         assert "k" * 40 not in await told()
+
+
+@pytest.mark.parametrize("store", [b"%016d" % 1, b"e" * 16])
+async def test_a_removed_one_does_not_take_the_key_from_the_one_that_has_its_name_now(
+    tmp_path: Path, store: bytes
+) -> None:
+    """Its host is up again, with a change in its cluster.toml or with a new disk."""
+    async with world(tmp_path, servers=1) as made:
+        await made.ask(keyed(beat(1), "o"))
+        await a_silence(made)
+        await made.ask(api.ChangeServer("lost", "storage-1"))
+        await made.ask(api.ChangeServer("introduce", "storage-1", "ipc://s2", "n" * 40))
+        await made.ask(keyed(beat(2), "n", name="storage-1"))
+        await made.ask(keyed(beat(1, uuid=store), "o", rack="another"))
+        await trio.sleep(1)
+        assert [known.public_key for known in made.parts(1).node.machine.introduced] == ["n" * 40]
+
+
+async def test_one_that_moves_and_gets_another_key_loses_the_former(tmp_path: Path) -> None:
+    async with world(tmp_path) as made:
+        await made.ask(beat(2))
+        await made.ask(api.ChangeServer("introduce", "storage-1", "ipc://s1", "o" * 40))
+        await made.ask(keyed(beat(1), "o"))
+        await made.ask(keyed(beat(1), "n", address="ipc://elsewhere"))
+        await made.until(lambda: [known.public_key for known in made.parts(1).node.machine.introduced] == ["n" * 40])
