@@ -93,7 +93,7 @@ class File(Struct, eq=False):
     running: bool = False
     serving: int = 0  # the generation of the wish that is granted now
     behind: bool = False  # written below what is under way
-    lookers: int = 0  # wait until nothing is written through; or a write, until nothing of the other kind is dirty
+    barriers: int = 0  # hold programs' writes back: until none is written through, or none of the other kind is dirty
     line: list[object] = []  # writes that wait to be buffered, because the first of them ``replaces``
     position: int = 0  # up to where background write-back has taken bytes
     requests: deque[Flush] = field(default_factory=deque)

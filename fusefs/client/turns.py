@@ -72,23 +72,23 @@ class Turns:
     async def until_written_through(self, file: File) -> None:
         """Wait for writes that are committing now, whatever becomes of them. TIMEOUT: they still do. No new ones begin
         meanwhile: asynchronous writes overlap for ever."""
-        with self.looking(file):
+        with self.barrier(file):
             await self._until(lambda: not file.through, "what is being written could not be committed")
 
     @contextmanager
-    def looking(self, file: File) -> Iterator[None]:
+    def barrier(self, file: File) -> Iterator[None]:
         """Somebody waits for what was written before: programs write no more meanwhile."""
-        file.lookers += 1
+        file.barriers += 1
         try:
             yield
         finally:
-            file.lookers -= 1
+            file.barriers -= 1
             self._moved.unpark_all()
 
-    async def until_looked(self, file: File, moves: Callable[[File], bool]) -> None:
-        """Wait until those have had their turn. TIMEOUT, but not while the file ``moves``."""
+    async def until_no_barrier(self, file: File, moves: Callable[[File], bool]) -> None:
+        """Wait until every ``barrier`` is lifted. TIMEOUT, but not while the file ``moves``."""
         story = "what was written before could not be committed"
-        await self._until(lambda: not file.lookers, story, lambda: moves(file))
+        await self._until(lambda: not file.barriers, story, lambda: moves(file))
 
     async def until_free(self, file: File, offset: int, length: int, moves: Callable[[File], bool]) -> None:
         """Wait until a write ``replaces`` nothing, behind those that came before: who is passed again and again would
@@ -97,7 +97,7 @@ class Turns:
         file.line.append(place)
         try:
             await self._until(
-                lambda: file.line[0] is place and not file.lookers and not file.replaces(offset, length),
+                lambda: file.line[0] is place and not file.barriers and not file.replaces(offset, length),
                 "earlier writes could not be committed", lambda: moves(file),
             )
         finally:

@@ -140,7 +140,7 @@ class WriteBack:
 
     def _unhindered(self, file: File) -> bool:
         waits = file.late or file.recalls or self._unwritten.full or self._closing.ahead(file) or not file.placed
-        return file.dead is None and not waits and not file.lookers
+        return file.dead is None and not waits and not file.barriers
 
     def take(self, file: File, pieces: Sequence[tuple[int, bytes]]) -> None:
         """Sync: the same as a ``write`` that ``follows``, or that it ``takes``."""
@@ -180,8 +180,8 @@ class WriteBack:
         while True:
             if file.recalls:  # else who writes on and on could never give it back
                 await self._turns.until_given_back(file)
-            elif program and file.lookers:
-                await self._turns.until_looked(file, self._flushing.moves)
+            elif program and file.barriers:
+                await self._turns.until_no_barrier(file, self._flushing.moves)
             elif program and self._closing.takes_pages(file):
                 await self._closing.pages_taken(file)
             elif program and file.late:
@@ -194,7 +194,7 @@ class WriteBack:
             elif (file.append_base is not None) == append:
                 return
             elif file.dirty or file.running or file.requests:
-                with self._turns.looking(file):  # or those of the other kind pass it for ever
+                with self._turns.barrier(file):  # or those of the other kind pass it for ever
                     await self.flush(file)  # appends and other writes are not mixed in one buffer
             else:
                 file.append_base, file.end_known = None, False
