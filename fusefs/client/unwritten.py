@@ -15,6 +15,7 @@ from fusefs.client.files import File
 from fusefs.client.losses import Losses
 from fusefs.client.writer import LONGER_S
 from node.wire.errors import Code, FsError
+from node.wire.limits import DIRTY_RESERVE_SHARE
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +49,11 @@ class Unwritten:
     def full(self) -> bool:
         """Whether writers have to wait."""
         return self.bytes >= self._bytes_max
+
+    @property
+    def has_reserve(self) -> bool:
+        """Whether mapped pages may still be taken above the bound."""
+        return self.bytes < self._bytes_max * (1 + DIRTY_RESERVE_SHARE)
 
     def begin(self, file: File) -> None:
         """Sync: a file that has no dirty bytes gets some."""

@@ -311,18 +311,30 @@ class WriteBack:
     # --- room ---------------------------------------------------------------------------------------------------
 
     async def _wait_for_room(self, handle: Handle, paged: Optional[bool]) -> None:
-        """Wait below the bound, having others flushed; a full disk is told at once, silence at the deadline."""
+        """Wait below the bound, having others flushed; a full disk is told at once, silence at the deadline.
+
+        Mapped pages get the reserve instead of that error, by which they would be lost. Not sooner: who stores on and
+        on would keep the buffer above the bound, and other writers out. Nor may they wait longer: who waits for such a
+        page in the kernel cannot be killed."""
         self._waits += 1
         began_s, deadline = trio.current_time(), self._flushing.deadline()
         while self._unwritten.full:
             failed = self._press()
             if failed is not None:
+                if paged and self._fits_reserve(handle.file):
+                    return
                 handle.file.ledger.offered |= not paged
                 raise FsError(failed.code, failed.detail)
             in_time = await self._unwritten.wait(deadline, began_s)
             self.check(handle, paged)
             if not in_time:
+                if paged and self._fits_reserve(handle.file):
+                    return
                 raise FsError(Code.TIMEOUT, "too much unwritten data, and no room in time")
+
+    def _fits_reserve(self, file: File) -> bool:
+        """Whether mapped pages can go into the reserve now, without a second wait in ``_turn``."""
+        return self._unwritten.has_reserve and not file.recalls and (file.append_base is None or file.idle_data)
 
     def _press(self) -> Optional[FsError]:
         """Have the longest dirty files written back; when none can be, return why."""

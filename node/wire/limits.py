@@ -309,6 +309,7 @@ PACK_BYTES_MAX = 32 * KIB
 PACK_SPAN_BYTES = 32 * MIB  # of the file: who reads it in order still has the block when he comes to its last run
 WINDOW_GROUPS = 7  # of one file: on their way to the chunk servers, or there and not yet committed
 DIRTY_BYTES_MAX = 64 * MIB
+DIRTY_RESERVE_SHARE = 0.25  # so much more for mapped pages that would be lost, because no room comes
 BLOCK_CACHE_BYTES = 64 * MIB
 READ_AHEAD_BLOCKS = 8
 SHORT_CIRCUIT_BYTES = 12 * MIB  # to know where chunk servers of the mount's host have blocks; half of it for each of:

@@ -296,15 +296,16 @@ class MappingKernel(Kernel):
             self._writing.pop(handle.ino).set()
 
     def writes_in_vain(self, ino: int, timeout_s: float) -> bool:
-        """Whether it is writing a page back through an open file that has ended, or has waited so long for room or
-        behind appends."""
+        """Whether it is writing a page back through an open file that has ended, or has waited so long behind
+        appends, or for room where the reserve cannot take it."""
         if ino not in self._through:
             return False
         handle, began_s = self._through[ino]
         late = trio.current_time() >= began_s + timeout_s
         file = handle.file
         appending = file.append_base is not None and bool(file.dirty)
-        return file.dead is not None or (late and (appending or not self._volume.has_room()))
+        reserve = self._volume._unwritten.has_reserve and not file.recalls and file.append_base is None
+        return file.dead is not None or (late and (appending or not (reserve or self._volume.has_room())))
 
     async def forget(self, inos: Collection[int]) -> None:
         await super().forget(inos)

@@ -338,7 +338,7 @@ async def test_what_an_unanswered_change_is_about_is_remembered_again(autojump_c
 @pytest.mark.parametrize("room", [True, False])
 async def test_mapped_pages_are_taken_after_an_error_or_their_loss_is_told(room: bool, autojump_clock: object) -> None:
     world = World()
-    async with world.mount(flush_after_s=1.0, dirty_bytes_max=MIB if room else 4096) as volume:
+    async with world.mount(flush_after_s=1.0, dirty_bytes_max=MIB if room else 2048) as volume:
         handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
         world.store.before.append(losing(lambda request: True))
         await volume.write(handle, 0, b"a" * 4096, paged=True)
@@ -349,6 +349,54 @@ async def test_mapped_pages_are_taken_after_an_error_or_their_loss_is_told(room:
         await trio.sleep(40)
         assert bool(volume.losses.untold()) != room
         assert await contents(volume, handle.ino) == b"a" * 4096 + b"b" * 4096 * room
+
+
+@pytest.mark.parametrize("trouble", ["chunk servers", "members", "full disk"])
+async def test_mapped_pages_have_a_reserve_where_no_room_comes(trouble: str, autojump_clock: object) -> None:
+    world, page = World(), b"p" * 4096
+    async with world.mount(dirty_bytes_max=MIB) as volume:
+        mapped, _ = await volume.create(ROOT_INO, b"mapped", 0o644, os.O_RDWR, 0, 0)
+        copy, _ = await volume.create(ROOT_INO, b"copy", 0o644, os.O_WRONLY, 0, 0)
+        await volume.syncfs()
+        world.store.full = trouble == "full disk"
+        silent = world.member if trouble == "members" else world.store
+        silent.before.append(losing(lambda request: not world.store.full))
+        await volume.write(copy, 0, b"c" * MIB)
+        with trio.fail_after(31):  # the kernel has the page locked, and who waits for that cannot be killed
+            await volume.write(mapped, 0, page, paged=True)
+        world.store.full = False
+        silent.before.clear()
+        await trio.sleep(40)
+        assert not volume.losses.untold()
+        assert await contents(volume, mapped.ino) == page
+
+
+async def test_the_reserve_is_for_mapped_pages_only_and_has_an_end(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount(dirty_bytes_max=MIB) as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        other, _ = await volume.create(ROOT_INO, b"other", 0o644, os.O_RDWR, 0, 0)
+        world.store.full = True
+        await volume.write(handle, 0, b"a" * MIB)
+        for paged in (False, None):
+            with pytest.raises(FsError):
+                await volume.write(other, 0, b"b", paged=paged)
+        await volume.write(handle, MIB, b"c" * (MIB // 4), paged=True)
+        with pytest.raises(FsError):
+            await volume.write(handle, 2 * MIB, b"d", paged=True)
+        assert volume.losses.untold()
+        world.store.full = False
+
+
+async def test_a_mapped_page_that_found_no_room_does_not_wait_for_appends_too(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount(dirty_bytes_max=MIB) as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        world.store.before.append(losing(lambda request: True))
+        await volume.write(handle, 0, b"a" * MIB, flags=os.O_APPEND)
+        with trio.fail_after(31), pytest.raises(FsError):
+            await volume.write(handle, 0, b"p", paged=True)
+        world.store.before.clear()
 
 
 async def test_a_cut_that_is_refused_takes_no_dirty_bytes_along(autojump_clock: object) -> None:
