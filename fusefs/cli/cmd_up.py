@@ -7,7 +7,7 @@ import shlex
 import shutil
 import sys
 from collections.abc import Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -90,7 +90,7 @@ def up(
         output.document(_document(layout, config, {}, None))
         return
     check_not_running(layout, names)
-    if wish.mount:
+    if wish.mount and _surviving(layout, wish.mount) is None:
         table.check_mount_point(wish.mount)
     _introduce(layout, config, output)
     private_directory(layout.run)
@@ -111,6 +111,13 @@ def _configuration(layout: Layout, flags: Flags, wish: Wish) -> ClusterConfig:
     config = load_cluster(layout.config_path)
     check_same(flags, config)
     return config
+
+
+def _surviving(layout: Layout, path: str) -> int | None:
+    """Return the pid of a mount of this cluster that lives on there. It is kept: to make room for a new one before its
+    servers are back would lose what it has not stored."""
+    pids = [mount.pid for mount in mounts_here(layout.config_path) if mount.path == path and mount.on_top]
+    return pids[0] if pids and pids[0] and not table.is_dead(path) else None
 
 
 def _introduce(layout: Layout, config: ClusterConfig, output: Output) -> None:
@@ -186,7 +193,8 @@ async def _watch(
         if not wish.only:
             await _wait_none_left(layout, lock, output)
         elif mount_pid is not None:  # it may have what only that server takes, once it is started again
-            await wait_gone(mount_pid)
+            with suppress(ProcessLookupError):
+                await wait_gone(mount_pid)
         nursery.cancel_scope.cancel()
 
 
@@ -228,7 +236,7 @@ async def _start(cluster: Cluster, layout: Layout, names: list[str], wish: Wish,
             mount_pid = None
             if wish.mount:
                 with Progress(f"mounting on {wish.mount}"):
-                    mount_pid = await cluster.mount(wish.mount)
+                    mount_pid = _surviving(layout, wish.mount) or await cluster.mount(wish.mount)
         except BaseException:
             cluster.stop_started()
             raise
@@ -246,7 +254,8 @@ async def _cancel_when(event: trio.Event, scope: trio.CancelScope) -> None:
 
 async def _report_mount(mount: str, pid: int, output: Output) -> None:
     """Say so when the mount ends by itself."""
-    await wait_gone(pid)
+    with suppress(ProcessLookupError):  # one that was kept is not our child, and may be gone without a trace
+        await wait_gone(pid)
     output.warning(f"{mount} is no longer mounted")
 
 

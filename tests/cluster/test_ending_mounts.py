@@ -80,6 +80,18 @@ def test_down_says_which_server_a_mount_needs_and_stops_that_too(cluster: Cluste
     assert found_again(cluster, mount) == only_copy
 
 
+def test_up_keeps_the_mount_that_has_outlived_its_servers(cluster: Cluster, mount: Path) -> None:
+    """As by ``make run`` once more. Who is told that the place is in use unmounts, and loses what was not stored."""
+    process = cluster.mount_pid(mount)
+    cluster.kill(cluster.server_pids()["storage-1"])
+    only_copy = take_photograph(mount)
+    cluster.kill(*cluster.server_pids().values())
+    assert found_again(cluster, mount) == only_copy and cluster.mount_pid(mount) == process
+    run(FUSEFS, "sync", mount)
+    cluster.kill(*cluster.pids())
+    assert found_again(cluster, mount) == only_copy
+
+
 def test_a_mount_whose_state_is_gone_is_synced_before_it_ends(cluster: Cluster, mount: Path) -> None:
     """As when a user's runtime directory was cleared at his logout. Its process cannot be waited for then."""
     for path in (cluster.directory / "run").glob("mount-*"):
