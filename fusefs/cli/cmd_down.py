@@ -45,7 +45,7 @@ def bring_down(layout: Layout, output: Output) -> dict[str, list[str]]:
     _servers(layout)  # the mounts need them to flush: one that was suspended goes on now
     mounts = mounts_here(layout.config_path)
     if any(mount.traced for mount in mounts):
-        _warn_of_dead_servers(layout, output)
+        warn_of_dead_servers(layout, output)
     needed, ended = False, []
     for mount in _with_latecomers(layout, mounts):
         ended.append(mount.path)
@@ -78,7 +78,7 @@ def _servers(layout: Layout) -> dict[str, Ending]:
     return {name: Ending(functools.partial(layout.holder, name)) for name in layout.living()}
 
 
-def _warn_of_dead_servers(layout: Layout, output: Output) -> None:
+def warn_of_dead_servers(layout: Layout, output: Output) -> None:
     """Say what has to be started, while there is time for it, where mounts cannot flush without."""
     try:
         config = load_cluster(layout.config_path)

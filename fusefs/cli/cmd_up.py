@@ -14,7 +14,7 @@ from typing import Any
 import click
 import trio
 
-from fusefs.cli.cmd_down import bring_down, end_mount
+from fusefs.cli.cmd_down import bring_down, end_mount, warn_of_dead_servers
 from fusefs.cli.create import Flags, check_flags, check_same, create_cluster
 from fusefs.cli.layout import Layout, can_do_without, layout_of, names_of
 from fusefs.cli.options import as_addresses, as_size, client_keys, output_of, with_json
@@ -172,6 +172,8 @@ def _stop(cluster: Cluster, layout: Layout, wish: Wish, output: Output, *, every
         try:
             for mount in mounts_here(layout.config_path):
                 if mount.path == wish.mount:
+                    if mount.traced:
+                        warn_of_dead_servers(layout, output)
                     end_mount(mount, output)
         finally:
             cluster.stop_started()

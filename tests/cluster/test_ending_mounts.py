@@ -80,6 +80,17 @@ def test_down_says_which_server_a_mount_needs_and_stops_that_too(cluster: Cluste
     assert found_again(cluster, mount) == only_copy
 
 
+def test_umount_says_which_server_the_mount_needs(cluster: Cluster, mount: Path) -> None:
+    cluster.kill(cluster.server_pids()["storage-1"])
+    take_photograph(mount)
+    with subprocess.Popen([FUSEFS, "umount", mount], stderr=subprocess.PIPE, text=True) as unmounting:
+        assert unmounting.stderr is not None
+        said, _, command = unmounting.stderr.readline().rpartition(": fusefs ")
+        assert said.startswith("storage-1 has ended")
+        run(FUSEFS, *shlex.split(command))
+        assert unmounting.wait(SOON_S) == 0
+
+
 def test_up_keeps_the_mount_that_has_outlived_its_servers(cluster: Cluster, mount: Path) -> None:
     """As by ``make run`` once more. Who is told that the place is in use unmounts, and loses what was not stored."""
     process = cluster.mount_pid(mount)

@@ -46,5 +46,5 @@ async def test_learners_are_neither_missed_nor_counted_on(
     monkeypatch.setattr(Layout, "living", lambda _: dict.fromkeys(replies, 0))
     said: list[str] = []
     output: Any = SimpleNamespace(warning=said.append)
-    cmd_down._warn_of_dead_servers(layout, output)
+    cmd_down.warn_of_dead_servers(layout, output)
     assert [line.split()[0] for line in said] == [f"metadata-{at}" for at in warned]
