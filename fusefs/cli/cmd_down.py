@@ -85,7 +85,9 @@ def warn_of_dead_servers(layout: Layout, output: Output) -> None:
     except (FsError, ConfigError, OSError):
         return  # stopping needs none
     living = layout.living()
-    dead = [name for name in names_of(config) if name not in living and layout.pid(name).exists()]
+    # A start that fails or is interrupted takes the pid files away, but not the logs.
+    ours = [name for name in names_of(config) if layout.pid(name).exists() or layout.log(name).exists()]
+    dead = [name for name in ours if name not in living]
     if any(member.name in dead for member in config.members):
         from fusefs.cli.query import without_learners  # only here: it takes longer to load than the rest
 

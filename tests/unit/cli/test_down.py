@@ -48,3 +48,16 @@ async def test_learners_are_neither_missed_nor_counted_on(
     output: Any = SimpleNamespace(warning=said.append)
     cmd_down.warn_of_dead_servers(layout, output)
     assert [line.split()[0] for line in said] == [f"metadata-{at}" for at in warned]
+
+
+def test_a_server_is_missed_also_after_a_start_that_failed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That leaves its log, and no pid file. The other one has never run here."""
+    layout = layout_of(tmp_path / "d")
+    create_cluster(layout, Flags(servers=2))
+    layout.log("storage-1").parent.mkdir(exist_ok=True)
+    layout.log("storage-1").touch()
+    monkeypatch.setattr(Layout, "living", lambda _: {"metadata-1": 0})
+    said: list[str] = []
+    output: Any = SimpleNamespace(warning=said.append)
+    cmd_down.warn_of_dead_servers(layout, output)
+    assert [line.split()[0] for line in said] == ["storage-1"]
