@@ -10,6 +10,7 @@ from fusefs.cli.mounted import interruptibly, mount_of
 from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure, Progress
 from fusefs.mount import syncing
+from node.host.exitcodes import Exit
 
 
 @click.command(short_help="Return when all that was written to a mount is durable.")
@@ -23,7 +24,10 @@ def sync(context: click.Context, path: str) -> None:
     Use it after a copy, before the originals are removed: most kernels do not pass sync(1) on to a FUSE filesystem.
     """
     with Progress(f"syncing {path}"):
-        real = interruptibly(_sync, path)
+        try:
+            real = interruptibly(_sync, path)
+        except TimeoutError:  # without a metadata service not even the path can be looked at
+            raise Failure(f"{path}: nothing was synced: servers do not answer", Exit.UNREACHABLE) from None
     output_of(context).document({"path": real, "synced": True})
 
 

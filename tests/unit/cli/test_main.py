@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import signal
 import subprocess
@@ -173,3 +174,11 @@ def test_down_removes_no_pid_files_of_other_programs(tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
     (other := tmp_path / "run" / "sshd.pid").write_text("1\n")
     assert main(["down", str(tmp_path)]) == 0 and other.exists()
+
+
+def test_sync_says_unreachable_where_the_path_cannot_be_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
+    def timed_out(*_: str) -> None:
+        raise OSError(errno.ETIMEDOUT, "Connection timed out")
+
+    monkeypatch.setattr("fusefs.cli.cmd_sync.mount_of", timed_out)
+    assert main(["sync", "/"]) == 4
