@@ -20,8 +20,9 @@ setup:
 
 run: setup
 	@mkdir -p "$(DATA)"
-# A dead mount that a kill left there cannot be looked at. The command takes it away, or says what is wrong.
-	@mkdir -p "$(MOUNT)" 2>/dev/null || :
+# A mount that a kill left there is not looked at, as -p would: it is dead, or waits for its servers. The command takes
+# it away, keeps it, or says what is wrong.
+	@{ mkdir -p "$$(dirname "$(MOUNT)")" && mkdir "$(MOUNT)"; } 2>/dev/null || :
 	@exec .venv/bin/fusefs up "$(DATA)" --mount "$(MOUNT)" --welcome
 
 test:
