@@ -17,7 +17,9 @@ from metadata.api import ServerRecord, VolumeStat
 from metadata.balance import ideal
 from metadata.placement import WEIGHTED, Candidate, Table, group_count, write_quorum
 from metadata.state.command import SetTable, TableItem
-from node.wire.limits import HEAL_CRAMPED_SHARE, HEAL_FILL_SHARE, SERVER_SILENT_S, TABLE_ITEMS_MAX, TABLE_SETTLE_S
+from node.wire.limits import (
+    FIRST_HEARD_S, HEAL_CRAMPED_SHARE, HEAL_FILL_SHARE, SERVER_SILENT_S, TABLE_ITEMS_MAX, TABLE_SETTLE_S,
+)
 from storage.api import ServerStatus
 
 TAKES_NEW = frozenset({"joining", "serving", "suspect"})  # suspect: its groups are not taken away for that
@@ -97,6 +99,10 @@ class Fleet:
     def silent(self, server: int, now_s: float) -> bool:
         """Whether a server is overdue. Under a new leader it may be neither that nor ``alive``."""
         return self.silent_s(server, now_s) > self.silent_after_s
+
+    def unknown(self, server: int, now_s: float) -> bool:
+        """Whether this leader is too new to have heard a server that lives."""
+        return server not in self.beats and self.silent_s(server, now_s) < FIRST_HEARD_S
 
     def heard_before(self, server: int, other: int) -> bool:
         """Whether the last heartbeat of ``other`` came after that of ``server``, if there was one."""

@@ -28,7 +28,7 @@ from node.host.logging import get_logger
 from node.host.tasks import Tasks
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
-from node.wire.limits import FIRST_HEARD_S, GROUP_DIGESTS_MAX, HEAL_ASK_S, HEAL_CALL_S, HEAL_DAMAGED_MAX, HEAL_DUTY_S
+from node.wire.limits import GROUP_DIGESTS_MAX, HEAL_ASK_S, HEAL_CALL_S, HEAL_DAMAGED_MAX, HEAL_DUTY_S
 from storage.api import GroupDigest, GroupDigests, ListBlocksReply, ListDamaged, Order, Report
 
 log = get_logger(__name__)
@@ -277,8 +277,7 @@ class Healer:
 
     def _check_silent(self, record: ServerRecord) -> None:
         """A new leader has heard nobody yet."""
-        fleet = self._fleet()
-        if record.server not in fleet.beats and fleet.silent_s(record.server, self._now_s()) < FIRST_HEARD_S:
+        if self._fleet().unknown(record.server, self._now_s()):
             raise FsError(Code.RETRY, f"the leader is new, and does not know yet whether {record.name} answers")
 
     async def _set_strategy(self, call: Call, strategy: str) -> None:

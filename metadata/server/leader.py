@@ -279,8 +279,8 @@ class Leader:
         """Raise while another store serves where a drained or lost one says it is. That may still run on a host whose
         name was given away, and would put the other one out (``_retire_namesakes``)."""
         for other in self._machine.servers():
-            if other.address == status.address and not other.note and other.server not in self.fleet.unreached():
-                if not self.fleet.silent(other.server, self._node.running_s):
+            if other.address == status.address and other.state != "out" and other.server not in self.fleet.unreached():
+                if self.fleet.alive(other.server) or self.fleet.unknown(other.server, self._node.running_s):
                     raise FsError(Code.RETRY, f"this store is out, and {other.name} serves at {other.address} now")
 
     def _change_places(self, record: ServerRecord, wanted: RegisterServer) -> None:

@@ -16,7 +16,7 @@ from node.rpc import client
 from node.rpc.client import Connection
 from node.rpc.server import Call, Server
 from node.wire.errors import Code, FsError
-from node.wire.limits import HEAL_ASK_S
+from node.wire.limits import FIRST_HEARD_S, HEAL_ASK_S
 from storage import api as storage
 from tests.unit.metaserver.test_member import beat
 from tests.unit.metaserver.world import Session, World, without_a_thread, world
@@ -94,6 +94,21 @@ async def test_one_that_was_given_up_has_its_address_back_soon_after_the_other_h
         with trio.fail_after(2 * HEAL_ASK_S):
             await serve(made, beat(1))
         await made.until(lambda: [record.note for record in records(made)] == ["", "lost"])
+
+
+async def test_a_new_leader_waits_for_the_other_one_only_until_it_would_have_been_heard(tmp_path: Path) -> None:
+    """All was stopped to mount the disk. `fusefs up` does not wait as long as ``metadata.silent`` may be."""
+    async with world(tmp_path, servers=1) as made:
+        await made.ask(beat(1))
+        await made.ask(beat(1, uuid=b"e" * 16))
+        await made.until(lambda: records(made)[0].note == "lost")
+        await made.running[1].stop()
+        await made.start(1)
+        await made.leader()
+        with pytest.raises(FsError, match="this store is out"):
+            await made.call(1, beat(1))
+        await trio.sleep(FIRST_HEARD_S)
+        assert (await made.call(1, beat(1))).server == 1
 
 
 def done(order: storage.SyncGroup) -> storage.GroupReport:
