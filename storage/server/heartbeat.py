@@ -18,6 +18,7 @@ BAD_BLOCKS_MAX = 256  # in one heartbeat; the others go with the next
 _INTERVAL_S_MAX = 60.0
 _SPACE_S = 0.1
 _RETRY_S = 0.25  # while no leader answers
+_REFUSALS = (Code.RETRY, Code.STATE_DIFFERS)
 _UNTRIED = "not registered yet"
 _log = logging.getLogger(__name__)
 
@@ -73,7 +74,7 @@ class Heartbeats:
         if self._hangs():
             return self._silent("the disk does not answer: no heartbeats are sent until it does")
         tried: set[int] = set()
-        problem = ""
+        problem, refused = "", False
         while len(tried) < len(self._members):
             tried.add(self._target)
             try:
@@ -82,8 +83,8 @@ class Heartbeats:
             except FsError as error:
                 if error.code is Code.STATE_DIFFERS and not self._registered:
                     raise
-                if not problem or error.code not in (Code.NOT_LEADER, Code.UNREACHABLE):  # the leader's word counts
-                    problem = str(error)
+                if not refused and (not problem or error.code not in (Code.NOT_LEADER, Code.UNREACHABLE)):
+                    problem, refused = str(error), error.code in _REFUSALS  # the leader's word counts
                 if error.code is Code.NOT_LEADER and error.hint and error.hint not in self._members:
                     await self._ask_for(error.hint)
                 self._target = self._next(error, tried)
@@ -95,14 +96,17 @@ class Heartbeats:
             self._take(heartbeat, reply.body)
             self._meet(reply.body.members)
             return True
+        if refused:
+            return self._silent(f"the metadata leader does not take this server ({problem})", news=True)
         return self._silent(f"no metadata leader answers ({problem})")
 
     def unready(self) -> Optional[str]:
         """Why no leader counts on this server, None when one does."""
         return self._problem
 
-    def _silent(self, why: str) -> bool:
-        if self._problem in (None, _UNTRIED):
+    def _silent(self, why: str, *, news: bool = False) -> bool:
+        """Log the first failure in a row, and one that is ``news`` unless it was the last too."""
+        if self._problem in (None, _UNTRIED) or (news and why != self._problem):
             _log.warning("%s", why)
         self._problem = why
         return False

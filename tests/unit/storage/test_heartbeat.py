@@ -112,6 +112,19 @@ async def test_nobody_answers(caplog: pytest.LogCaptureFixture) -> None:
     assert caplog.text.count("registered as server 4") == 1
 
 
+async def test_a_refusal_is_logged_once_also_where_nobody_answered_at_first(caplog: pytest.LogCaptureFixture) -> None:
+    def refusing() -> api.HeartbeatReply:
+        raise FsError(Code.RETRY, "is this host a copy?")
+
+    members = {1: Member(down), 2: Member(down)}
+    beats = heartbeats(members, [])
+    assert not await beats.beat()
+    members[1].answer = refusing
+    for _ in range(3):
+        assert not await beats.beat()
+    assert caplog.text.count("is this host a copy?") == 1 and "does not take" in str(beats.unready())
+
+
 async def test_who_stores_another_volume_ends_unless_it_was_registered_before() -> None:
     def refuses() -> api.HeartbeatReply:
         raise FsError(Code.STATE_DIFFERS, "a new volume")
