@@ -7,8 +7,9 @@ the kernel has forgotten what an earlier one granted.
 
 What was changed here of inodes that were leased exclusively is then brought, and only after that the service is told.
 That may take as long as chunk servers are away. Meanwhile this mount shows that it lives and answers what it can, so
-that it is waited for: what programs were told is done would be lost otherwise. After ``SURRENDER_S_MAX`` it asks for
-nothing more, so that its leases end and others come first. Who changes something waits for all of it (``quiet``).
+that it is waited for: what programs were told is done would be lost otherwise. After ``SURRENDER_S_MAX``, or later
+while data move over a slow line, it asks for nothing more, so that its leases end and others come first. Who changes
+something waits for all of it (``quiet``).
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from fusefs.client.caller import Caller
 from fusefs.client.leases import Leases, Name
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import RECALLS_BITS, SURRENDER_S_MAX
+from node.wire.limits import RECALLS_BITS, REQUEST_TIMEOUT_S, SURRENDER_MOVING_S_MAX, SURRENDER_S_MAX
 
 log = logging.getLogger(__name__)
 
@@ -70,6 +71,7 @@ class _Task:
         self.forgotten = trio.Event()  # by the kernel
         self.done = trio.Event()
         self.patience = trio.current_time() + SURRENDER_S_MAX  # until then others wait for what is brought
+        self.patience_max = trio.current_time() + SURRENDER_MOVING_S_MAX  # what moves may be something else
 
     def spares(self, only: Optional[int]) -> bool:
         """As in ``Recalls.forgotten``."""
@@ -97,6 +99,7 @@ class Recalls:
         """``surrender`` brings to the service what was changed here of inodes that were leased exclusively. ``now_s``:
         the time that leases go by."""
         self.kernel: Kernel | None = None
+        self.moves: Callable[[], bool] = lambda: False  # whether data are on their way, and get further
         self._leases = leases
         self._members = members
         self._nursery = nursery
@@ -223,6 +226,8 @@ class Recalls:
                     return task.forgotten
             elif now_s >= task.patience:
                 return task.done
+            elif now_s + REQUEST_TIMEOUT_S > task.patience and self.moves():  # each renewal looks
+                task.patience = min(now_s + REQUEST_TIMEOUT_S, task.patience_max)
         return None
 
     def _begin(self, recalled: Collection[int] = (), term: int = 0) -> int:

@@ -106,7 +106,7 @@ class Volume:
             timeout_s=options.request_timeout_s,
             short_circuit_bytes=options.short_circuit_bytes,
         )
-        self._session.journal.moves = self._writer.moves
+        self._session.journal.moves = self._session.recalls.moves = self._writer.moves
         order, coming = Order(), Coming()
         self._trails = trails = Trails(
             options.lease_bytes_max // TRAILS_SHARE, self._session.leases.facts.listed_max, self._session.now_s

@@ -136,6 +136,7 @@ STATFS_WAIT_S = 3.0  # for a journal whose data do not move; then statfs(2) answ
 GAP_TOLD_S = 60.0  # who changes something so soon after a loss is at the same work, with a deadline or two in between
 GAP_THREADS_MAX = 4096  # the last ones that have changed something
 SURRENDER_S_MAX = 300.0  # to bring what was changed under exclusive leases and others want, for a mount that lives
+SURRENDER_MOVING_S_MAX = 1800.0  # while its data move: three copies of DIRTY_BYTES_MAX take 9 minutes at 3 Mbit/s
 RECLAIM_AFTER_S = 2.0  # to bring it to a new leader, who is told of it instead when that takes longer
 RECALLS_BITS = 32  # of a recall's number; above them is the term
 LEASES_PER_SESSION_MAX = 100_000

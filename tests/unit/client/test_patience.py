@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import os
 import random
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
 import trio
 
+from fusefs.client import recalls
 from fusefs.client.volume import Volume
 from node.wire.errors import Code, FsError
-from node.wire.limits import LEASE_MARGIN_S, REQUEST_TIMEOUT_S, SESSION_LEASE_S, SURRENDER_S_MAX
+from node.wire.limits import LEASE_MARGIN_S, MIB, REQUEST_TIMEOUT_S, SESSION_LEASE_S, SURRENDER_S_MAX
 from node.wire.types import ROOT_INO
 from storage import api as storage
 
 from .test_leases import Truth, change_here, with_two_mounts
 from .test_recalls import look_after
+from .test_slow_line import Line
 from .world import always
 
 AWAY = always(storage.Put, Code.UNREACHABLE)
@@ -98,6 +101,33 @@ def test_a_new_leader_waits_for_it_too_and_for_nothing_else(elections: int, time
         assert await tries_on(truth, second) == DATA
         assert first._session.id == session and truth.leasing.table.counts["fenced"] == 0
         assert truth.leasing.table.counts["reclaimed"] >= elections
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("in_time", [True, False])
+def test_it_is_waited_for_longer_while_its_data_move(in_time: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Three copies of all that may be dirty take nine minutes at 3 Mbit/s. Here the limits are shorter."""
+    monkeypatch.setattr(recalls, "SURRENDER_S_MAX", 20.0)
+    monkeypatch.setattr(recalls, "SURRENDER_MOVING_S_MAX", 100.0 if in_time else 30.0)
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await change_here(first, b"before")
+        truth.nursery.start_soon(look_after, truth)
+        truth.world.store.before.append(Line(MIB / 8))
+        with pytest.raises(FsError):
+            await first.lookup(ROOT_INO, b"f")
+        handle, _ = await first.create(ROOT_INO, b"f", 0o600, os.O_RDWR, 0, 0)
+        data = random.Random(1).randbytes(8 * MIB)
+        for offset in range(0, len(data), MIB):
+            await first.write(handle, offset, data[offset : offset + MIB])
+        await first.flush(handle)
+        await first.release(handle)
+        while True:
+            with suppress(FsError):
+                attr = await second.lookup(ROOT_INO, b"f")
+                break
+        assert (attr.size == len(data), truth.leasing.table.counts["fenced"] == 0) == (in_time, in_time)
 
     with_two_mounts(scene)
 
