@@ -86,6 +86,7 @@ class Fetcher:
         self._suspects: dict[int, dict[bytes, None]] = {}  # server -> bad copies it has not been told of
         self.hedging = Hedging()
         self.pace = Pace(TRY_TIMEOUT_S)  # one for all servers: what comes from them shares the line of this host
+        self._flying_bytes = 0  # asked for and not answered
         self.short = ShortCircuit(placement, nursery, self._suspect, bytes_max=short_circuit_bytes)
         self.requests = 0
         self.bad = 0
@@ -254,6 +255,7 @@ class Fetcher:
         self.requests += 1
         begun = trio.current_time()
         self.pace.begin(begun)
+        flying_bytes = self._flying_bytes = self._flying_bytes + size_bytes
         answered = False
         try:
             request = Get(tuple(one.range for one in wanted), self._placement.pg_epoch)
@@ -265,9 +267,10 @@ class Fetcher:
                 self.pace.missed(timeout_s)
             raise
         finally:
+            self._flying_bytes -= size_bytes
             elapsed_s = trio.current_time() - begun
             if answered:
-                self.pace.done(elapsed_s, begun + elapsed_s)
+                self.pace.done(elapsed_s, begun + elapsed_s, flying_bytes=flying_bytes)
                 self.hedging.answered(server, size_bytes, elapsed_s, begun + elapsed_s)
             else:
                 self.hedging.silent(server, size_bytes, elapsed_s, trio.current_time())

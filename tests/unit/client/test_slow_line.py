@@ -92,6 +92,24 @@ async def test_small_files_that_arrive_soon_do_not_pass_for_a_fast_line(autojump
         assert line.sent_bytes < 1.2 * 3 * 12 * MIB, "little is sent twice"
 
 
+async def test_small_reads_do_not_pass_for_a_fast_line(autojump_clock: object) -> None:
+    world, line, rng = World(servers=3, replicas=3), Line(12 * 125_000), random.Random(1)
+    async with world.mount() as volume:
+        small = [await write(volume, b"s%d" % number, rng.randbytes(2000)) for number in range(10)]
+        large = [await write(volume, b"l%d" % number, rng.randbytes(6 * MIB)) for number in range(4)]
+    async with world.mount() as volume:
+        for handle in small:
+            await contents(volume, handle.ino)
+        for store in world.stores.values():
+            store.before.append(line)
+        async with trio.open_nursery() as nursery:
+            for handle in large:
+                nursery.start_soon(contents, volume, handle.ino)
+            await trio.sleep(0.3)
+            assert line.sent_bytes <= 6 * MIB, "little is fetched ahead before a large block has come"
+            nursery.cancel_scope.cancel()
+
+
 async def test_files_that_are_closed_arrive_too(autojump_clock: object) -> None:
     """While somebody makes directories, and syncs them."""
     data = random.Random(1).randbytes(6 * MIB)
