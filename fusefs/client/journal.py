@@ -104,6 +104,7 @@ class Journal:
         self._wants_inos = trio.Event()
         self._sending = 0  # what may have arrived, and is not answered yet
         self._sendings = 0
+        self._refused = False  # that is sent again: data that move do not bring it any nearer
         self.enabled = True
         self.delay_s = DELAY_S
         self._batches = 0
@@ -247,6 +248,7 @@ class Journal:
             yield
         finally:
             self._sending -= 1
+            self._refused = False
 
     # --- who waits ----------------------------------------------------------------------------------------------
 
@@ -269,7 +271,7 @@ class Journal:
                 with killable(), trio.move_on_at(deadline) as scope:
                     await self._answered.park()
                 if scope.cancelled_caught:
-                    if not (while_moving and self.moves()):
+                    if self._refused or not (while_moving and self.moves()):
                         raise FsError(Code.TIMEOUT, "changes made here did not reach the metadata service in time")
                     deadline = trio.current_time() + LONGER_S
         finally:
@@ -298,6 +300,7 @@ class Journal:
 
     def refused(self, error: FsError) -> None:
         """The service does not take what is sent now; it will be asked again."""
+        self._refused = True
         if error.code is not Code.NO_SPACE:
             self._full_since_s = None
         elif self._full_since_s is None:

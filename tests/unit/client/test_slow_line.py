@@ -261,6 +261,26 @@ async def test_nobody_waits_for_room_while_data_move_in_vain(code: Code, autojum
             peer.before.clear()
 
 
+async def test_no_sync_waits_for_a_full_service_while_data_move_in_vain(autojump_clock: object) -> None:
+    world, line = World(servers=3, replicas=3, alone=True), Line(3 * 125_000)
+    async with world.mount(flush_after_s=1.0) as volume:
+        directory = await own_directory(volume)
+        handles = [await write(volume, b"%d" % number, b"") for number in range(3)]
+        await volume.syncfs()
+        for store in world.stores.values():
+            store.before.append(line)
+        world.member.before.append(always(api.Submit, Code.NO_SPACE))
+        for number, handle in enumerate(handles):
+            for offset in range(0, 5 * MIB, MIB):
+                await volume.write(handle, offset, random.Random(number + offset).randbytes(MIB))
+        await trio.sleep(3)
+        await volume.mknod(directory, b"f", 0o100644, 0, 0, 0)
+        with trio.fail_after(300), pytest.raises(FsError):
+            await volume.syncfs()
+        for peer in (world.member, *world.stores.values()):
+            peer.before.clear()
+
+
 async def test_who_writes_waits_for_room_also_while_another_file_fails(autojump_clock: object) -> None:
     world, line = World(servers=3, replicas=3), Line(3 * 125_000)
     async with world.mount(flush_after_s=5.0) as volume:
