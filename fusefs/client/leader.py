@@ -12,6 +12,7 @@ from fusefs.client.caller import Answer, Caller
 from node.wire.errors import Code, FsError
 
 TRY_TIMEOUT_S = 5.0  # of one attempt; the next one, with the same sequence, may go to another member
+SLOW_BYTES_PER_S = 50_000  # and so much longer for a large request: its share of a slow line, beside puts
 PAUSE_S_MIN = 0.01
 PAUSE_S_MAX = 0.5
 
@@ -38,11 +39,12 @@ class Leader:
         self.on_elected: Callable[[], None] = lambda: None
 
     async def call(
-        self, request: msgspec.Struct, deadline: float, misses_seen: Optional[list[FsError]] = None
+        self, request: msgspec.Struct, deadline: float, misses_seen: Optional[list[FsError]] = None, size_bytes: int = 0
     ) -> Answer:
         """Ask until someone answers with anything but "not me", "not now"; at the deadline TIMEOUT.
 
-        ``misses_seen`` is told each answer that was not final.
+        ``misses_seen`` is told each answer that was not final. ``size_bytes``: of a request that may be large. Sent
+        again too soon it would queue behind itself, and the renewals behind both.
         """
         pause_s = PAUSE_S_MIN
         tried: set[int] = set()
@@ -52,7 +54,7 @@ class Leader:
             if self.parted:
                 raise FsError(Code.UNKNOWN_SESSION, self.parted)
             asked = self._current = self._askable()
-            timeout_s = min(TRY_TIMEOUT_S, deadline - trio.current_time())
+            timeout_s = min(TRY_TIMEOUT_S + size_bytes / SLOW_BYTES_PER_S, deadline - trio.current_time())
             if timeout_s <= 0:
                 raise FsError(Code.TIMEOUT, "no metadata member answered in time")
             try:

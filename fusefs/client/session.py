@@ -12,6 +12,8 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Optional, TypeVar, cast
 
+import msgspec
+
 from fusefs.client.askers import see_through
 from fusefs.client.channel import SessionChannel
 from fusefs.client.journal import Channel
@@ -276,7 +278,7 @@ class Session(Questions):
                 gives=mutation.gives,
             )
             try:
-                answer = await self._leader.call(request, deadline, misses)
+                answer = await self._leader.call(request, deadline, misses, len(msgspec.msgpack.encode(request)))
                 break
             except FsError as error:
                 mutation.doubtful = mutation.doubtful or bool(misses)

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+import msgspec
 import pytest
 import trio
 
@@ -123,6 +124,29 @@ async def test_files_that_are_closed_arrive_too(autojump_clock: object) -> None:
         for number in range(4):
             attr = await volume.lookup(ROOT_INO, b"f%d" % number)
             assert await contents(volume, attr.ino) == data
+
+
+async def test_a_large_batch_is_sent_once(autojump_clock: object) -> None:
+    """Beside the puts to three servers it has a quarter of a line of 3 Mbit/s."""
+    world, rng = World(alone=True, log_data=True), random.Random(1)
+    sent: list[api.Submit] = []
+
+    async def slowly(request: Any) -> None:
+        if isinstance(request, api.Submit):
+            sent.append(request)
+            await trio.sleep(len(msgspec.msgpack.encode(request)) / (3 * 125_000 / 4))
+
+    async with world.mount() as volume:
+        await own_directory(volume)
+        handles = [await write(volume, b"%d" % number, b"") for number in range(17)]
+        await volume.syncfs()
+        world.member.before.append(slowly)
+        for handle in handles:
+            await volume.write(handle, 0, rng.randbytes(30_000))
+        async with trio.open_nursery() as nursery:
+            for handle in handles:
+                nursery.start_soon(volume.fsync, handle)
+        assert len(sent) == len({request.sequence for request in sent})
 
 
 async def test_a_sync_goes_on_waiting_between_two_files(autojump_clock: object) -> None:
