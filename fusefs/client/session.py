@@ -12,8 +12,6 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Optional, TypeVar, cast
 
-import msgspec
-
 from fusefs.client.askers import see_through
 from fusefs.client.channel import SessionChannel
 from fusefs.client.journal import Channel
@@ -24,6 +22,7 @@ from fusefs.client.questions import Questions
 from fusefs.client.registration import ENDED
 from fusefs.client.results import expect, whole
 from metadata import api
+from node.wire.codec import encode
 from node.wire.errors import Code, FsError
 
 log = logging.getLogger(__name__)
@@ -278,7 +277,7 @@ class Session(Questions):
                 gives=mutation.gives,
             )
             try:
-                answer = await self._leader.call(request, deadline, misses, len(msgspec.msgpack.encode(request)))
+                answer = await self._leader.call(request, deadline, misses, len(encode(request)))
                 break
             except FsError as error:
                 mutation.doubtful = mutation.doubtful or bool(misses)
