@@ -2,10 +2,13 @@
 
 import shlex
 import subprocess
+import zlib
+from pathlib import Path
 
 from setuptools import Extension, setup
 
 PARTS = ("request", "quiet", "listing", "origin", "shown", "agreed", "gather", "lazy", "plain", "stat", "timeouts")
+SOURCES = zlib.crc32(b"".join(path.read_bytes() for path in sorted(Path("fusefs/mount").glob("_*.[ch]"))))
 
 
 def fuse(what: str) -> list[str]:
@@ -21,6 +24,7 @@ setup(
             "fusefs.mount._fuseops",
             [f"fusefs/mount/_{name}.c" for name in ("fuseops", *PARTS)],
             depends=[f"fusefs/mount/_{name}.h" for name in ("clock", *PARTS)],
+            define_macros=[("SOURCES", str(SOURCES))],  # for interpose.check_built
             extra_compile_args=[*fuse("--cflags"), "-Wall", "-Wextra"],
             extra_link_args=[*fuse("--libs"), "-ldl"],
             optional=True,

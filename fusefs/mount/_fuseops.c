@@ -410,6 +410,7 @@ PyMODINIT_FUNC PyInit__fuseops(void)
     if (!module)
         return NULL;
     if (PyModule_AddIntConstant(module, "QUIET", (long)QUIET) < 0 || PyModule_AddIntMacro(module, NAME_ONLY) < 0 ||
+        PyModule_AddIntMacro(module, SOURCES) < 0 ||
         PyModule_AddObjectRef(module, "Request", (PyObject *)&RequestType) < 0) {
         Py_DECREF(module);
         return NULL;

@@ -7,6 +7,7 @@ T = TypeVar("T")
 
 QUIET: int
 NAME_ONLY: int
+SOURCES: int
 
 class Request:
     @property

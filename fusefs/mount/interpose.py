@@ -9,7 +9,11 @@ from __future__ import annotations
 
 import os
 import sys
+import zlib
+from pathlib import Path
 from types import ModuleType
+
+from node.wire.errors import Code, FsError
 
 
 def _load() -> tuple[ModuleType | None, str]:
@@ -29,3 +33,14 @@ def _load() -> tuple[ModuleType | None, str]:
 
 extension, missing = _load()
 """The module, or None and why."""
+
+
+def check_built() -> None:
+    """Raise FsError where a checkout has changed since the extension was built there, as by ``git pull``. A mount
+    would start, and die at some request with all that it had not stored."""
+    here = Path(__file__).parent
+    checkout, sources = here.parents[1], sorted(here.glob("_*.[ch]"))
+    if extension is None or not sources or not (checkout / "setup.py").exists():
+        return
+    if getattr(extension, "SOURCES", None) != zlib.crc32(b"".join(path.read_bytes() for path in sources)):
+        raise FsError(Code.NOT_SUPPORTED, f"the C extension was built of other sources; run: make -C {checkout} setup")

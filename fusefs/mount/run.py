@@ -35,7 +35,7 @@ from fusefs.mount.crossing import Crossings
 from fusefs.mount.guard import Guard
 from fusefs.mount.hearing import hearing
 from fusefs.mount.incapable import Incapable
-from fusefs.mount.interpose import extension, missing
+from fusefs.mount.interpose import check_built, extension, missing
 from fusefs.mount.invalidate import PageDropper
 from fusefs.mount.launch import Announcer
 from fusefs.mount.loop import Loop
@@ -289,6 +289,7 @@ class _Kernel:
 
     def _mount(self) -> None:
         check_fuse()
+        check_built()
         if extension is not None:
             extension.take_locks(not self._plan.options.local_locks)
             extension.take_syncs(self._plan.options.syncfs)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import fusefs
 from tests.harness import FUSEFS, Cluster, run, wait_for
 
 PYFUSE3_FIRST = "import sys, pyfuse3; from fusefs.mount.main import main; sys.exit(main(sys.argv[1:]))"
@@ -65,6 +67,21 @@ def test_who_mounts_is_warned_or_refused(volume: Cluster, tmp_path: Path, monkey
         refused = run(FUSEFS, "mount", volume.config, path, "-o", "locks=cluster", check=False)
         assert refused.returncode and "no extension" in refused.stderr and not os.path.ismount(path)
         assert "its locks keep out no other mount" in run(FUSEFS, "mount", volume.config, path).stderr
+    finally:
+        run(FUSEFS, "umount", path, check=False)
+
+
+def test_an_extension_of_other_sources_is_refused(volume: Cluster, tmp_path: Path) -> None:
+    """As after `git pull`: such a mount would start, and die at some request with all that it had not stored."""
+    checkout, path = tmp_path / "checkout", tmp_path / "mnt"
+    shutil.copytree(Path(fusefs.__file__).parent, checkout / "fusefs")
+    (checkout / "setup.py").touch()
+    with (checkout / "fusefs/mount/_request.c").open("a") as source:
+        source.write("/* newer */\n")
+    path.mkdir()
+    try:
+        refused = run("env", f"PYTHONPATH={checkout}", FUSEFS, "mount", volume.config, path, check=False)
+        assert refused.returncode and f"make -C {checkout} setup" in refused.stderr and not os.path.ismount(path)
     finally:
         run(FUSEFS, "umount", path, check=False)
 
