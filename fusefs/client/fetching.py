@@ -12,14 +12,14 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple, Optional
 
 import trio
 
 from fusefs.client.codec import Codec, Encoded
-from fusefs.client.hedging import SMALL_BYTES, Hedging
+from fusefs.client.hedging import PATIENCE_S_FIRST, SMALL_BYTES, Hedging
 from fusefs.client.newest import keep_newest
 from fusefs.client.pace import Pace
 from fusefs.client.placement import Placement
@@ -33,6 +33,7 @@ from storage.api import BlockRange, Get, Suspect, name_block
 log = logging.getLogger(__name__)
 
 TRY_TIMEOUT_S = 5.0
+BEHIND_S = PATIENCE_S_FIRST / 2  # who has not answered for so long is not asked for much that another one owes
 PAUSE_S_MIN = 0.05
 PAUSE_S_MAX = 0.5
 SUSPECT_PAUSE_S = 0.2  # more may be found meanwhile
@@ -87,6 +88,7 @@ class Fetcher:
         self.hedging = Hedging()
         self.pace = Pace(TRY_TIMEOUT_S)  # one for all servers: what comes from them shares the line of this host
         self._flying_bytes = 0  # asked for and not answered
+        self._owed: defaultdict[int, list[float]] = defaultdict(list)  # server -> when each of that was asked for
         self.short = ShortCircuit(placement, nursery, self._suspect, bytes_max=short_circuit_bytes)
         self.requests = 0
         self.bad = 0
@@ -179,11 +181,20 @@ class Fetcher:
                 continue
             if not servers:
                 return
-            if self.hedging.spend():
-                nursery.start_soon(self._enter, race, servers.pop(0), wanted, deadline)
+            free = [one for one in servers if wanted.length <= SMALL_BYTES or not self._is_behind(one)]
+            if not free:  # then it is the line that is slow, and a second answer would take its share of it
+                patience_s = max(patience_s, BEHIND_S)
+            elif self.hedging.spend():
+                servers.remove(free[0])
+                nursery.start_soon(self._enter, race, free[0], wanted, deadline)
                 race.running += 1
             else:
                 patience_s = math.inf  # who is asked answers, or fails, by the deadline
+
+    def _is_behind(self, server: int) -> bool:
+        """Whether a server has owed an answer for a while."""
+        owed = self._owed[server]
+        return bool(owed) and owed[0] < trio.current_time() - BEHIND_S
 
     def _patience_s(self, length: int) -> float:
         """How long to wait before another server is asked too. Not for what a slow line is still bringing."""
@@ -256,6 +267,7 @@ class Fetcher:
         begun = trio.current_time()
         self.pace.begin(begun)
         flying_bytes = self._flying_bytes = self._flying_bytes + size_bytes
+        self._owed[server].append(begun)
         answered = False
         try:
             request = Get(tuple(one.range for one in wanted), self._placement.pg_epoch)
@@ -268,6 +280,7 @@ class Fetcher:
             raise
         finally:
             self._flying_bytes -= size_bytes
+            self._owed[server].remove(begun)
             elapsed_s = trio.current_time() - begun
             if answered:
                 self.pace.done(elapsed_s, begun + elapsed_s, flying_bytes=flying_bytes)

@@ -111,6 +111,19 @@ async def test_small_reads_do_not_pass_for_a_fast_line(autojump_clock: object) -
             nursery.cancel_scope.cancel()
 
 
+async def test_little_is_fetched_twice_while_all_servers_owe_answers(autojump_clock: object) -> None:
+    """Before the first block has come nobody knows that the line is slow."""
+    world, line, rng = World(servers=3, replicas=3), Line(12 * 125_000), random.Random(1)
+    async with world.mount() as volume:
+        handles = [await write(volume, b"%d" % number, rng.randbytes(MIB)) for number in range(9)]
+    for store in world.stores.values():
+        store.before.append(line)
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        for handle in handles:
+            nursery.start_soon(contents, volume, handle.ino)
+    assert line.sent_bytes < 2 * len(handles) * MIB
+
+
 async def test_files_that_are_closed_arrive_too(autojump_clock: object) -> None:
     """While somebody makes directories, and syncs them."""
     data = random.Random(1).randbytes(6 * MIB)
