@@ -18,8 +18,9 @@ from fusefs.mount.state import MountState, Receipt, find_state, states_of
 from node.host.exitcodes import describe
 from node.host.identity import is_ending
 from node.wire.errors import FsError
+from node.wire.limits import STOP_MOVING_S_MAX
 
-WAIT_S = STOP_S + 10.0  # the process gives up by itself before
+WAIT_S = STOP_S + 10.0  # the process gives up by itself before, unless its data move
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,12 +179,23 @@ def detach(mount: LocalMount) -> None:
         utab.forget(mount.path)
 
 
+def _ends(process: Ending, receipt: Receipt | None) -> bool:
+    """Wait for the process, again and again while it says that its data move: its servers may be stopped next."""
+    end_s = time.monotonic() + STOP_MOVING_S_MAX
+    while True:
+        before_ns = receipt.touched_ns if receipt else 0
+        if process.wait(WAIT_S):
+            return True
+        if receipt is None or receipt.touched_ns == before_ns or time.monotonic() > end_s:
+            return False
+
+
 def _wait_flushed(mount: LocalMount, process: Ending) -> None:
     """Wait until the process has ended. Failure when it does not, or when it said that something was not flushed."""
     with Progress(f"flushing {mount.path}"):
-        ended = process.wait(WAIT_S)
+        ended = _ends(process, mount.receipt)
     if not ended:
-        raise Failure(f"{mount.path}: its process ({process.pid}) has not ended within {WAIT_S:g}s; it may be flushing")
+        raise Failure(f"{mount.path}: its process ({process.pid}) has not ended in time; it may be flushing")
     if mount.state is None:
         return
     if warning := mount.state.take_warning():

@@ -522,6 +522,10 @@ class Volume:
         await self._closing.sync(self._session.deadline(), patient=patient)
         await self._writeback.flush_all()
 
+    def moves(self) -> bool:
+        """Whether data are on their way to chunk servers, and get further."""
+        return self._writer.moves()
+
     def has_room(self) -> bool:
         """Whether dirty data is below its bound; above it writes wait, and mapped pages may be refused."""
         return not self._unwritten.full

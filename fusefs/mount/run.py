@@ -3,7 +3,7 @@
 How it ends: umount(8) ends the kernel's connection and with it the serving loop; SIGTERM unmounts first, lazily when
 somebody still uses the mount, and does not wait for other places where it is mounted. Either way all that was written
 is flushed before the session is closed and the process ends; where that fails, the last word lies beside the lock and
-the exit code is not 0. SIGUSR1 has it log what it is doing.
+the exit code is not 0. The flush is not cut short while data move. SIGUSR1 has it log what it is doing.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ from node.host.identity import own_identity
 from node.host.logging import get_logger
 from node.threads import in_thread
 from node.wire.errors import Code, FsError
-from node.wire.limits import STOP_FLUSH_S
+from node.wire.limits import REQUEST_TIMEOUT_S, STOP_FLUSH_S, STOP_MOVING_S_MAX
 
 log = get_logger(__name__)
 
@@ -159,6 +159,10 @@ async def _serve_volume(
             await life.wait_stop()
             starting.cancel()
 
+    async def prolong_at_stop() -> None:  # from the signal on: a mount that is in use flushes before it is unmounted
+        await life.wait_stop()
+        await prolong(life, volume, receipt)
+
     watch = trio.CancelScope()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stop_starting)
@@ -166,10 +170,15 @@ async def _serve_volume(
         cluster = cluster_for_client(plan.config)
         async with open_volume(cluster, keys=plan.keys, mount=plan.mount, options=options) as volume:
             kernel = _Kernel(life, plan, volume)
-            await kernel.serve(serving, state.socket_path)
-            life.ending = True
-            log.info("unmounted, flushing", mount=plan.mount)
-            await flush(volume)
+            async with trio.open_nursery() as prolonging:
+                prolonging.start_soon(prolong_at_stop)
+                await kernel.serve(serving, state.socket_path)
+                if not life.stopping.is_set():
+                    prolonging.start_soon(prolong, life, volume, receipt)
+                life.ending = True
+                log.info("unmounted, flushing", mount=plan.mount)
+                await flush(volume)
+                prolonging.cancel_scope.cancel()
             untold = volume.losses.untold() or kernel.lost
     if untold:  # for who unmounts; the process has not failed, and is not to be started again
         log.error("the session is closed, but something was lost before", mount=plan.mount, reason=untold)
@@ -181,6 +190,16 @@ async def _serve_volume(
     else:
         receipt.sign()
         log.info("everything is durable, the session is closed", mount=plan.mount)
+
+
+async def prolong(life: Lifecycle, volume: Volume, receipt: Receipt) -> None:
+    """While data move, have everybody wait who would end the flush: on a slow line it takes minutes."""
+    with trio.move_on_after(STOP_MOVING_S_MAX):
+        while True:
+            await trio.sleep(FLUSH_PAUSE_S)
+            if volume.moves():
+                life.gets_on(REQUEST_TIMEOUT_S)  # their commit needs time too
+                receipt.touch()
 
 
 async def flush(volume: Volume) -> None:

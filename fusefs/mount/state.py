@@ -106,6 +106,15 @@ class Receipt:
     def signed(self) -> bool:
         return os.pread(self._descriptor, 1, 0) == _SIGNED
 
+    @property
+    def touched_ns(self) -> int:
+        return os.fstat(self._descriptor).st_mtime_ns
+
+    def touch(self) -> None:
+        """Data are still on their way: who waits for the process should go on."""
+        with contextlib.suppress(OSError):
+            os.utime(self._descriptor)
+
     def sign(self) -> None:
         """Everything is durable. Silence does not say so: a process that is killed is silent too."""
         with contextlib.suppress(OSError):

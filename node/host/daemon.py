@@ -36,6 +36,7 @@ class Lifecycle:
         self.stopping = trio.Event()
         self.served = False  # ready() was called
         self.ending = False  # it serves no more, and what it cannot finish is said in one line
+        self.patient_until = 0.0  # a stop is not cut short before
 
     async def wait_stop(self) -> None:
         """Wait until the process is asked to stop; then flush and return from main."""
@@ -47,6 +48,11 @@ class Lifecycle:
             log.info("stopping: %s", reason)
             notify.stopping()
             self.stopping.set()
+
+    def gets_on(self, for_s: float) -> None:
+        """The flush is slow but not stuck: neither we nor the service manager cut it short for so long."""
+        self.patient_until = trio.current_time() + for_s
+        notify.extend(2 * for_s)  # we give up first, and say what is lost
 
     def ready(self, status: str = "") -> None:
         """The process serves: tell the service manager, and take what was loaded so far out of the collector's way."""
@@ -132,6 +138,9 @@ async def _obey(signals: AsyncIterator[int], life: Lifecycle, scope: trio.Cancel
 async def _limit(life: Lifecycle, scope: trio.CancelScope, flush_timeout_s: float) -> None:
     await life.stopping.wait()
     await trio.sleep(flush_timeout_s)
+    while trio.current_time() < life.patient_until:
+        log.info("the flush is slow, but gets on")
+        await trio.sleep_until(life.patient_until)
     log.error("could not flush within %g s", flush_timeout_s)
     scope.cancel()
 

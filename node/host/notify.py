@@ -32,6 +32,11 @@ def watchdog() -> None:
     _send("WATCHDOG=1")
 
 
+def extend(for_s: float) -> None:
+    """The start or the stop gets on, and is to be waited for at least so long from now."""
+    _send(f"EXTEND_TIMEOUT_USEC={round(for_s * 1e6)}")
+
+
 @contextlib.contextmanager
 def patience(every_s: float = STARTING_TELL_S) -> Iterator[None]:
     """Have the manager wait for this block as long as its thread gets on: not where it hangs on a disk."""
@@ -43,7 +48,7 @@ def patience(every_s: float = STARTING_TELL_S) -> Iterator[None]:
         while not ended.wait(every_s):
             if (now_ns := time.clock_gettime_ns(worked)) > before_ns:
                 before_ns = now_ns
-                _send(f"EXTEND_TIMEOUT_USEC={round(STARTING_SILENT_MAX * every_s * 1e6)}")
+                extend(STARTING_SILENT_MAX * every_s)
 
     asking = threading.Thread(target=ask, name="patience", daemon=True)
     asking.start()

@@ -338,6 +338,7 @@ OPEN_HANDLES_MAX = 1 << 20
 
 # Processes
 STOP_FLUSH_S = 60.0
+STOP_MOVING_S_MAX = SURRENDER_MOVING_S_MAX  # for a mount whose data are still on their way over a slow line
 SOCKET_PATH_BYTES_MAX = 107
 
 assert BLOCK_BYTES_MAX % PIECE_BYTES == 0

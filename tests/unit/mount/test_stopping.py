@@ -1,0 +1,76 @@
+"""A mount that is told to stop is waited for while its data move, and no longer."""
+
+from __future__ import annotations
+
+import os
+import random
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+from fusefs.cli import unmounting
+from fusefs.cli.output import Failure
+from fusefs.client import codec
+from fusefs.mount import run
+from fusefs.mount.plan import STOP_S
+from fusefs.mount.state import Receipt
+from node.host import daemon, notify
+from node.wire.errors import Code
+from node.wire.limits import MIB
+from storage.api import Put
+from tests.unit.client.test_slow_line import Line, write
+from tests.unit.client.world import World, always
+
+
+@pytest.fixture
+def receipt(tmp_path: Path) -> Receipt:
+    descriptor = os.open(tmp_path / "receipt", os.O_RDWR | os.O_CREAT)
+    os.utime(descriptor, ns=(0, 0))
+    return Receipt(descriptor)
+
+
+@pytest.mark.parametrize("moves", [True, False])
+async def test_a_flush_is_not_cut_short_while_data_move(
+    moves: bool, receipt: Receipt, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(codec, "THREAD_BYTES_MIN", 1 << 30)  # this clock waits for no thread
+    told: list[str] = []
+    monkeypatch.setattr(notify, "_send", told.append)
+    world, line, life = World(servers=3, replicas=3, alone=True), Line(3 * 125_000), daemon.Lifecycle()
+    for store in world.stores.values():
+        store.before.append(line if moves else always(Put, Code.UNREACHABLE))
+    async with world.mount() as volume:
+        await write(volume, b"photograph", random.Random(1).randbytes(16 * MIB))
+        life.stopping.set()
+        began_s = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(daemon._limit, life, nursery.cancel_scope, STOP_S)
+            nursery.start_soon(run.prolong, life, volume, receipt)
+            await run.flush(volume)
+            nursery.cancel_scope.cancel()
+        took_s = trio.current_time() - began_s
+        assert took_s > STOP_S if moves else took_s == pytest.approx(STOP_S)
+        assert (volume.statistics()["write_back"]["dirty_bytes"] == 0) == moves
+        assert bool(receipt.touched_ns) == any(one.startswith("EXTEND_TIMEOUT") for one in told) == moves
+
+
+@pytest.mark.parametrize("moves", [True, False])
+def test_who_unmounts_waits_on_while_data_move(moves: bool, receipt: Receipt) -> None:
+    """Else ``down`` stops the servers that they are on their way to."""
+    ended = [False, True]
+
+    def wait(timeout_s: float) -> bool:
+        if moves:
+            receipt.touch()
+        return ended.pop(0)
+
+    process: Any = SimpleNamespace(wait=wait, pid=1)
+    mount = unmounting.LocalMount("/mnt", "", "", None, receipt)
+    if moves:
+        unmounting._wait_flushed(mount, process)
+    else:
+        with pytest.raises(Failure, match="has not ended"):
+            unmounting._wait_flushed(mount, process)
