@@ -6,9 +6,14 @@ import os
 from collections.abc import Iterator
 
 import pytest
+from hypothesis import settings
 
 from tests.harness import LONG, seed
 from tests.seeded import order_of_tasks
+
+# Properties are not judged by how long an example takes: the machine may be busy
+settings.register_profile("unit", deadline=None)
+settings.load_profile("unit")
 
 
 @pytest.fixture(autouse=True)
