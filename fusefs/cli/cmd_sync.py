@@ -10,7 +10,7 @@ from fusefs.cli.mounted import interruptibly, mount_of
 from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure, Progress
 from fusefs.mount import syncing
-from node.host.exitcodes import Exit
+from node.wire.errors import Code, FsError
 
 
 @click.command(short_help="Return when all that was written to a mount is durable.")
@@ -27,7 +27,7 @@ def sync(context: click.Context, path: str) -> None:
         try:
             real = interruptibly(_sync, path)
         except TimeoutError:  # without a metadata service not even the path can be looked at
-            raise Failure(f"{path}: nothing was synced: servers do not answer", Exit.UNREACHABLE) from None
+            raise FsError(Code.TIMEOUT, f"{path}: nothing was synced: servers do not answer") from None
     output_of(context).document({"path": real, "synced": True})
 
 

@@ -13,7 +13,6 @@ import click
 
 from fusefs.cli.options import with_json
 from fusefs.cli.output import Failure, open_standard_streams
-from fusefs.mount.launch import MountFailed
 from node.host.exitcodes import Exit, describe, exit_code, first_leaf
 from node.host.loading import load
 from node.host.streams import drop_unwritable, harmless
@@ -78,7 +77,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _fail_with(words: list[str], error: BaseException) -> int:
     if os.environ.get(DEBUG_VARIABLE):
         traceback.print_exception(error)
-    if isinstance(error, (Failure, MountFailed)):
+    if isinstance(error, Failure):
         return _fail(words, str(error), error.code)
     if isinstance(error, click.ClickException):
         return _fail(words, error.format_message(), error.exit_code)

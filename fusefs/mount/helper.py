@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fusefs.mount import table
-from fusefs.mount.launch import MountFailed, MountRequest, start_background
+from fusefs.mount.launch import MountRequest, start_background
 from fusefs.mount.options import parse_options, split_options
 from node.host.cluster import load_cluster
 from node.host.exitcodes import UsageError, describe
@@ -54,7 +54,7 @@ def parse_call(arguments: Sequence[str]) -> Call:
 
 
 def run(call: Call) -> None:
-    """Check what can be checked before, then mount. Raises UsageError, FsError, OSError or MountFailed."""
+    """Check what can be checked before, then mount. Raises UsageError, FsError, OSError or StartFailed."""
     if any("remount" in split_options(text) for text in call.options):
         raise UsageError(f"the kernel changes a mount by itself: mount -i -o remount,ro {call.directory}")
     parse_options(call.options, sloppy=call.sloppy)
@@ -69,9 +69,9 @@ def run(call: Call) -> None:
         print(f"mount.fusefs: {call.source} mounted on {mount}")
 
 
-def answer(name: str, call: Callable[[], None], own: type[Exception]) -> int:
+def answer(name: str, call: Callable[[], None], *own: type[Exception]) -> int:
     """Do what mount(8) or umount(8) has called a helper of this name for; return the exit code. What cannot be done is
-    told in one line; errors of the kind ``own`` are one already."""
+    told in one line; errors of the kinds ``own`` are one already."""
     try:
         call()
     except Exception as error:
@@ -85,4 +85,4 @@ def answer(name: str, call: Callable[[], None], own: type[Exception]) -> int:
 
 def main() -> int:
     """Entry point of the console script."""
-    return answer("mount.fusefs", lambda: run(parse_call(sys.argv[1:])), MountFailed)
+    return answer("mount.fusefs", lambda: run(parse_call(sys.argv[1:])))

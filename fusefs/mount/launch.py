@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from node.host.exitcodes import Exit
+from node.host.exitcodes import StartFailed
 
 SERVING = b"serving\n"
 _FAILED = b"failed "
@@ -36,16 +36,8 @@ class MountRequest:
         return words
 
 
-class MountFailed(Exception):
-    """The mount process ended before it served. ``code`` is its exit code, the text one line for a person."""
-
-    def __init__(self, code: int, text: str) -> None:
-        super().__init__(text)
-        self.code = code
-
-
 def start_background(request: MountRequest) -> subprocess.Popen[bytes]:
-    """Start the mount and return when it serves; what it warns of is printed. Raises MountFailed."""
+    """Start the mount and return when it serves; what it warns of is printed. Raises StartFailed."""
     process, pipe = spawn(request)
     with pipe:
         check_answer(request, process, pipe.read())
@@ -71,7 +63,7 @@ def spawn(request: MountRequest) -> tuple[subprocess.Popen[bytes], BinaryIO]:
 
 
 def check_answer(request: MountRequest, process: subprocess.Popen[bytes], answer: bytes) -> None:
-    """Print what a mount that serves warns of; raise MountFailed for one that does not."""
+    """Print what a mount that serves warns of; raise StartFailed for one that does not."""
     if answer.startswith(SERVING):
         if warning := answer.removeprefix(SERVING).decode(errors="replace"):
             with contextlib.suppress(OSError):
@@ -79,8 +71,7 @@ def check_answer(request: MountRequest, process: subprocess.Popen[bytes], answer
         return
     code = process.wait()
     text = answer.removeprefix(_FAILED).decode(errors="replace").strip()
-    text = text or f"the mount process ended with {code} and said nothing"
-    raise MountFailed(code if code > 0 else Exit.FAILED, text)
+    raise StartFailed(code, text or f"the mount process ended with {code} and said nothing")
 
 
 def replace_process(request: MountRequest) -> None:

@@ -29,6 +29,14 @@ class ConfigError(UsageError):
     """A configuration file is wrong; the line names the file and the key."""
 
 
+class StartFailed(Exception):
+    """A process that was started for this one ended before it served. ``code`` is its exit code, the text its line."""
+
+    def __init__(self, code: int, text: str) -> None:
+        super().__init__(text)
+        self.code = code
+
+
 _BY_CODE = {
     Code.NOT_FOUND: Exit.NOT_FOUND,
     Code.MISSING_BLOCK: Exit.NOT_FOUND,
@@ -53,6 +61,8 @@ def exit_code(error: BaseException) -> Exit:
         return _BY_CODE.get(error.code, Exit.FAILED)
     if isinstance(error, UsageError):
         return Exit.USAGE
+    if isinstance(error, StartFailed) and Exit.OK < error.code <= max(Exit):
+        return Exit(error.code)
     return Exit.FAILED
 
 
@@ -63,7 +73,7 @@ def describe(error: BaseException) -> str | None:
         return None if None in lines else "; ".join(dict.fromkeys(line for line in lines if line))
     if isinstance(error, FsError):
         return error.detail or error.code.name.lower().replace("_", " ")
-    if isinstance(error, (UsageError, FatalDiskError)):
+    if isinstance(error, (UsageError, StartFailed, FatalDiskError)):
         return str(error)
     if isinstance(error, OSError) and error.errno is not None:
         reason = error.strerror or os.strerror(error.errno)

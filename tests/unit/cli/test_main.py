@@ -16,8 +16,7 @@ import pytest
 from fusefs.cli import main as cli_main
 from fusefs.cli.main import cli, main
 from fusefs.cli.output import Failure, Progress, count
-from fusefs.mount.launch import MountFailed
-from node.host.exitcodes import ConfigError, Exit
+from node.host.exitcodes import ConfigError, Exit, StartFailed
 from node.wire.errors import Code, FsError
 
 
@@ -47,7 +46,9 @@ def failing(monkeypatch: pytest.MonkeyPatch) -> Callable[[BaseException], None]:
         (ConfigError("cluster.toml: client.x: unknown key"), 2, "cluster.toml: client.x: unknown key"),
         (Failure("busy", Exit.FAILED), 1, "busy"),
         (Failure("no", Exit.INTEGRITY), 7, "no"),
-        (ExceptionGroup("", [MountFailed(Exit.UNAUTHORIZED, "wrong key")]), 5, "wrong key"),
+        (ExceptionGroup("", [StartFailed(Exit.UNAUTHORIZED, "wrong key")]), 5, "wrong key"),
+        (StartFailed(-9, "it was killed"), 1, "it was killed"),
+        (StartFailed(0, "it said nothing"), 1, "it said nothing"),
         (PermissionError(13, "Permission denied", "/x"), 1, "/x: Permission denied"),
         (ExceptionGroup("", [FsError(Code.UNAUTHORIZED, "wrong key")]), 5, "wrong key"),
         (click.UsageError("no such option"), 2, "no such option"),
