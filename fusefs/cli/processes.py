@@ -127,16 +127,15 @@ class Ending:
                 pidfd_send_signal(self._pidfd, signal.SIGTERM)
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait until it has ended; False when that takes too long."""
+        """Wait until it has ended; False when that takes too long, and then it may be waited for again."""
         deadline = time.monotonic() + timeout_s
         if self._pidfd is not None:
             poll = select.poll()
             poll.register(self._pidfd, select.POLLIN)
-            ended = bool(poll.poll(timeout_s * 1000))
+            if not poll.poll(timeout_s * 1000):
+                return False
             os.close(self._pidfd)
             self._pidfd = None
-            if not ended:
-                return False
         while not self._has_let_go():
             if time.monotonic() > deadline:
                 return False

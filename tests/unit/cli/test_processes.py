@@ -90,10 +90,11 @@ def test_an_ending_is_seen_by_process_and_lock(tmp_path: Path) -> None:
     held: list[int | None] = [one.process.pid]
     ending = Ending(lambda: held[0])
     assert ending.pid == one.process.pid
-    assert not Ending(lambda: held[0]).wait(0.01), "it lives"
+    assert not ending.wait(0.01), "it lives"
+    held[0] = None
+    assert not ending.wait(0.01), "it has let go of its lock, but lives"
     ending.terminate()
     assert one.process.wait(20) == -signal.SIGTERM
-    held[0] = None
     assert ending.wait(20)
     ending.terminate()
     end(one)
