@@ -159,11 +159,12 @@ async def _serve_volume(
             await life.wait_stop()
             starting.cancel()
 
-    async def prolong_at_stop() -> None:  # from the signal on: a mount that is in use flushes before it is unmounted
-        await life.wait_stop()
+    async def prolong_the_end() -> None:
+        with served:  # or from the signal on: a mount that is in use flushes before it is unmounted
+            await life.wait_stop()
         await prolong(life, volume, receipt)
 
-    watch = trio.CancelScope()
+    watch, served = trio.CancelScope(), trio.CancelScope()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stop_starting)
         options = client_options(plan.config, plan.options)
@@ -171,10 +172,9 @@ async def _serve_volume(
         async with open_volume(cluster, keys=plan.keys, mount=plan.mount, options=options) as volume:
             kernel = _Kernel(life, plan, volume)
             async with trio.open_nursery() as prolonging:
-                prolonging.start_soon(prolong_at_stop)
+                prolonging.start_soon(prolong_the_end)
                 await kernel.serve(serving, state.socket_path)
-                if not life.stopping.is_set():
-                    prolonging.start_soon(prolong, life, volume, receipt)
+                served.cancel()
                 life.ending = True
                 log.info("unmounted, flushing", mount=plan.mount)
                 await flush(volume)
