@@ -283,7 +283,7 @@ class Fetcher:
             self._owed[server].remove(begun)
             elapsed_s = trio.current_time() - begun
             if answered:
-                self.pace.done(elapsed_s, begun + elapsed_s, flying_bytes=flying_bytes)
+                self.pace.done(elapsed_s, begun + elapsed_s, flying_bytes)
                 self.hedging.answered(server, size_bytes, elapsed_s, begun + elapsed_s)
             else:
                 self.hedging.silent(server, size_bytes, elapsed_s, trio.current_time())

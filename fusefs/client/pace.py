@@ -37,8 +37,8 @@ class Pace:
             self.blocks_max = BLOCKS_MIN
         self._used_s = now_s
 
-    def done(self, took_s: float, now_s: float, blocks: int = 0, flying_bytes: int = BYTES_MAX) -> None:
-        """A request was answered. ``flying_bytes`` were under way when it had begun."""
+    def done(self, took_s: float, now_s: float, flying_bytes: int, blocks: int = 0) -> None:
+        """A request was answered. ``flying_bytes`` were under way when it had begun; ``blocks``: of a put."""
         steady = took_s <= min(1.25 * self.took_s, SLOW * self._timeout_s_min)  # as where only the sync is slow
         self._used_s, self.took_s = now_s, took_s
         self.timeout_s = min(max(self._timeout_s_min, 3.0 * took_s), TIMEOUT_S_MAX)

@@ -399,7 +399,7 @@ class Writer:
         try:
             answer = await self._placement.call(server, request, [item.encoded.frame for item in batch], timeout_s)
             outbox.moved_s = trio.current_time()
-            outbox.pace.done(outbox.moved_s - began_s, outbox.moved_s, len(batch), flying_bytes)
+            outbox.pace.done(outbox.moved_s - began_s, outbox.moved_s, flying_bytes, len(batch))
             outbox.moves_until_s = outbox.moved_s + outbox.pace.timeout_s
             codes, copies = answer.body.codes, answer.body.copies
             self._placement.learn(answer.body.table)

@@ -356,7 +356,7 @@ def run(pace: Pace, seconds: Any) -> list[int]:
         sizes.append(pace.bytes_max)
         took_s = seconds(pace.bytes_max)
         now_s += took_s
-        pace.done(took_s, now_s)
+        pace.done(took_s, now_s, pace.bytes_max)
     return sizes
 
 
@@ -365,7 +365,7 @@ def test_where_none_arrives_in_time_the_next_get_longer() -> None:
     for had_s, next_s in (5, 10), (5, 10), (10, 20), (20, 25):  # those that miss together count once
         pace.missed(had_s)
         assert pace.timeout_s == next_s
-    pace.done(0.1, 1.0)
+    pace.done(0.1, 1.0, pace.bytes_max)
     assert pace.timeout_s == 5
 
 

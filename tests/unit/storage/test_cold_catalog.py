@@ -134,13 +134,13 @@ async def test_fsck_asks_for_what_can_be_answered_in_time() -> None:
 def test_puts_have_many_blocks_only_where_many_were_taken_soon() -> None:
     pace = Pace(10.0)
     for _ in range(10):
-        pace.done(0.01, 0.0, 1)
+        pace.done(0.01, 0.0, pace.bytes_max, 1)
     assert pace.blocks_max == BLOCKS_MIN
     for _ in range(10):
-        pace.done(2 * SEEK_S * pace.blocks_max, 0.0, pace.blocks_max)
+        pace.done(2 * SEEK_S * pace.blocks_max, 0.0, pace.bytes_max, pace.blocks_max)
         assert pace.blocks_max <= 128
     for _ in range(4):
-        pace.done(0.01, 0.0, pace.blocks_max)
+        pace.done(0.01, 0.0, pace.bytes_max, pace.blocks_max)
     assert pace.blocks_max == PUT_BLOCKS_MAX
     pace.missed(10.0)
     assert pace.blocks_max == BLOCKS_MIN
