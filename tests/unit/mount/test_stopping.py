@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import random
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -18,7 +20,7 @@ from fusefs.mount import run
 from fusefs.mount.plan import STOP_S
 from fusefs.mount.state import Receipt
 from node.host import daemon, notify
-from node.wire.errors import Code
+from node.wire.errors import Code, FsError
 from node.wire.limits import MIB
 from storage.api import Put
 from tests.unit.client.test_slow_line import Line, write
@@ -44,7 +46,7 @@ async def test_a_flush_is_not_cut_short_while_data_move(
         store.before.append(line if moves else always(Put, Code.UNREACHABLE))
     async with world.mount() as volume:
         await write(volume, b"photograph", random.Random(1).randbytes(16 * MIB))
-        life.stopping.set()
+        life.request_stop("SIGTERM")
         began_s = trio.current_time()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(daemon._limit, life, nursery.cancel_scope, STOP_S)
@@ -74,3 +76,24 @@ def test_who_unmounts_waits_on_while_data_move(moves: bool, receipt: Receipt) ->
     else:
         with pytest.raises(Failure, match="has not ended"):
             unmounting._wait_flushed(mount, process)
+
+
+async def test_a_mount_that_was_unmounted_gives_up_before_who_waits_for_it(
+    receipt: Receipt, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No signal comes, and an attempt that waits for the journal and then for a file takes nearly two time-outs."""
+
+    async def syncfs() -> None:
+        await trio.sleep(55)
+        raise FsError(Code.TIMEOUT, "no metadata member answered in time")
+
+    volume = SimpleNamespace(syncfs=syncfs, moves=lambda: False, times_lost=0)
+    monkeypatch.setattr(run, "open_volume", lambda *_, **__: nullcontext(volume))
+    monkeypatch.setattr(run, "_Kernel", lambda *_: AsyncMock())
+    monkeypatch.setattr(run, "cluster_for_client", Mock())
+    monkeypatch.setattr(run, "client_options", Mock())
+    life, began_s = daemon.Lifecycle(), trio.current_time()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(daemon._limit, life, nursery.cancel_scope, STOP_S)
+        await run._serve_volume(life, Mock(), Mock(), trio.CancelScope(), Mock(), receipt)
+    assert trio.current_time() - began_s + run.CLOSE_S < unmounting.WAIT_S and not receipt.signed
