@@ -138,8 +138,11 @@ async def _claim(plan: Plan, life: Lifecycle) -> MountState:
             return state
         except FsError as error:
             mounted = table.mounted_at(plan.mount) is not None and not table.is_dead(plan.mount)
-            if error.code is not Code.BUSY or mounted or trio.current_time() >= deadline:
+            if error.code is not Code.BUSY or mounted:
                 raise
+            if trio.current_time() >= deadline:  # nothing is to be seen there, and to kill it would lose what it has
+                raise FsError(Code.BUSY, f"{error.detail}: an earlier mount that still flushes, or is still used "
+                              "elsewhere; do not kill it, but try again when it has ended") from None
         with trio.move_on_after(CLAIM_PAUSE_S):
             await life.wait_stop()
             raise FsError(Code.INTERRUPTED, _STOPPED_EARLY)

@@ -18,7 +18,7 @@ from fusefs.cli.output import Failure
 from fusefs.client import codec
 from fusefs.mount import run
 from fusefs.mount.plan import STOP_S
-from fusefs.mount.state import Receipt
+from fusefs.mount.state import Receipt, claim
 from node.host import daemon, notify
 from node.wire.errors import Code, FsError
 from node.wire.limits import MIB
@@ -97,3 +97,14 @@ async def test_a_mount_that_was_unmounted_gives_up_before_who_waits_for_it(
         nursery.start_soon(daemon._limit, life, nursery.cancel_scope, STOP_S)
         await run._serve_volume(life, Mock(), Mock(), trio.CancelScope(), Mock(), receipt)
     assert trio.current_time() - began_s + run.CLOSE_S < unmounting.WAIT_S and not receipt.signed
+
+
+async def test_who_mounts_there_again_too_early_is_told_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run, "STOP_FLUSH_S", 0.0)
+    (tmp_path / "run").mkdir()
+    plan: Any = SimpleNamespace(cluster_path=tmp_path / "cluster.toml", mount=str(tmp_path / "mnt"), log_path="")
+    _, lock = claim(plan.cluster_path, plan.mount, "")
+    with pytest.raises(FsError, match=f"process {os.getpid()} .* still flushes.*try again") as raised:
+        await run._claim(plan, daemon.Lifecycle())
+    lock.release()
+    assert raised.value.code is Code.BUSY
