@@ -9,16 +9,16 @@ from collections.abc import Iterator
 
 import click
 
-from fusefs.cli.layout import MEMBER_PREFIX, SERVER_PREFIX, Layout, can_do_without, check_entry, layout_of, names_of
-from fusefs.cli.options import client_keys, output_of, with_json
+from fusefs.cli.layout import MEMBER_PREFIX, SERVER_PREFIX, Layout, check_entry, layout_of
+from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Ending, started
-from fusefs.cli.unmounting import Busy, LocalMount, MountedElsewhere, detach, mounts_here, synced, unmount, users
+from fusefs.cli.unmounting import (
+    Busy, LocalMount, MountedElsewhere, detach, mounts_here, synced, unmount, users, warn_of_dead_servers,
+)
 from fusefs.mount import table
 from fusefs.mount.state import take_failures
-from node.host.cluster import load_cluster
-from node.host.exitcodes import ConfigError, Exit
-from node.wire.errors import FsError
+from node.host.exitcodes import Exit
 from node.wire.limits import STOP_FLUSH_S
 
 WAIT_S = STOP_FLUSH_S + 15.0  # a server gives up by itself before
@@ -76,27 +76,6 @@ def _with_latecomers(layout: Layout, mounts: list[LocalMount]) -> Iterator[Local
 def _servers(layout: Layout) -> dict[str, Ending]:
     """Those that run here now, by name."""
     return {name: Ending(functools.partial(layout.holder, name)) for name in layout.living()}
-
-
-def warn_of_dead_servers(layout: Layout, output: Output) -> None:
-    """Say what has to be started, while there is time for it, where mounts cannot flush without."""
-    try:
-        config = load_cluster(layout.config_path)
-    except (FsError, ConfigError, OSError):
-        return  # stopping needs none
-    living = layout.living()
-    # A start that fails or is interrupted takes the pid files away, but not the logs.
-    ours = [name for name in names_of(config) if layout.pid(name).exists() or layout.log(name).exists()]
-    dead = [name for name in ours if name not in living]
-    if any(member.name in dead for member in config.members):
-        from fusefs.cli.query import without_learners  # only here: it takes longer to load than the rest
-
-        with contextlib.suppress(FsError, ConfigError, OSError):
-            config = without_learners(config, client_keys(config, layout.config_path, None))
-    if not can_do_without(config, dead):
-        for name in [name for name in names_of(config) if name in dead]:
-            output.warning(f"{name} has ended: what mounts have not stored yet is lost, unless it is started within "
-                           f"{STOP_FLUSH_S:g}s: {layout.start_command(name)}")
 
 
 def end_mount(mount: LocalMount, output: Output) -> None:

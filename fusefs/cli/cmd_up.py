@@ -14,13 +14,13 @@ from typing import Any
 import click
 import trio
 
-from fusefs.cli.cmd_down import bring_down, end_mount, warn_of_dead_servers
+from fusefs.cli.cmd_down import bring_down, end_mount
 from fusefs.cli.create import Flags, check_flags, check_same, create_cluster
 from fusefs.cli.layout import Layout, can_do_without, layout_of, names_of
 from fusefs.cli.options import as_addresses, as_size, client_keys, output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress, count
 from fusefs.cli.starting import Cluster, asked_to_stop, check_not_running, check_ports, listening, wait_gone
-from fusefs.cli.unmounting import mounts_here
+from fusefs.cli.unmounting import mounts_here, warn_of_dead_servers
 from fusefs.mount import table
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.exitcodes import Exit, UsageError

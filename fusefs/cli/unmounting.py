@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import errno
+import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from fusefs.cli.layout import Layout, can_do_without, names_of
 from fusefs.cli.mounted import interruptibly
+from fusefs.cli.options import client_keys
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Ending
 from fusefs.mount import syncing, table, utab
 from fusefs.mount.plan import STOP_S
 from fusefs.mount.state import MountState, Receipt, find_state, states_of
-from node.host.exitcodes import describe
+from node.host.cluster import load_cluster
+from node.host.exitcodes import ConfigError, describe
 from node.host.identity import is_ending
 from node.wire.errors import FsError
-from node.wire.limits import STOP_MOVING_S_MAX
+from node.wire.limits import STOP_FLUSH_S, STOP_MOVING_S_MAX
 
 WAIT_S = STOP_S + 10.0  # the process gives up by itself before, unless its data move
 
@@ -94,8 +98,32 @@ def end(path: str) -> None:
     if table.is_dead(path):
         detach(mount)
         raise Failure(f"{path} was dead: its process had ended; it is cleared away, what was not synced is lost")
+    if entry.owner == os.geteuid():  # another user may name any file as the source of his
+        with suppress(OSError):  # the servers may be another user's
+            warn_of_dead_servers(Layout(table.cluster_of(entry.source).parent), Output())
     with synced(mount):
         unmount(mount)
+
+
+def warn_of_dead_servers(layout: Layout, output: Output) -> None:
+    """Say what has to be started, while there is time for it, where mounts cannot flush without."""
+    try:
+        config = load_cluster(layout.config_path)
+    except (FsError, ConfigError, OSError):
+        return  # stopping needs none
+    living = layout.living()
+    # A start that fails or is interrupted takes the pid files away, but not the logs.
+    ours = [name for name in names_of(config) if layout.pid(name).exists() or layout.log(name).exists()]
+    dead = [name for name in ours if name not in living]
+    if any(member.name in dead for member in config.members):
+        from fusefs.cli.query import without_learners  # only here: it takes longer to load than the rest
+
+        with suppress(FsError, ConfigError, OSError):
+            config = without_learners(config, client_keys(config, layout.config_path, None))
+    if not can_do_without(config, dead):
+        for name in [name for name in names_of(config) if name in dead]:
+            output.warning(f"{name} has ended: what mounts have not stored yet is lost, unless it is started within "
+                           f"{STOP_FLUSH_S:g}s: {layout.start_command(name)}")
 
 
 @contextmanager

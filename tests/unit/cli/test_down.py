@@ -1,17 +1,19 @@
-"""Of which dead servers ``down`` warns."""
+"""Of which dead servers ``down`` and ``umount`` warn."""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from fusefs.cli import cmd_down
+from fusefs.cli import umount_helper, unmounting
 from fusefs.cli.create import Flags, create_cluster
 from fusefs.cli.layout import Layout, layout_of
 from fusefs.cli.query import Answers
+from fusefs.mount import table
 from metadata.api import MemberStatus, StatusReply
 
 
@@ -46,7 +48,7 @@ async def test_learners_are_neither_missed_nor_counted_on(
     monkeypatch.setattr(Layout, "living", lambda _: dict.fromkeys(replies, 0))
     said: list[str] = []
     output: Any = SimpleNamespace(warning=said.append)
-    cmd_down.warn_of_dead_servers(layout, output)
+    unmounting.warn_of_dead_servers(layout, output)
     assert [line.split()[0] for line in said] == [f"metadata-{at}" for at in warned]
 
 
@@ -59,5 +61,23 @@ def test_a_server_is_missed_also_after_a_start_that_failed(tmp_path: Path, monke
     monkeypatch.setattr(Layout, "living", lambda _: {"metadata-1": 0})
     said: list[str] = []
     output: Any = SimpleNamespace(warning=said.append)
-    cmd_down.warn_of_dead_servers(layout, output)
+    unmounting.warn_of_dead_servers(layout, output)
     assert [line.split()[0] for line in said] == ["storage-1"]
+
+
+@pytest.mark.parametrize("own", [True, False])
+def test_the_helper_of_umount_warns_too_but_reads_no_file_that_another_user_names(
+    own: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    layout = layout_of(tmp_path / "d")
+    create_cluster(layout, Flags())
+    layout.run.mkdir(exist_ok=True)
+    layout.pid("storage-1").touch()
+    source, owner = table.source_of(layout.config_path), os.geteuid() + (not own)
+    entry = SimpleNamespace(type=table.FUSE_TYPE, path=str(tmp_path), device="0:0", source=source, owner=owner)
+    monkeypatch.setattr(table, "mounted_at", lambda _: entry)
+    monkeypatch.setattr(table, "is_dead", lambda _: False)
+    monkeypatch.setattr(unmounting, "interruptibly", lambda *_: None)
+    monkeypatch.setattr(unmounting, "unmount", lambda _: None)
+    umount_helper.run([str(tmp_path)])
+    assert (layout.start_command("storage-1") in capsys.readouterr().err) == own
