@@ -191,6 +191,9 @@ async def _watch(
         nursery.start_soon(_cancel_when, asked, nursery.cancel_scope)
         if mount_pid is not None:
             nursery.start_soon(_report_mount, str(wish.mount), mount_pid, output)
+        if not wish.only:
+            for name in [*(child.name for child in cluster.children.values()), *cluster.refused]:
+                nursery.start_soon(_report_successors, cluster, layout, name, output)
         await cluster.watch(output)
         if not wish.only:
             await _wait_none_left(layout, lock, output)
@@ -198,6 +201,18 @@ async def _watch(
             with suppress(ProcessLookupError):
                 await wait_gone(mount_pid)
         nursery.cancel_scope.cancel()
+
+
+async def _report_successors(cluster: Cluster, layout: Layout, name: str, output: Output) -> None:
+    """Say so when a server ends that ``up --only`` has started in place of ours. How, only a parent is told."""
+    while True:
+        with suppress(OSError):  # it has just ended
+            if pid := layout.holder(name):
+                await wait_gone(pid)
+                if pid not in cluster.children and layout.wanted.exists():
+                    output.warning(f"{name} has ended; see {layout.log(name)}; unless that was meant, start it again: "
+                                   f"{layout.start_command(name)}")
+        await trio.sleep(LOOK_S)
 
 
 async def _wait_none_left(layout: Layout, lock: LivenessLock, output: Output) -> None:

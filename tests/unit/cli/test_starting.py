@@ -1,11 +1,16 @@
-"""What ``up`` advises where a part of the cluster runs."""
+"""What ``up`` does and says where only a part of the cluster runs."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
+import trio
 
+from fusefs.cli import cmd_up
 from fusefs.cli.layout import Layout
 from fusefs.cli.output import Failure
 from fusefs.cli.starting import check_not_running
@@ -18,3 +23,23 @@ def test_all_that_do_not_run_are_named(tmp_path: Path) -> None:
     with LivenessLock(layout.lock("storage-1")), pytest.raises(Failure) as raised:
         check_not_running(layout, ["metadata-1", "storage-1", "storage-2"])
     assert raised.value.message.endswith(f"{layout.start_command('metadata-1')}, and likewise storage-2")
+
+
+@pytest.mark.parametrize("wanted", [True, False])
+async def test_the_end_of_a_server_that_another_command_has_started_is_reported(
+    wanted: bool, tmp_path: Path, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each time, but not where ``down`` has ended it, nor a second time for a child."""
+    layout, lives = Layout(tmp_path), [1, None, 2, 3]
+    layout.run.mkdir()
+    if wanted:
+        layout.wanted.touch()
+    monkeypatch.setattr(Layout, "holder", lambda *_: lives.pop(0) if lives else None)
+    monkeypatch.setattr(cmd_up, "wait_gone", lambda _: trio.sleep(1))
+    children = {1: SimpleNamespace(name="storage-1")}
+    cluster: Any = SimpleNamespace(children=children, refused={}, watch=lambda _: trio.sleep_forever())
+    output, wish = Mock(), cmd_up.Wish(None, None, start=True, detach=False, welcome=False)
+    with trio.move_on_after(60):
+        await cmd_up._watch(cluster, layout, Mock(), None, wish, trio.Event(), output)
+    said = [call.args[0].endswith(layout.start_command("storage-1")) for call in output.warning.call_args_list]
+    assert said == [True, True] * wanted
