@@ -133,11 +133,25 @@ class Cluster:
         said = child.last_words().removeprefix("fusefs-meta: ").removeprefix("fusefs-chunk: ")
         why = f"{child.name}: {said if said and code > 0 else _how_ended(code)} (log: {child.log})"
         whole = len(self.children) + len(self.refused) == len(self._config.processes)
-        if code != Exit.INTEGRITY or not whole or not can_do_without(self._config, {*self.refused, child.name}):
+        if code != Exit.INTEGRITY or not whole or not await self._can_do_without(child.name):
             raise Failure(why, code if code > 0 else Exit.FAILED)
         self.refused[child.name] = why
         del self.children[child.process.pid]
         self._layout.pid(child.name).unlink(missing_ok=True)
+
+    async def _can_do_without(self, name: str) -> bool:
+        """cluster.toml does not say who votes: where too few of its members are left, they may elect a leader still."""
+        members, gone = {member.name for member in self._config.members}, {*self.refused, name}
+        if name not in members:
+            return can_do_without(self._config, gone - members)
+        if can_do_without(self._config, gone):
+            return True
+        with trio.move_on_after(JOIN_S):
+            while members - gone:
+                if (await ask_all(self._config, self._keys, ASK_S)).leader is not None:
+                    return True
+                await trio.sleep(ASK_EVERY_S)
+        return False
 
     async def wait_serving(self, *, whole: bool) -> None:
         """Return when a leader is elected and, with ``whole``, every configured chunk server is registered."""

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
 
-from fusefs.cli import cmd_up
-from fusefs.cli.layout import Layout
+from fusefs.cli import cmd_up, starting
+from fusefs.cli.create import Flags, create_cluster
+from fusefs.cli.layout import Layout, names_of
 from fusefs.cli.output import Failure
+from fusefs.cli.processes import Child
 from fusefs.cli.starting import check_not_running
+from node.host.cluster import load_cluster
+from node.host.exitcodes import Exit
 from node.host.lock import LivenessLock
 
 
@@ -43,3 +48,22 @@ async def test_the_end_of_a_server_that_another_command_has_started_is_reported(
         await cmd_up._watch(cluster, layout, Mock(), None, wish, trio.Event(), output)
     said = [call.args[0].endswith(layout.start_command("storage-1")) for call in output.warning.call_args_list]
     assert said == [True, True] * wanted
+
+
+@pytest.mark.parametrize("learner", [True, False])
+async def test_a_learner_that_refuses_its_data_is_left_out(
+    learner: bool, tmp_path: Path, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Of two members; and then a chunk server, which the others can do without."""
+    layout = Layout(tmp_path / "d")
+    create_cluster(layout, Flags(members=2, servers=3, replicas=3))
+    config = load_cluster(layout.config_path)
+    cluster = starting.Cluster(layout, config, None)
+    for pid, name in enumerate(names_of(config)):
+        cluster.children[pid] = Child(name, Mock(pid=pid), -1, layout.log(name), 0)
+    monkeypatch.setattr(starting, "_wait_ended", AsyncMock(return_value=Exit.INTEGRITY))
+    monkeypatch.setattr(starting, "ask_all", AsyncMock(return_value=Mock(leader=Mock() if learner else None)))
+    with nullcontext() if learner else pytest.raises(Failure, match="metadata-2"):
+        await cluster._until_ended(cluster.children[1])
+        await cluster._until_ended(cluster.children[2])
+    assert list(cluster.refused) == ["metadata-2", "storage-1"] * learner
