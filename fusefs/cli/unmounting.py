@@ -16,15 +16,15 @@ from fusefs.cli.options import client_keys
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import Ending
 from fusefs.mount import syncing, table, utab
-from fusefs.mount.plan import STOP_S
 from fusefs.mount.state import MountState, Receipt, find_state, states_of
 from node.host.cluster import load_cluster
 from node.host.exitcodes import ConfigError, describe
 from node.host.identity import is_ending
 from node.wire.errors import FsError
-from node.wire.limits import STOP_FLUSH_S, STOP_MOVING_S_MAX
+from node.wire.limits import REQUEST_TIMEOUT_S, STOP_FLUSH_S, STOP_MOVING_S_MAX
 
-WAIT_S = STOP_S + 10.0  # the process gives up by itself before, unless its data move
+# The process gives up by itself before, unless its data move: its last attempt may wait for names, then for bytes.
+WAIT_S = STOP_FLUSH_S + 2 * REQUEST_TIMEOUT_S + 10.0
 
 
 @dataclass(frozen=True, slots=True)

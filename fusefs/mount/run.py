@@ -180,7 +180,6 @@ async def _serve_volume(
                 served.cancel()
                 life.ending = True
                 log.info("unmounted, flushing", mount=plan.mount)
-                life.flushing.set()  # also without a signal: the last attempt might outlast who waits for its word
                 await flush(volume)
                 prolonging.cancel_scope.cancel()
             untold = volume.losses.untold() or kernel.lost

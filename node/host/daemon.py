@@ -34,7 +34,6 @@ class Lifecycle:
 
     def __init__(self) -> None:
         self.stopping = trio.Event()
-        self.flushing = trio.Event()  # the time of a stop runs from here; it may have come without being asked for
         self.served = False  # ready() was called
         self.ending = False  # it serves no more, and what it cannot finish is said in one line
         self.patient_until = 0.0  # a stop is not cut short before
@@ -49,7 +48,6 @@ class Lifecycle:
             log.info("stopping: %s", reason)
             notify.stopping()
             self.stopping.set()
-            self.flushing.set()
 
     def gets_on(self, for_s: float) -> None:
         """The flush is slow but not stuck: neither we nor the service manager cut it short for so long."""
@@ -138,7 +136,7 @@ async def _obey(signals: AsyncIterator[int], life: Lifecycle, scope: trio.Cancel
 
 
 async def _limit(life: Lifecycle, scope: trio.CancelScope, flush_timeout_s: float) -> None:
-    await life.flushing.wait()
+    await life.stopping.wait()
     await trio.sleep(flush_timeout_s)
     while trio.current_time() < life.patient_until:
         log.info("the flush is slow, but gets on")

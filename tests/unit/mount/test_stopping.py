@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import os
 import random
-from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -21,7 +19,7 @@ from fusefs.mount.plan import STOP_S
 from fusefs.mount.state import Receipt, claim
 from node.host import daemon, notify
 from node.wire.errors import Code, FsError
-from node.wire.limits import MIB
+from node.wire.limits import MIB, REQUEST_TIMEOUT_S, STOP_FLUSH_S
 from storage.api import Put
 from tests.unit.client.test_slow_line import Line, write
 from tests.unit.client.world import World, always
@@ -78,25 +76,18 @@ def test_who_unmounts_waits_on_while_data_move(moves: bool, receipt: Receipt) ->
             unmounting._wait_flushed(mount, process)
 
 
-async def test_a_mount_that_was_unmounted_gives_up_before_who_waits_for_it(
-    receipt: Receipt, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """No signal comes, and an attempt that waits for the journal and then for a file takes nearly two time-outs."""
+async def test_a_mount_that_was_unmounted_gives_up_before_who_waits_for_it(autojump_clock: object) -> None:
+    """No signal cuts the last attempt short, which may wait for the journal and then for a file."""
+    attempts_s = iter([STOP_FLUSH_S - 2 * run.FLUSH_PAUSE_S - 0.1, 2 * REQUEST_TIMEOUT_S])
 
     async def syncfs() -> None:
-        await trio.sleep(55)
+        await trio.sleep(next(attempts_s))
         raise FsError(Code.TIMEOUT, "no metadata member answered in time")
 
-    volume = SimpleNamespace(syncfs=syncfs, moves=lambda: False, times_lost=0)
-    monkeypatch.setattr(run, "open_volume", lambda *_, **__: nullcontext(volume))
-    monkeypatch.setattr(run, "_Kernel", lambda *_: AsyncMock())
-    monkeypatch.setattr(run, "cluster_for_client", Mock())
-    monkeypatch.setattr(run, "client_options", Mock())
-    life, began_s = daemon.Lifecycle(), trio.current_time()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(daemon._limit, life, nursery.cancel_scope, STOP_S)
-        await run._serve_volume(life, Mock(), Mock(), trio.CancelScope(), Mock(), receipt)
-    assert trio.current_time() - began_s + run.CLOSE_S < unmounting.WAIT_S and not receipt.signed
+    volume: Any = SimpleNamespace(syncfs=syncfs, times_lost=0)
+    with trio.fail_after(unmounting.WAIT_S - run.CLOSE_S), pytest.raises(FsError, match="not everything"):
+        await run.flush(volume)
+    assert not list(attempts_s)
 
 
 async def test_who_mounts_there_again_too_early_is_told_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
