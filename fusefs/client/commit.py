@@ -67,7 +67,7 @@ class Committer:
 
     def carry(self, group: Group) -> bool:
         """Have the bytes of a group travel with its commit, where they are few; return whether they do."""
-        carried = self._logdata.takes(group.bytes)
+        carried = self._logdata.takes(group)
         if carried:
             self._take_along(group)
         return carried
@@ -115,7 +115,7 @@ class Committer:
         if group.crowded:  # from the beginning
             return
         unsure = bool(self.unsure(file, group))
-        if carry and self._logdata.takes(group.bytes):
+        if carry and self._logdata.takes(group):
             if unsure:
                 await self.count(file, group, deadline)
             if not group.crowded:
@@ -385,6 +385,7 @@ class Committer:
     def landed(self, file: File, groups: Sequence[Group], committed: Committed) -> None:
         """Sync: the buffer forgets what is committed now."""
         for group in groups:
+            self._logdata.landed(group)
             for encoded, plain in zip(group.encoded, group.data):
                 self._reader.came(encoded.block, plain)
         before = file.known

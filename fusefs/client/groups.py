@@ -40,6 +40,14 @@ class Run(Struct, eq=False):
         return self.end - self.start == BLOCK_BYTES_MAX
 
 
+class Offer(Struct, frozen=True, gc=False):
+    """When a group asked to travel with its commit, and how many bytes had been taken for that with it."""
+
+    at_s: float
+    taken_bytes: int  # ever
+    flying_bytes: int  # and not committed yet
+
+
 class Group:
     """Runs in file order that are put together and committed together; at most GROUP_BYTES_MAX."""
 
@@ -49,6 +57,7 @@ class Group:
         self.encoded: list[Encoded] = []  # the block of each run
         self.touched = _UNTOUCHED
         self.data: list[bytes] = []  # of each block, where they travel with the commit
+        self.offered: Optional[Offer] = None  # for that, taken or not
         self.unsure: Optional[list[int]] = None  # chunks where the bound of extents does not settle it
         self.crowded: set[int] = set()  # chunks that would have too many extents
         self.refused = False  # by the service, for that reason

@@ -4,14 +4,24 @@ A small file that is synced costs one round of durability then, not two in serie
 bytes are written once more when the leader moves them to chunk servers. So only what somebody waits for goes that way,
 and only while the service has room for it, and chunk servers for what it moves: else who writes would not hear that
 they are full.
+
+Nor is more under way than the line has been seen to take soon. Renewals wait behind a batch, and one cannot be cut
+anywhere: with a megabyte in it on a slow line, the mount would be fenced. The rest is put, by other connections.
 """
 
 from __future__ import annotations
 
 from typing import Any, Optional
 
+import trio
+
+from fusefs.client.groups import Group, Offer
+from fusefs.client.pace import Pace
 from fusefs.client.session import Session
 from metadata.api import GetBlock, Value
+from node.wire.limits import LOG_DATA_FLYING_BYTES
+
+COMMIT_S = 1.0  # as the time of a request for ``Pace``: more goes this way while commits take half of it at most
 
 
 class LogData:
@@ -20,12 +30,31 @@ class LogData:
     def __init__(self, session: Session, bytes_max: int) -> None:
         self._session = session
         self._bytes_max = bytes_max
+        self._pace = Pace(COMMIT_S, LOG_DATA_FLYING_BYTES)
+        self._taken_bytes = self._landed_bytes = 0
         self.commits = 0
         self.refusals = 0
 
-    def takes(self, size: int) -> bool:
-        """Whether so many bytes may travel with a commit now."""
-        return size <= self._bytes_max and size < self._session.log_room_bytes
+    def takes(self, group: Group) -> bool:
+        """Whether the bytes of a group may travel with its commit now; they count as under way then."""
+        size, now_s = group.bytes, trio.current_time()
+        if size > self._bytes_max or size >= self._session.log_room_bytes:
+            return False
+        self._pace.begin(now_s)
+        flying_bytes = self._taken_bytes - self._landed_bytes + size
+        fits = flying_bytes <= self._pace.bytes_max
+        if fits:
+            self._taken_bytes += size
+        group.offered = Offer(now_s, self._taken_bytes, flying_bytes)
+        return fits
+
+    def landed(self, group: Group) -> None:
+        """A group is committed. So are those that were offered before it, or they have failed, which nobody tells."""
+        if (offer := group.offered) is not None:
+            self._landed_bytes = max(self._landed_bytes, offer.taken_bytes)
+            if group.data:
+                now_s = trio.current_time()
+                self._pace.done(now_s - offer.at_s, now_s, flying_bytes=offer.flying_bytes)
 
     def refused(self) -> None:
         """The service has no room after all; it will tell when it has again."""

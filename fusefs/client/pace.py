@@ -1,4 +1,4 @@
-"""How much is under way to or from chunk servers, so that a slow line takes all of it before anybody gives up.
+"""How much is under way to or from servers, so that a slow line takes all of it before anybody gives up.
 
 What a request has to wait for on the line counts against its time. On a line that takes less than everybody sends, all
 requests would end at their time-outs, be sent again, and none would ever arrive.
@@ -22,10 +22,11 @@ class Pace:
     after one that took long. ``timeout_s`` is the time of the next request: as given, and more where all take long.
     ``took_s`` is how long the last one did. ``blocks_max`` is what one put may have, and goes the same way."""
 
-    __slots__ = ("blocks_max", "bytes_max", "timeout_s", "took_s", "_timeout_s_min", "_used_s")
+    __slots__ = ("blocks_max", "bytes_max", "timeout_s", "took_s", "_bytes_min", "_timeout_s_min", "_used_s")
 
-    def __init__(self, timeout_s: float) -> None:
-        self.bytes_max, self.blocks_max = BYTES_MIN, BLOCKS_MIN
+    def __init__(self, timeout_s: float, bytes_min: int = BYTES_MIN) -> None:
+        self.bytes_max = self._bytes_min = bytes_min
+        self.blocks_max = BLOCKS_MIN
         self.timeout_s = self._timeout_s_min = timeout_s
         self.took_s = 0.0
         self._used_s = 0.0
@@ -33,7 +34,7 @@ class Pace:
     def begin(self, now_s: float) -> None:
         """A request begins."""
         if now_s > self._used_s + IDLE_S:
-            self.bytes_max, self.timeout_s, self.took_s = BYTES_MIN, self._timeout_s_min, 0.0
+            self.bytes_max, self.timeout_s, self.took_s = self._bytes_min, self._timeout_s_min, 0.0
             self.blocks_max = BLOCKS_MIN
         self._used_s = now_s
 
@@ -47,13 +48,13 @@ class Pace:
         else:  # a short one shows nothing of long ones
             self.blocks_max = min(max(self.blocks_max, 2 * blocks), PUT_BLOCKS_MAX)
         if took_s > SLOW * self._timeout_s_min:
-            self.bytes_max = max(self.bytes_max // 2, BYTES_MIN)
+            self.bytes_max = max(self.bytes_max // 2, self._bytes_min)
         else:
-            more = self.bytes_max if took_s <= CALM * self._timeout_s_min else BYTES_MIN
+            more = self.bytes_max if took_s <= CALM * self._timeout_s_min else self._bytes_min
             shown = max(self.bytes_max, 2 * flying_bytes)  # little arrives soon on any line
             self.bytes_max = min(self.bytes_max + more, shown, BYTES_MAX)
 
     def missed(self, timeout_s: float) -> None:
         """A request was not answered in so long. Where many share the line, none might ever be."""
-        self.bytes_max, self.timeout_s = BYTES_MIN, min(max(self.timeout_s, 2.0 * timeout_s), TIMEOUT_S_MAX)
-        self.blocks_max = BLOCKS_MIN
+        self.timeout_s = min(max(self.timeout_s, 2.0 * timeout_s), TIMEOUT_S_MAX)
+        self.bytes_max, self.blocks_max = self._bytes_min, BLOCKS_MIN

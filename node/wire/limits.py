@@ -88,6 +88,7 @@ REWRITTEN_CHUNKS_MAX = 8  # at a time, in one commit
 COMMIT_EXTENTS_MAX = 4096
 LOG_DATA_COMMIT_BYTES = 32 * KIB  # plaintext that a commit may bring along in the log entry
 LOG_DATA_ENTRY_BYTES = 1 * MIB  # that all commits of one entry may
+LOG_DATA_FLYING_BYTES = 256 * KIB  # that a mount has under way, until it has seen that its line takes more
 LOG_DATA_STATE_BYTES = 64 * MIB  # of it in the state, until it is moved to chunk servers
 LOG_DATA_ROW_BYTES = 256  # what a block counts there beside its bytes: so its rows are bounded too
 LOG_DATA_PAGE_BYTES = 256 * KIB  # soft: of it in one answer about extents
@@ -381,6 +382,6 @@ assert COMPACT_EXTENTS_MIN < EXTENTS_PER_CHUNK_MIN < EXTENTS_PER_CHUNK_MAX
 assert INLINE_EXTENTS_MAX <= EXTENTS_PER_CHUNK_MAX <= CHUNK_EXTENTS_MAX <= EXTENT_PAGE_MAX
 assert COMMIT_EXTENTS_MAX <= SUBMIT_EXTENTS_MAX
 assert RECLAIM_ROWS * CHUNK_EXTENTS_MAX <= 2 * SUBMIT_EXTENTS_MAX
-assert LOG_DATA_COMMIT_BYTES <= LOG_DATA_ENTRY_BYTES <= BODY_BYTES_MAX // 2
+assert LOG_DATA_COMMIT_BYTES <= LOG_DATA_FLYING_BYTES <= LOG_DATA_ENTRY_BYTES <= BODY_BYTES_MAX // 2
 assert LOG_DATA_PAGE_BYTES + LOG_DATA_COMMIT_BYTES <= BODY_BYTES_MAX // 2
 assert LOG_MOVE_BLOCKS <= PUT_BLOCKS_MAX and 2 * LOG_MOVE_BYTES <= PUT_BYTES_MAX

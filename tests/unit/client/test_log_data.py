@@ -191,16 +191,35 @@ async def test_a_log_that_is_full_after_all(world: World, monkeypatch: pytest.Mo
     world.check()
 
 
-async def test_many_at_once_take_entries_of_a_bounded_size() -> None:
+async def sync_at_once(volume: Volume, handles: list[Handle]) -> None:
+    for handle in handles:
+        await volume.write(handle, 0, os.urandom(LOG_DATA_COMMIT_BYTES))
+    async with trio.open_nursery() as nursery:
+        for handle in handles:
+            nursery.start_soon(volume.fsync, handle)
+
+
+async def test_what_has_failed_is_not_under_way_for_ever(autojump_clock: object) -> None:
+    world = World(alone=True, log_data=True)
+    async with world.mount() as volume:
+        handles = [await written(volume, b"%d" % number, b"") for number in range(8)]
+        await volume.syncfs()
+        world.expire(volume._session.id)
+        with pytest.raises(ExceptionGroup):
+            await sync_at_once(volume, handles)
+        await trio.sleep(5)
+        for name in b"a", b"b":
+            await sync_at_once(volume, [await written(volume, name, b"")])
+        assert len(world.store.puts) == world.machine.logged_blocks == 1
+
+
+async def test_many_at_once_take_entries_of_a_bounded_size(autojump_clock: object) -> None:
     world = World(alone=True, log_data=True)
     count = 2 * LOG_DATA_ENTRY_BYTES // LOG_DATA_COMMIT_BYTES + 10
     async with world.mount() as volume:
         handles = [await written(volume, b"%d" % number, b"") for number in range(count)]
-        for number, handle in enumerate(handles):
-            await volume.write(handle, 0, (b"%08d" % number) * (LOG_DATA_COMMIT_BYTES // 8))
-        async with trio.open_nursery() as nursery:
-            for handle in handles:
-                nursery.start_soon(volume.fsync, handle)
+        for some in 8, 16, 32, 64, count:  # the line is seen to take twice as much each time
+            await sync_at_once(volume, handles[:some])
         assert not world.store.puts and world.machine.logged_blocks == count
         submits = [request for request in world.member.requests if isinstance(request, api.Submit)]
         sizes = [sum(len(op.data) for op in one.ops if isinstance(op, api.Commit)) for one in submits]

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 import trio
 
-from fusefs.client import journal
+from fusefs.client import journal, logdata
 from fusefs.client.handles import Handle
 from fusefs.client.pace import BYTES_MAX, BYTES_MIN, Pace
 from fusefs.client.volume import Volume
@@ -139,8 +139,9 @@ async def test_files_that_are_closed_arrive_too(autojump_clock: object) -> None:
             assert await contents(volume, attr.ino) == data
 
 
-async def test_a_large_batch_is_sent_once(autojump_clock: object) -> None:
+async def test_a_large_batch_is_sent_once(monkeypatch: pytest.MonkeyPatch, autojump_clock: object) -> None:
     """Beside the puts to three servers it has a quarter of a line of 3 Mbit/s."""
+    monkeypatch.setattr(logdata, "LOG_DATA_FLYING_BYTES", MIB)  # as where that was fast a moment ago
     world, rng = World(alone=True, log_data=True), random.Random(1)
     sent: list[api.Submit] = []
 
