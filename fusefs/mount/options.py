@@ -13,7 +13,7 @@ from node.wire.limits import DEADLINE_S_MAX
 # Meant for mount(8), fstab and systemd; they reach a helper all the same and change nothing here. The atime variants
 # are among them because the kernel leaves atime to the filesystem, default_permissions because it is always on.
 _IGNORED = frozenset(
-    "defaults rw auto noauto nofail _netdev user users nouser owner group loud silent mand nomand"
+    "defaults rw auto noauto nofail user users nouser owner group loud silent mand nomand"
     " atime noatime diratime nodiratime relatime norelatime strictatime nostrictatime lazytime nolazytime"
     " iversion noiversion default_permissions".split()
 )
@@ -46,6 +46,7 @@ class MountOptions:
     fast_loop: bool = True
     keep_awake: bool = False
     http: str = ""
+    netdev: bool = False
     kernel: tuple[str, ...] = ()
 
 
@@ -117,6 +118,8 @@ class _Found:
             self.http = _given(name, value)
         elif word in ("ro", "rw"):
             self.flags["ro"] = word == "ro"
+        elif word == "_netdev":
+            self.flags["netdev"] = True
         elif word in ("allow_other", "noallow_other"):
             self.flags["allow_other"] = word == "allow_other"
         else:
@@ -152,6 +155,7 @@ class _Found:
             fast_loop=self.loop != "stock",
             keep_awake=self.wakeup == "fast",
             http=self.http,
+            netdev=self.flags.get("netdev", False),
             kernel=tuple(self.kernel.values()),
         )
 

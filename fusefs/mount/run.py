@@ -271,7 +271,8 @@ class _Kernel:
                 await self._probe()
                 self._allow_caching(nursery)
                 await self._show(nursery, socket_path)
-                await in_thread(utab.note, table.source_of(self._plan.cluster_path), self._plan.mount)
+                source = table.source_of(self._plan.cluster_path)
+                await in_thread(utab.note, source, self._plan.mount, self._plan.options.netdev)
                 serving()
                 nursery.start_soon(self._unmount_on_stop)
             if not (self._brought or self.lost) and await self._operations.mappable.still_mapped():

@@ -27,10 +27,13 @@ _SIGNATURES = {
 }
 
 
-def note(source: str, mount: str) -> None:
-    """Have umount(8) call the helper for this mount. Only root can; whatever fails is no matter."""
+def note(source: str, mount: str, netdev: bool) -> None:
+    """Have umount(8) call the helper for this mount. Only root can; whatever fails is no matter.
+
+    mount(8) adds nothing to an entry that is there. Where systemd does not find ``_netdev`` in it, it takes the mount
+    for a local one whatever fstab says, and ends it after the network."""
     forget(mount)  # what a killed process has left
-    _change(mount, source)
+    _change(mount, source, _HELPER + (b",_netdev" if netdev else b""))
 
 
 def forget(mount: str) -> None:
@@ -38,7 +41,7 @@ def forget(mount: str) -> None:
     _change(mount, None)
 
 
-def _change(mount: str, source: str | None) -> None:
+def _change(mount: str, source: str | None, options: bytes = b"") -> None:
     if os.geteuid():
         return
     try:
@@ -55,7 +58,7 @@ def _change(mount: str, source: str | None) -> None:
         library.mnt_fs_set_source(entry, os.fsencode(source))
         library.mnt_fs_set_target(entry, target)
         library.mnt_fs_set_root(entry, b"/")
-        library.mnt_fs_set_options(entry, _HELPER)
+        library.mnt_fs_set_options(entry, options)
     failed = library.mnt_update_set_fs(update, 0, None if entry else target, entry)
     failed = failed or library.mnt_update_table(update, None)
     if failed:

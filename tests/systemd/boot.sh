@@ -49,7 +49,10 @@ done <<EOF
 fusefs fusefs.cli.entry
 fusefs-meta metadata.server.main
 fusefs-chunk storage.server.main
+mount.fusefs fusefs.mount.helper
+umount.fusefs fusefs.cli.umount_helper
 EOF
+ln -sf /usr/bin/mount.fusefs /usr/bin/umount.fusefs sbin/
 cp "$checkout"/systemd/* etc/systemd/system/
 rm -rf etc/fusefs var/lib/fusefs var/lib/private/fusefs
 : >etc/fstab

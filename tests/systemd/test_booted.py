@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import sysconfig
@@ -100,6 +101,11 @@ def test_a_host_serves_and_mounts(inside: Inside) -> None:
     inside("cd /srv/data/many; stat $(seq 200); sleep 0.3; stat $(seq 201 400)")
     wait_for(listed, 10, "the unit to let it list ahead of look-ups")
     assert inside("systemctl stop fusefs@srv-data; ls -A /srv/data") == ""
+
+    (line,) = re.findall(r"^/etc/fusefs/cluster.toml .*", (CHECKOUT / "README.md").read_text(), re.MULTILINE)
+    inside(f"echo '{line}' > /etc/fstab; systemctl daemon-reload; systemctl start srv-data.mount")
+    after = inside("systemctl show -p After --value srv-data.mount").split()
+    assert {"network-online.target", "fusefs-servers.target"} <= set(after), "it has flushed before these stop"
 
 
 @pytest.mark.skipif(not LONG, reason="it waits for longer than systemd goes on with what fails at once")

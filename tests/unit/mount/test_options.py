@@ -32,6 +32,7 @@ def test_locks_are_the_clusters_unless_told() -> None:
 def test_directories_are_listed_ahead_unless_told() -> None:
     assert parse_options(["statahead=on"]) == MountOptions(statahead=True) == MountOptions()
     assert not parse_options(["statahead=off"]).statahead
+    assert parse_options(["_netdev"]) == MountOptions(netdev=True) != MountOptions()
     assert MountOptions().syncfs and not parse_options(["syncfs=off"]).syncfs
     assert parse_options(["sync,async"]) == MountOptions() != parse_options(["async,sync"])
 
@@ -46,7 +47,7 @@ def test_the_last_word_wins() -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "defaults", "rw,noatime,relatime,nodiratime,strictatime,lazytime", "_netdev,nofail,noauto,user,users",
+        "defaults", "rw,noatime,relatime,nodiratime,strictatime,lazytime", "nofail,noauto,user,users",
         "x-systemd.automount,x-systemd.idle-timeout=3s,X-mount.mkdir", "user=anna,comment=hello", "default_permissions",
     ],
 )
