@@ -107,6 +107,11 @@ def test_a_host_serves_and_mounts(inside: Inside) -> None:
     after = inside("systemctl show -p After --value srv-data.mount").split()
     assert {"network-online.target", "fusefs-servers.target"} <= set(after), "it has flushed before these stop"
 
+    inside("systemctl stop srv-data.mount; systemctl enable --now fusefs.target fusefs@srv-data")
+    inside("systemctl stop fusefs.target")
+    wait_for(lambda: not inside("systemctl list-jobs --no-legend"), 30, "the units to stop")
+    assert not inside("systemctl list-units --no-legend --state=active,failed 'fusefs-*' 'fusefs@*'")
+
 
 @pytest.mark.skipif(not LONG, reason="it waits for longer than systemd goes on with what fails at once")
 def test_servers_come_up_however_late_their_name_is_known(inside: Inside) -> None:
