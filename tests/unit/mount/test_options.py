@@ -32,9 +32,12 @@ def test_locks_are_the_clusters_unless_told() -> None:
 def test_directories_are_listed_ahead_unless_told() -> None:
     assert parse_options(["statahead=on"]) == MountOptions(statahead=True) == MountOptions()
     assert not parse_options(["statahead=off"]).statahead
-    assert parse_options(["_netdev"]) == MountOptions(netdev=True) != MountOptions()
     assert MountOptions().syncfs and not parse_options(["syncfs=off"]).syncfs
     assert parse_options(["sync,async"]) == MountOptions() != parse_options(["async,sync"])
+
+
+def test_that_it_needs_the_network_is_kept_for_systemd() -> None:
+    assert parse_options(["_netdev"]) == MountOptions(netdev=True) != MountOptions()
 
 
 def test_the_last_word_wins() -> None:
