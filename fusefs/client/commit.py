@@ -173,7 +173,12 @@ class Committer:
         return attr, mark, Run(start, start + sum(map(len, parts)), parts)
 
     async def _store(self, groups: Sequence[Group], deadline: float) -> None:
-        touched = await self._writer.put(_blocks_of(groups), deadline)
+        try:
+            touched = await self._writer.put(_blocks_of(groups), deadline)
+        except FsError:
+            for group in groups:  # else what failed before might keep all out of the log for as long as puts fail
+                self._logdata.ended(group)
+            raise
         for group in groups:
             group.touched = touched
 

@@ -48,13 +48,18 @@ class LogData:
         group.offered = Offer(now_s, self._taken_bytes, flying_bytes)
         return fits
 
+    def ended(self, group: Group) -> None:
+        """A group is committed, or its put has failed. Those that were offered before it count no more: they are
+        committed too, or have failed, which nobody tells."""
+        if group.offered is not None:
+            self._landed_bytes = max(self._landed_bytes, group.offered.taken_bytes)
+
     def landed(self, group: Group) -> None:
-        """A group is committed. So are those that were offered before it, or they have failed, which nobody tells."""
-        if (offer := group.offered) is not None:
-            self._landed_bytes = max(self._landed_bytes, offer.taken_bytes)
-            if group.data:
-                now_s = trio.current_time()
-                self._pace.done(now_s - offer.at_s, now_s, flying_bytes=offer.flying_bytes)
+        """A group is committed."""
+        self.ended(group)
+        if group.data and (offer := group.offered) is not None:
+            now_s = trio.current_time()
+            self._pace.done(now_s - offer.at_s, now_s, flying_bytes=offer.flying_bytes)
 
     def refused(self) -> None:
         """The service has no room after all; it will tell when it has again."""

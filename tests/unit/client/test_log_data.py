@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
 import pytest
@@ -211,6 +211,27 @@ async def test_what_has_failed_is_not_under_way_for_ever(autojump_clock: object)
         for name in b"a", b"b":
             await sync_at_once(volume, [await written(volume, name, b"")])
         assert len(world.store.puts) == world.machine.logged_blocks == 1
+
+
+async def test_nor_for_as_long_as_puts_fail(autojump_clock: object) -> None:
+    """The leader has room, as with one chunk server of three. Nothing is committed that would show what has failed."""
+    world = World(alone=True, log_data=True)
+    async with world.mount(request_timeout_s=2.0) as volume:
+        failing, other = [await written(volume, name, b"") for name in (b"failing", b"other")]
+        await volume.syncfs()
+        world.store.before.append(always(Put, Code.UNREACHABLE))
+        with pytest.raises(ExceptionGroup):
+            async with trio.open_nursery() as nursery:
+                for number, more in enumerate([1] + 8 * [0]):  # small ones are given up behind one that is put
+                    await volume.write(failing, number << 16, os.urandom(LOG_DATA_COMMIT_BYTES + more))
+                    nursery.start_soon(volume.fsync, failing)
+                    await trio.sleep(0.1)
+        await volume.unlink(ROOT_INO, b"failing")
+        with suppress(FsError):
+            await volume.release(failing)
+        await trio.sleep(60)  # the journal gives each of them its time
+        await sync_at_once(volume, [other])
+        world.store.before.clear()
 
 
 async def test_many_at_once_take_entries_of_a_bounded_size(autojump_clock: object) -> None:
