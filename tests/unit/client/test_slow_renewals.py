@@ -176,3 +176,25 @@ async def test_who_syncs_many_small_files_beside_a_copy_is_not_fenced(
         await (far.look(handles[63].ino) if then == "look" else far.elect())
     await far.volume.syncfs()
     assert not far.truth.leasing.table.counts["fenced"]
+
+
+async def test_small_syncs_do_not_keep_up_the_belief_in_a_line_that_was_fast(
+    nursery: trio.Nursery, autojump_clock: object, quick_line: None
+) -> None:
+    far = Far(nursery)
+    handles = await far.files(68)
+    for some in 8, 16, 32:
+        await far.sync_at_once(handles[:some])
+    far.up.bytes_per_s, far.large = 3 * 125_000, trio.Event()
+    for _ in range(3):
+        await trio.sleep(20)
+        await far.volume.write(handles[0], 0, b"x")
+        await far.volume.fsync(handles[0])
+    async with trio.open_nursery() as programs:
+        programs.start_soon(far.sync_at_once, handles[:64])
+        await far.large.wait()
+        programs.start_soon(far.copy, handles[64:])
+        await trio.sleep(0.1)
+        await far.elect()
+    await far.volume.syncfs()
+    assert not far.truth.leasing.table.counts["fenced"]
