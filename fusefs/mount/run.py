@@ -3,7 +3,8 @@
 How it ends: umount(8) ends the kernel's connection and with it the serving loop; SIGTERM unmounts first, lazily when
 somebody still uses the mount, and does not wait for other places where it is mounted. Either way all that was written
 is flushed before the session is closed and the process ends; where that fails, the last word lies beside the lock and
-the exit code is not 0. The flush is not cut short while data move. SIGUSR1 has it log what it is doing.
+the exit code is not 0. The flush is not cut short while data move, and servers of this host that stop with it wait for
+it (``node.host.leaving``). SIGUSR1 has it log what it is doing.
 """
 
 from __future__ import annotations
@@ -57,6 +58,7 @@ from node.host.cluster import ClusterConfig
 from node.host.daemon import Lifecycle
 from node.host.exitcodes import describe
 from node.host.identity import own_identity
+from node.host.leaving import mount_lives
 from node.host.logging import get_logger
 from node.threads import in_thread
 from node.wire.errors import Code, FsError
@@ -106,8 +108,8 @@ async def serve(life: Lifecycle, plan: Plan, announcer: Announcer) -> None:
     receipt = state.own_receipt()
     try:
         table.check_mount_point(plan.mount)
-        with trio.CancelScope() as starting:
-            await _serve_volume(life, plan, announcer, starting, state, receipt)
+        with mount_lives(plan.config.cluster_id_bytes) as keep_servers, trio.CancelScope() as starting:
+            await _serve_volume(life, plan, announcer, starting, state, receipt, keep_servers)
     except BaseException as error:
         if life.served:  # nobody waits for a word at the pipe any more, but whoever unmounts will look for one
             state.leave_failure(_last_word(error))
@@ -149,7 +151,8 @@ async def _claim(plan: Plan, life: Lifecycle) -> MountState:
 
 
 async def _serve_volume(
-    life: Lifecycle, plan: Plan, announcer: Announcer, starting: trio.CancelScope, state: MountState, receipt: Receipt
+    life: Lifecycle, plan: Plan, announcer: Announcer, starting: trio.CancelScope, state: MountState, receipt: Receipt,
+    keep_servers: Callable[[], object],
 ) -> None:
     def serving() -> None:
         watch.cancel()
@@ -165,6 +168,7 @@ async def _serve_volume(
     async def prolong_the_end() -> None:
         with served:  # or from the signal on: a mount that is in use flushes before it is unmounted
             await life.wait_stop()
+        keep_servers()
         await prolong(life, volume, receipt)
 
     watch, served = trio.CancelScope(), trio.CancelScope()

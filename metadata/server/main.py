@@ -20,6 +20,7 @@ from node.host import notify
 from node.host.cluster import load_cluster
 from node.host.daemon import Lifecycle, describe_when_asked, run_daemon
 from node.host.exitcodes import Exit
+from node.host.leaving import wait_for_mounts
 from node.host.lmdbfile import check_machine
 from node.host.lmdbrows import deaths_noted
 from node.host.lock import LivenessLock
@@ -64,6 +65,13 @@ async def serve(place: Place, life: Lifecycle) -> None:
 
 async def _serve(place: Place, life: Lifecycle, transport: Transport, alone: bool) -> bool:
     """Return whether the member is to begin again, alone."""
+
+    async def stop_after_mounts() -> None:
+        await life.wait_stop()
+        await wait_for_mounts(place.config.cluster_id_bytes)
+        stopping.set()
+
+    stopping = trio.Event()
     member = MetadataMember(
         place, transport, RealDisk(), report=notify.status, tick=watchdog(time.monotonic), alone=alone
     )
@@ -76,9 +84,10 @@ async def _serve(place: Place, life: Lifecycle, transport: Transport, alone: boo
             metrics.collect_from("member", member.statistics, COUNTERS)
             await nursery.start(serve_http, http, metrics, lambda: None, member.unready)
         await nursery.start(describe_when_asked, member.statistics)
+        nursery.start_soon(stop_after_mounts)
         async with trio.open_nursery() as serving:
             with notify.patience():
-                await serving.start(member.run, life.stopping)
+                await serving.start(member.run, stopping)
             if not life.served:
                 life.ready(f"serving {place.own.address}")
             log.info("serving", member=place.own.name, address=place.own.address)

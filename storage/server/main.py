@@ -20,6 +20,7 @@ from node.host.cluster import ChunkServer, ClusterConfig, load_cluster
 from node.host.daemon import Lifecycle, describe_when_asked, run_daemon
 from node.host.disk import SystemDisk
 from node.host.keys import client_security, process_keys, server_security
+from node.host.leaving import wait_for_mounts
 from node.host.lmdbfile import check_machine
 from node.host.lmdbrows import deaths_noted
 from node.host.lock import LivenessLock
@@ -250,6 +251,7 @@ async def _serve_store(place: Place, life: Lifecycle, store: BlockStore, transpo
         life.ready(f"serving {entry.address}")
         _log.info("serving %s", entry.address)
         await life.wait_stop()
+        await wait_for_mounts(cluster)
         server.drain()
         await service.finish()
         nursery.cancel_scope.cancel()

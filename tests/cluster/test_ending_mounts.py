@@ -200,6 +200,17 @@ def test_a_mount_that_is_told_to_stop_does_not_wait_for_a_container(running: Clu
     assert (running.mount(mounted) / "new").read_text() == "x\n"
 
 
+def test_nothing_is_lost_when_all_are_told_to_stop_at_once(cluster: Cluster, mount: Path) -> None:
+    """As at a shutdown or a logout. The servers hear it first."""
+    processes = [*cluster.server_pids().values(), cluster.mount_pid(mount)]
+    only_copy = take_photograph(mount)
+    for process in processes:
+        os.kill(process, signal.SIGTERM)
+    wait_for(lambda: not any(map(alive, processes)), SOON_S, "all to end")
+    assert not run(FUSEFS, "down", cluster.directory).stderr, "it warns of a mount that has ended badly"
+    assert found_again(cluster, mount) == only_copy
+
+
 def test_down_ends_a_mount_that_is_made_while_it_waits(cluster: Cluster, mount: Path, tmp_path: Path) -> None:
     cluster.kill(cluster.server_pids()["storage-1"])
     take_photograph(mount)

@@ -108,6 +108,14 @@ def test_a_host_serves_and_mounts(inside: Inside) -> None:
     assert {"network-online.target", "fusefs-servers.target"} <= set(after), "it has flushed before these stop"
 
     inside("systemctl stop srv-data.mount; systemctl enable --now fusefs.target fusefs@srv-data")
+    inside("""
+        head -c 300K /dev/urandom > /root/photograph
+        cp /root/photograph /srv/data
+        systemctl stop fusefs-chunk@storage-1 fusefs-meta@metadata-1 fusefs@srv-data  # in no order, as by 'fusefs*'
+        test -z "$(systemctl list-units --no-legend --state=failed 'fusefs*')"
+        systemctl start fusefs.target fusefs-meta@metadata-1 fusefs-chunk@storage-1 fusefs@srv-data
+        cmp /root/photograph /srv/data/photograph
+    """)
     inside("systemctl stop fusefs.target")
     wait_for(lambda: not inside("systemctl list-jobs --no-legend"), 30, "the units to stop")
     assert not inside("systemctl list-units --no-legend --state=active,failed 'fusefs-*' 'fusefs@*'")
