@@ -81,27 +81,28 @@ async def scene(truth: Leader, volumes: Sequence[Volume]) -> None:
     top = await own_directory(first)
     truth.world.store.before.append(lambda _: trio.sleep(1.0))
     first._session.journal.delay_s, first._session.exclusive.reclaim_after_s = 5.0, 0.0
-    for number in range(ROUNDS):
-        await first.getattr(top)
-        forest = Forest((await first.mkdir(top, b"%d" % number, 0o777, 0, 0)).ino)
-        await forest.grow(first)
-        await first.syncfs()  # the second mount is given their numbers without a look-up
-        inos = list(forest.parents)
-        moves = [rng.choices(inos, k=2) for _ in range(rng.choice((1, 1, 3)))]
-        if rng.random() < 0.5:  # any recall would bring the whole journal, so it has all that the moves do not name
-            named = {ino for moved, target in moves for ino in (moved, forest.parents[moved], target)}
-            for volume, ino in product((second, first), sorted({forest.home, *inos} - named)):
-                await volume.getattr(ino)
-        await hold_up(first, top, rng.randbytes(LOG_DATA_COMMIT_BYTES + 1))
-        for moved, target in moves:
-            above = forest.path(moved) + forest.path(target)
-            await forest.move(first, moved, target)
-        if rng.random() < 0.5:
-            truth.elect()
-            await first._session.read(api.StatVolume())  # so it hears of that
-        await forest.move(second, rng.choice(above), rng.choice(forest.below(moved)))
-        for ino in [forest.home, *inos]:
-            await forest.look(rng.choice(volumes), ino)
+    with truth.troubled():
+        for number in range(ROUNDS):
+            await first.getattr(top)
+            forest = Forest((await first.mkdir(top, b"%d" % number, 0o777, 0, 0)).ino)
+            await forest.grow(first)
+            await first.syncfs()  # the second mount is given their numbers without a look-up
+            inos = list(forest.parents)
+            moves = [rng.choices(inos, k=2) for _ in range(rng.choice((1, 1, 3)))]
+            if rng.random() < 0.5:  # any recall would bring the whole journal, so it has all that the moves do not name
+                named = {ino for moved, target in moves for ino in (moved, forest.parents[moved], target)}
+                for volume, ino in product((second, first), sorted({forest.home, *inos} - named)):
+                    await volume.getattr(ino)
+            await hold_up(first, top, rng.randbytes(LOG_DATA_COMMIT_BYTES + 1))
+            for moved, target in moves:
+                above = forest.path(moved) + forest.path(target)
+                await forest.move(first, moved, target)
+            if rng.random() < 0.5:
+                truth.elect()
+                await first._session.read(api.StatVolume())  # so it hears of that
+            await forest.move(second, rng.choice(above), rng.choice(forest.below(moved)))
+            for ino in [forest.home, *inos]:
+                await forest.look(rng.choice(volumes), ino)
 
 
 @pytest.mark.timeout(3600)
