@@ -19,6 +19,7 @@ from unittest import mock
 
 import trio
 
+from metadata import api
 from node.wire.errors import Code, FsError
 from tests.sim.mounts_kernel import Wire
 from tests.unit.client.test_leases import Truth
@@ -88,7 +89,7 @@ class Outages:
         return None
 
     async def _call(
-        self, nursery: trio.Nursery, peer: object, call: Callable[..., Awaitable[Reply]], request: Any, *data: Any,
+        self, truth: Truth, peer: object, call: Callable[..., Awaitable[Reply]], request: Any, *data: Any,
         timeout_s: float,
     ) -> Reply:  # fmt: skip
         outage, end_s = self._hits(peer, request), trio.current_time() + timeout_s
@@ -103,7 +104,9 @@ class Outages:
         if outage.fate is Fate.EXECUTED:
             await unheard(0.0, *data)
         elif outage.fate is Fate.LATE:
-            nursery.start_soon(unheard, outage.until_s, *[[*map(bytes, frames)] for frames in data])
+            truth.nursery.start_soon(unheard, outage.until_s, *[[*map(bytes, frames)] for frames in data])
+            for ino in [ino for op in getattr(request, "ops", ()) for ino in api.named(op)]:
+                truth.late_s[ino] = max(truth.late_s.get(ino, 0.0), outage.until_s)
         await trio.sleep_until(end_s if outage.silent else min(end_s, trio.current_time() + BREAK_S))
         if isinstance(peer, Wire):
             await peer.running()
@@ -116,7 +119,7 @@ class Outages:
     def during(self, truth: Truth, timeout_s: float) -> Iterator[None]:
         links = getattr(truth, "wires", truth.links)
         peers = *links, *truth.world.stores.values()
-        ways = [(peer, peer, "call", partial(self._call, truth.nursery)) for peer in peers]
+        ways = [(peer, peer, "call", partial(self._call, truth)) for peer in peers]
         ways += [(link, link, "send", self._pass_on) for link in links]
         ways += [(link, link.volume, "pushed", self._pass_on) for link in links]
         with ExitStack() as patches:

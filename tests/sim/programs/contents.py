@@ -140,7 +140,7 @@ class Desk(Machine):
         acts += [self._read, self._read, self._stat, self._seek, self._sync]
         async with self._turn(book, exclusive=True) as handle:
             if contents.spoiled and book.flock is None:
-                await self.site.outwait()
+                await self.site.outwait(book.ino)
             if contents.unsure or contents.spoiled or self.rng.random() < 0.2:
                 await self.read_all(book, handle, decides=book.flock is not None or not book.lingers)
             for _ in range(self.rng.choice((1, 3, 10))):

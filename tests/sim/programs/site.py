@@ -233,9 +233,13 @@ class Site(Troubled, ABC):
         """The same number for as long as nothing is lost."""
         return self.counts["fenced"] + self.counts["given up"]
 
-    async def outwait(self) -> None:
-        """Return when a change that has failed is made or never will be, but for appends and mapped pages."""
+    async def outwait(self, ino: int = 0) -> None:
+        """Return when a change that has failed, of this inode or any, is made or never will be, but for appends and
+        mapped pages. Its mount has one more time-out to send it; what is "in flight" (README) then may still arrive."""
         await trio.sleep(2 * self.timeout_s + 2.0)
+        arrivals_s = [at_s for late, at_s in self.late_s.items() if ino in (0, late)]
+        if arrivals_s and (end_s := max(arrivals_s) + self.timeout_s + 2.0) > trio.current_time():
+            await trio.sleep_until(end_s)
 
     def lost(self, machine: Machine, ino: int) -> None:
         """Files that were open in a session that is lost "answer EIO from then on" (README), also for mapped pages.

@@ -262,6 +262,7 @@ class Truth:
         self.local = 0  # changes that the mounts made by themselves
         self.lose_recall: Callable[[], bool] = lambda: False  # then answers overtake it, and what is shown may be old
         self.recalls_lost = 0
+        self.late_s: dict[int, float] = {}  # inode -> when the last change of it arrives that the network holds back
 
     def troubled(self) -> AbstractContextManager[None]:
         """Within this, programs work; a schedule may add troubles of its own (``tests/sim/outages.py``)."""
