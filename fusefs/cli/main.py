@@ -13,6 +13,7 @@ import click
 
 from fusefs.cli.options import with_json
 from fusefs.cli.output import Failure, open_standard_streams
+from node.host import notify
 from node.host.exitcodes import Exit, describe, exit_code, first_leaf
 from node.host.loading import load
 from node.host.streams import drop_unwritable, harmless
@@ -92,6 +93,7 @@ def _fail_with(words: list[str], error: BaseException) -> int:
 
 def _fail(words: list[str], line: str, code: int) -> int:
     print(f"fusefs: {harmless(line)}", file=sys.stderr)
+    notify.status(harmless(line))  # where it is a unit, as `mount -f`
     if "--json" in words:
         with contextlib.suppress(OSError):  # that nobody can be told there may be what has failed
             print(json.dumps({"error": line, "exit": int(code)}), flush=True)

@@ -54,6 +54,7 @@ from fusefs.mount.requests import KernelRequests
 from fusefs.mount.statahead import Lister, Statahead
 from fusefs.mount.state import MountState, Receipt, claim
 from fusefs.mount.wakeup import Wakeup
+from node.host import notify
 from node.host.cluster import ClusterConfig
 from node.host.daemon import Lifecycle
 from node.host.exitcodes import describe
@@ -176,6 +177,7 @@ async def _serve_volume(
         nursery.start_soon(stop_starting)
         options = client_options(plan.config, plan.options)
         cluster = cluster_for_client(plan.config)
+        notify.status("not mounted: waiting for a metadata leader")
         async with open_volume(cluster, keys=plan.keys, mount=plan.mount, options=options) as volume:
             kernel = _Kernel(life, plan, volume)
             async with trio.open_nursery() as prolonging:

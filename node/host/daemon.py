@@ -147,6 +147,8 @@ async def _limit(life: Lifecycle, scope: trio.CancelScope, flush_timeout_s: floa
 
 def _report(name: str, error: Exception, *, served: bool) -> int:
     line = describe(error)
+    if line is not None:
+        notify.status(line)  # of the journal, systemctl shows only what came after the last attempt to start
     if line is None or served and exit_code(error) is not Exit.INTEGRITY:
         log.critical("%s failed", name, exc_info=error)
     else:

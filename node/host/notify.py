@@ -82,4 +82,4 @@ def _send(message: str) -> None:
         address = "\0" + address[1:]  # the abstract name space
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
         sock.connect(address)
-        sock.send(message.encode())
+        sock.send(message.encode(errors="replace"))

@@ -79,6 +79,9 @@ def test_a_host_serves_and_mounts(inside: Inside) -> None:
         fusefs up new --no-start --transport tcp --capacity 100MiB
         install -D -m 644 new/cluster.toml /etc/fusefs/cluster.toml
         install -D -m 600 -t /etc/fusefs/keys new/keys/*.key
+        systemctl start --no-block fusefs@srv-data
+        timeout 60 sh -c 'until systemctl status fusefs@srv-data | grep "Status:.*does not exist"; do sleep 0.1; done'
+        systemctl stop fusefs@srv-data
         mkdir /srv/data
         systemctl start fusefs-meta@metadata-1 fusefs-chunk@storage-1 || { journalctl -b -u 'fusefs*'; exit 1; }
         systemctl start fusefs@srv-data || { journalctl -b -u 'fusefs*'; exit 1; }

@@ -217,6 +217,14 @@ def test_a_daemon_says_ready_and_stopping(manager: socket.socket) -> None:
         assert process.wait(10) == 0
 
 
+def test_the_manager_is_told_why_a_start_fails(manager: socket.socket) -> None:
+    with daemon("fails") as process:
+        assert manager.recv(500) == b"STATUS=the wrong cluster"
+        process.wait(10)
+    notify.status(os.fsdecode(b"no such file: \xff"))
+    assert manager.recv(500) == b"STATUS=no such file: ?"
+
+
 def test_without_a_manager_nothing_happens(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for name in ("", "vsock:2:1", str(tmp_path / "nobody")):
         monkeypatch.setenv("NOTIFY_SOCKET", name)
