@@ -245,9 +245,9 @@ class Blocks:
         """Where many pieces of a block are read, have the whole of it come. Only where that is soon: among more blocks
         than can be kept it would be gone before the next piece is wanted."""
         count = self._parts.pop(block, 0) + 1
-        if count >= (PARTS_HERE_MAX if self.short.knows(block) else PARTS_MAX):
-            if self._affordable([(block, block_length)]):
-                self._start(block, block_length)
+        many = count >= (PARTS_HERE_MAX if self.short.knows(block) else PARTS_MAX)
+        if many and self._affordable([(block, block_length)]):
+            self._start(block, block_length)
             return
         self._parts[block] = count
         if len(self._parts) > WATCHED_TIMES * (self.cache.bytes_max // BLOCK_BYTES_MAX + 1):
