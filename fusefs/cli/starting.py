@@ -10,7 +10,7 @@ import signal
 import socket
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator
 from pathlib import Path
 
 import trio
@@ -148,8 +148,9 @@ class Cluster:
             return True
         with trio.move_on_after(JOIN_S):
             while members - gone:
-                if (await ask_all(self._config, self._keys, ASK_S)).leader is not None:
-                    return True
+                answers = await ask_all(self._config, self._keys, ASK_S)
+                if answers.leader is not None or _only_learners(answers, gone):
+                    return answers.leader is not None
                 await trio.sleep(ASK_EVERY_S)
         return False
 
@@ -205,6 +206,8 @@ class Cluster:
             raise answers.refusal
         leader = answers.leader
         if leader is None:
+            if self.refused and _only_learners(answers, self.refused):
+                raise Failure("; ".join([*self.refused.values(), "no member with a vote is left"]), Exit.INTEGRITY)
             return "a leader"
         self.replicas = leader.replicas or self.replicas
         self._note_wiped(leader)
@@ -245,6 +248,13 @@ class Cluster:
         if code:
             output.warning(f"{child.name} {_how_ended(code)}; see {child.log}; start it again: "
                            f"{self._layout.start_command(child.name)}")
+
+
+def _only_learners(answers: Answers, gone: Collection[str]) -> bool:
+    """Whether all other members say that they have no vote. One that still applies its log may find it there."""
+    said = [one.status if isinstance(one, StatusReply) else None for name, one in answers.members.items()
+            if name not in gone]
+    return all(own and own.role == "learner" and own.applied >= own.commit for own in said)
 
 
 def _how_ended(code: int) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,10 +17,13 @@ from fusefs.cli.create import Flags, create_cluster
 from fusefs.cli.layout import Layout, names_of
 from fusefs.cli.output import Failure
 from fusefs.cli.processes import Child
+from fusefs.cli.query import Answers
 from fusefs.cli.starting import check_not_running
+from metadata.api import MemberStatus, StatusReply
 from node.host.cluster import load_cluster
 from node.host.exitcodes import Exit
 from node.host.lock import LivenessLock
+from node.wire.errors import Code, FsError
 
 
 def test_all_that_do_not_run_are_named(tmp_path: Path) -> None:
@@ -61,9 +65,48 @@ async def test_a_learner_that_refuses_its_data_is_left_out(
     cluster = starting.Cluster(layout, config, None)
     for pid, name in enumerate(names_of(config)):
         cluster.children[pid] = Child(name, Mock(pid=pid), -1, layout.log(name), 0)
+    silent = Answers({"metadata-1": FsError(Code.UNREACHABLE, "")})
     monkeypatch.setattr(starting, "_wait_ended", AsyncMock(return_value=Exit.INTEGRITY))
-    monkeypatch.setattr(starting, "ask_all", AsyncMock(return_value=Mock(leader=Mock() if learner else None)))
+    monkeypatch.setattr(starting, "ask_all", AsyncMock(return_value=Mock() if learner else silent))
     with nullcontext() if learner else pytest.raises(Failure, match="metadata-2"):
         await cluster._until_ended(cluster.children[1])
         await cluster._until_ended(cluster.children[2])
     assert list(cluster.refused) == ["metadata-2", "storage-1"] * learner
+
+
+@pytest.mark.parametrize(
+    ("others", "code", "waited_s"),
+    [
+        (["learner"], Exit.INTEGRITY, 0),
+        (["learner", "learner"], Exit.INTEGRITY, 0),
+        (["learner", "candidate"], Exit.UNREACHABLE, starting.READY_S),
+        (["learner", "behind"], Exit.UNREACHABLE, starting.READY_S),
+        (["learner", None], Exit.UNREACHABLE, starting.READY_S),
+    ],
+)
+async def test_no_leader_is_waited_for_where_only_learners_are_left(
+    others: list[str | None], code: Exit, waited_s: float, tmp_path: Path, autojump_clock: object,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The first member refuses its data. One that does not answer, or has not applied its log, may have a vote."""
+    layout = Layout(tmp_path / "d")
+    create_cluster(layout, Flags(members=1 + len(others)))
+    config, answers = load_cluster(layout.config_path), Answers()
+    cluster = starting.Cluster(layout, config, None)
+    for pid, name in enumerate(names_of(config)):
+        cluster.children[pid] = Child(name, Mock(pid=pid), -1, layout.log(name), 0)
+    for member, role in zip(config.members, [None, *others]):
+        said, applied = ("learner", 4) if role == "behind" else (role or "", 5)
+        reply = StatusReply(MemberStatus(member.id, member.name, "", said, 1, 0, 5, applied, 5))
+        answers.members[member.name] = reply if role else FsError(Code.UNREACHABLE, "")
+
+    async def ended(child: Child) -> int:
+        await trio.sleep(0 if child.name == "metadata-1" else math.inf)
+        return Exit.INTEGRITY
+
+    monkeypatch.setattr(starting, "_wait_ended", ended)
+    monkeypatch.setattr(starting, "ask_all", AsyncMock(return_value=answers))
+    began = trio.current_time()
+    with pytest.RaisesGroup(pytest.RaisesExc(Failure, match="metadata-1: ", check=lambda error: error.code == code)):
+        await cluster.wait_serving(whole=True)
+    assert trio.current_time() - began == pytest.approx(waited_s, abs=1)
