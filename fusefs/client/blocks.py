@@ -133,7 +133,8 @@ class Blocks:
 
     def _affordable(self, blocks: Sequence[tuple[bytes, int]]) -> Sequence[tuple[bytes, int]]:
         """The first of these, as many as may be under way: what somebody waits for should not wait for them."""
-        blocks, room_bytes = blocks[: max(FETCHES_AHEAD_MAX - len(self._fetches), 0)], self._fetcher.pace.bytes_max
+        blocks = blocks[: max(FETCHES_AHEAD_MAX - len(self._fetches), 0)]
+        room_bytes = self._fetcher.pace.allowed(trio.current_time())
         if room_bytes == BYTES_MAX or (blocks and self.short.knows(blocks[0][0])):
             room_bytes = AHEAD_BYTES_MAX
         room_bytes -= sum([fetch.length for fetch in self._fetches.values()])

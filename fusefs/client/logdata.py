@@ -16,7 +16,7 @@ from typing import Any, Optional
 import trio
 
 from fusefs.client.groups import Group, Offer
-from fusefs.client.pace import IDLE_S, Pace
+from fusefs.client.pace import Pace
 from fusefs.client.session import Session
 from metadata.api import GetBlock, Value
 from node.wire.limits import LOG_DATA_FLYING_BYTES
@@ -31,7 +31,6 @@ class LogData:
         self._session = session
         self._bytes_max = bytes_max
         self._pace = Pace(COMMIT_S, LOG_DATA_FLYING_BYTES)
-        self._needed_s = 0.0  # when half of its bound was asked for last
         self._taken_bytes = self._landed_bytes = 0
         self.commits = 0
         self.refusals = 0
@@ -41,12 +40,8 @@ class LogData:
         size, now_s = group.bytes, trio.current_time()
         if size > self._bytes_max or size >= self._session.log_room_bytes:
             return False
-        if now_s > self._needed_s + IDLE_S:  # little arrives soon on any line, and shows nothing of it
-            self._pace = Pace(COMMIT_S, LOG_DATA_FLYING_BYTES)
         flying_bytes = self._taken_bytes - self._landed_bytes + size
-        if 2 * flying_bytes >= self._pace.bytes_max:
-            self._needed_s = now_s
-        fits = flying_bytes <= self._pace.bytes_max
+        fits = flying_bytes <= self._pace.allowed(now_s)
         if fits:
             self._taken_bytes += size
         group.offered = Offer(now_s, self._taken_bytes, flying_bytes)

@@ -6,6 +6,8 @@ requests would end at their time-outs, be sent again, and none would ever arrive
 
 from __future__ import annotations
 
+from collections import deque
+
 from node.wire.limits import BLOCK_STORED_BYTES_MAX, PUT_BLOCKS_MAX, PUT_BYTES_MAX
 
 BYTES_MIN = BLOCK_STORED_BYTES_MAX
@@ -20,9 +22,12 @@ TIMEOUT_S_MAX = 25.0  # where all takes long that is answered
 class Pace:
     """Of one way. ``bytes_max`` is what may be under way: more with each request that is answered soon, half of it
     after one that took long. ``timeout_s`` is the time of the next request: as given, and more where all take long.
-    ``took_s`` is how long the last one did. ``blocks_max`` is what one put may have, and goes the same way."""
+    ``took_s`` is how long the last one did. ``blocks_max`` is what one put may have, and goes the same way.
 
-    __slots__ = ("blocks_max", "bytes_max", "timeout_s", "took_s", "_bytes_min", "_timeout_s_min", "_used_s")
+    Little arrives soon on any line, so ``bytes_max`` falls to twice the most that was under way within ``IDLE_S``.
+    No further, or a steady load would have to begin anew whenever it stays below its record."""
+
+    __slots__ = ("blocks_max", "bytes_max", "timeout_s", "took_s", "_bytes_min", "_peaks", "_timeout_s_min", "_used_s")
 
     def __init__(self, timeout_s: float, bytes_min: int = BYTES_MIN) -> None:
         self.bytes_max = self._bytes_min = bytes_min
@@ -30,18 +35,29 @@ class Pace:
         self.timeout_s = self._timeout_s_min = timeout_s
         self.took_s = 0.0
         self._used_s = 0.0
+        self._peaks: deque[tuple[float, int]] = deque()  # when how much had been under way, and never as much since
+
+    def allowed(self, now_s: float) -> int:
+        """``bytes_max`` as of now, for who decides before a request begins."""
+        while self._peaks and now_s > self._peaks[0][0] + IDLE_S:
+            self._peaks.popleft()
+        self.bytes_max = max(min(self.bytes_max, 2 * self._peaks[0][1] if self._peaks else 0), self._bytes_min)
+        return self.bytes_max
 
     def begin(self, now_s: float) -> None:
         """A request begins."""
-        if now_s > self._used_s + IDLE_S:
-            self.bytes_max, self.timeout_s, self.took_s = self._bytes_min, self._timeout_s_min, 0.0
-            self.blocks_max = BLOCKS_MIN
+        self.allowed(now_s)
+        if now_s > self._used_s + IDLE_S:  # these are needed most where little is under way
+            self.timeout_s, self.took_s, self.blocks_max = self._timeout_s_min, 0.0, BLOCKS_MIN
         self._used_s = now_s
 
     def done(self, took_s: float, now_s: float, flying_bytes: int, blocks: int = 0) -> None:
         """A request was answered. ``flying_bytes`` were under way when it had begun; ``blocks``: of a put."""
         steady = took_s <= min(1.25 * self.took_s, SLOW * self._timeout_s_min)  # as where only the sync is slow
         self._used_s, self.took_s = now_s, took_s
+        while self._peaks and self._peaks[-1][1] <= flying_bytes:
+            self._peaks.pop()
+        self._peaks.append((now_s, flying_bytes))
         self.timeout_s = min(max(self._timeout_s_min, 3.0 * took_s), TIMEOUT_S_MAX)
         if took_s > CALM * self._timeout_s_min and not steady:
             self.blocks_max = max(self.blocks_max // 2, BLOCKS_MIN)
@@ -51,7 +67,7 @@ class Pace:
             self.bytes_max = max(self.bytes_max // 2, self._bytes_min)
         else:
             more = self.bytes_max if took_s <= CALM * self._timeout_s_min else self._bytes_min
-            shown = max(self.bytes_max, 2 * flying_bytes)  # little arrives soon on any line
+            shown = max(self.bytes_max, 2 * flying_bytes)
             self.bytes_max = min(self.bytes_max + more, shown, BYTES_MAX)
 
     def missed(self, timeout_s: float) -> None:

@@ -111,6 +111,41 @@ async def test_small_reads_do_not_pass_for_a_fast_line(autojump_clock: object) -
             nursery.cancel_scope.cancel()
 
 
+async def test_small_puts_do_not_keep_up_the_belief_in_a_line_that_was_fast(autojump_clock: object) -> None:
+    world, line, rng = World(servers=3, replicas=3), Line(5 * 125_000), random.Random(1)
+    async with world.mount() as volume:
+        await volume.fsync(await write(volume, b"fast", rng.randbytes(24 * MIB)))
+        for store in world.stores.values():
+            store.before.append(line)
+        for number in range(2):
+            await trio.sleep(20)
+            await volume.fsync(await write(volume, b"%d" % number, rng.randbytes(2000)))
+        await volume.fsync(await write(volume, b"slow", rng.randbytes(12 * MIB)))
+        assert line.sent_bytes < 1.2 * 3 * 12 * MIB, "little is sent twice"
+
+
+@pytest.mark.parametrize("small_reads", [0, 2])
+async def test_nor_do_small_reads_or_none(small_reads: int, autojump_clock: object) -> None:
+    world, line, rng = World(servers=3, replicas=3), Line(12 * 125_000), random.Random(1)
+    async with world.mount() as volume:
+        small = [await write(volume, b"s%d" % number, rng.randbytes(2000)) for number in range(small_reads)]
+        large = [await write(volume, b"l%d" % number, rng.randbytes(6 * MIB)) for number in range(8)]
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        for handle in large[:4]:
+            await contents(volume, handle.ino)
+        for handle in small:
+            await trio.sleep(20)
+            await contents(volume, handle.ino)
+        await trio.sleep(0 if small else 40)
+        for store in world.stores.values():
+            store.before.append(line)
+        for handle in large[4:]:
+            nursery.start_soon(contents, volume, handle.ino)
+        await trio.sleep(0.3)
+        assert line.sent_bytes <= 6 * MIB, "little is fetched ahead before a large block has come"
+        nursery.cancel_scope.cancel()
+
+
 async def test_little_is_fetched_twice_while_all_servers_owe_answers(autojump_clock: object) -> None:
     """Before the first block has come nobody knows that the line is slow."""
     world, line, rng = World(servers=3, replicas=3), Line(12 * 125_000), random.Random(1)
@@ -381,6 +416,20 @@ def test_a_slow_line_is_given_what_it_takes_in_time() -> None:
 
 def test_a_disk_that_takes_seconds_whatever_it_gets_is_given_much() -> None:
     assert run(Pace(10.0), lambda size: 3.0)[-1] > 10 * BYTES_MIN
+
+
+def test_a_load_below_its_record_keeps_what_it_needs_and_a_trickle_its_time() -> None:
+    pace = Pace(10.0)
+    run(pace, lambda size: 0.01)
+    for now_s in range(1, 100):
+        pace.begin(now_s)
+        assert pace.bytes_max >= 6 * MIB
+        pace.done(0.01, now_s, (1 + now_s % 3) * MIB, 500)
+    for now_s in range(100, 200, 10):
+        pace.done(4.0, now_s, 1000, 1)
+        pace.begin(now_s)
+        assert (pace.timeout_s, pace.took_s) == (12.0, 4.0) and pace.blocks_max >= 500
+    assert pace.bytes_max == BYTES_MIN
 
 
 def test_after_a_while_the_line_may_be_another_one() -> None:
