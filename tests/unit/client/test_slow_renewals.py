@@ -18,6 +18,7 @@ from node.wire.errors import Code, FsError
 from node.wire.limits import LOG_DATA_COMMIT_BYTES, MIB
 
 from .test_leases import Call, Truth
+from .test_log_data import sync_at_once
 from .test_recalls import look_after
 from .test_slow_line import write
 from .world import Reply
@@ -139,13 +140,6 @@ class Far:
         await self.volume.syncfs()
         return handles
 
-    async def sync_at_once(self, handles: list[Handle]) -> None:
-        for handle in handles:
-            await self.volume.write(handle, 0, self.truth.rng.randbytes(LOG_DATA_COMMIT_BYTES))
-        async with trio.open_nursery() as nursery:
-            for handle in handles:
-                nursery.start_soon(self.volume.fsync, handle)
-
     async def copy(self, handles: list[Handle]) -> None:
         for handle in handles:
             await self.volume.write(handle, 0, self.truth.rng.randbytes(MIB))
@@ -169,7 +163,7 @@ async def test_who_syncs_many_small_files_beside_a_copy_is_not_fenced(
     handles = await far.files(68)
     far.up.bytes_per_s = 3 * 125_000
     async with trio.open_nursery() as programs:
-        programs.start_soon(far.sync_at_once, handles[:64])
+        programs.start_soon(sync_at_once, far.volume, handles[:64])
         await far.large.wait()
         programs.start_soon(far.copy, handles[64:])
         await trio.sleep(0.1)
@@ -184,14 +178,14 @@ async def test_small_syncs_do_not_keep_up_the_belief_in_a_line_that_was_fast(
     far = Far(nursery)
     handles = await far.files(68)
     for some in 8, 16, 32:
-        await far.sync_at_once(handles[:some])
+        await sync_at_once(far.volume, handles[:some])
     far.up.bytes_per_s, far.large = 3 * 125_000, trio.Event()
     for _ in range(3):
         await trio.sleep(20)
         await far.volume.write(handles[0], 0, b"x")
         await far.volume.fsync(handles[0])
     async with trio.open_nursery() as programs:
-        programs.start_soon(far.sync_at_once, handles[:64])
+        programs.start_soon(sync_at_once, far.volume, handles[:64])
         await far.large.wait()
         programs.start_soon(far.copy, handles[64:])
         await trio.sleep(0.1)
