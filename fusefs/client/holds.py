@@ -10,10 +10,11 @@ A mount that vouches for an inode must not open it while the removal is under wa
 from __future__ import annotations
 
 import logging
+import stat
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Optional
+from typing import Any, NamedTuple, Optional
 
 import msgspec
 import trio
@@ -33,6 +34,13 @@ RELEASE_DELAY_S = 0.05  # for others to come along, as of a program that uses ma
 RELEASE_BATCH = 4096
 
 
+class Last(NamedTuple):
+    """How an inode was before its removal."""
+
+    attr: Attr
+    bare: bool  # known to have no extended attributes; they are not kept
+
+
 class Holds:
     """Removals and opens of one mount, kept apart."""
 
@@ -45,7 +53,7 @@ class Holds:
         self._removing: dict[int, trio.Event] = {}
         self._creating: set[trio.Event] = set()
         self._doubted: OrderedDict[int, None] = OrderedDict()  # vouched for in removals that were not answered
-        self._released: OrderedDict[int, Optional[Attr]] = OrderedDict()  # gone for this mount; how it was, if known
+        self._released: OrderedDict[int, Optional[Last]] = OrderedDict()  # gone for this mount; how it was, if known
         self._queue: dict[int, None] = {}
         self._sending = False
         self.on_unlinked: Callable[[int, bool], None] = lambda ino, over: None  # Volume.on_unlinked
@@ -100,7 +108,7 @@ class Holds:
         """Whether a removal of the inode is under way."""
         return ino in self._removing
 
-    def removed(self, ino: int, nlink: int, held: bool, last: Optional[Attr] = None, *, unseen: bool = False) -> None:
+    def removed(self, ino: int, nlink: int, held: bool, last: Optional[Last] = None, *, unseen: bool = False) -> None:
         """Take note of a removal's outcome. ``last``: how the inode was before, where that is known. ``unseen``: no
         other mount ever knew it."""
         if nlink:
@@ -119,8 +127,17 @@ class Holds:
     def last(self, ino: int) -> Optional[Attr]:
         """How an inode was that this mount has removed, and has no handle of. Programs may have it all the same: a
         directory that they work in, a pipe that they have opened."""
-        attr = self._released.get(ino)
-        return None if attr is None else msgspec.structs.replace(attr, nlink=0)
+        last = self._released.get(ino)
+        return None if last is None else msgspec.structs.replace(last.attr, nlink=0)
+
+    def bare(self, ino: int) -> bool:
+        """Whether it is such an inode, to be shown without extended attributes. STALE for a file that may have had
+        some: Linux then looks its name up again, and finds the file that has replaced it. Directories and pipes are
+        still in use, and each access to them asks for their ACL."""
+        last = self._released.get(ino)
+        if last is not None and not last.bare and stat.S_ISREG(last.attr.mode):
+            raise FsError(Code.STALE, f"inode {ino} was removed")
+        return last is not None
 
     def orphans(self, inos: Sequence[int]) -> None:
         """The service says that this session may still hold these removed inodes. One may be what a creation is about
@@ -216,7 +233,7 @@ class Holds:
 
     # --- letting go ---------------------------------------------------------------------------------------------
 
-    def _gone(self, ino: int, last: Optional[Attr] = None) -> None:
+    def _gone(self, ino: int, last: Optional[Last] = None) -> None:
         """Nobody here can open the inode from now on. What is dirty in it goes, but for what the journal brings to
         those who may have it open elsewhere."""
         self._released[ino] = last
@@ -230,7 +247,7 @@ class Holds:
         elif file is not None and file.dirty:
             file.removed = True  # should the journal fail to bring it, it is tried only while others have it open
 
-    def _release(self, ino: int, last: Optional[Attr] = None) -> None:
+    def _release(self, ino: int, last: Optional[Last] = None) -> None:
         self._gone(ino, last)
         self._queue[ino] = None
         if not self._sending:

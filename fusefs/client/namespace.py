@@ -16,7 +16,7 @@ from fusefs.client.closing import Closing
 from fusefs.client.coming import Coming
 from fusefs.client.facts import ABSENT
 from fusefs.client.files import File, Files
-from fusefs.client.holds import Holds
+from fusefs.client.holds import Holds, Last
 from fusefs.client.local import Local
 from fusefs.client.prefetch import Prefetch
 from fusefs.client.purges import between_purges
@@ -227,12 +227,16 @@ class Namespace:
             await self._learn_names(*names)
         await self._learn_anew(moved, victim)
 
-    def _last(self, ino: int) -> Callable[[int], Optional[Attr]]:
+    def _as_it_is(self, ino: int, now_s: float) -> Optional[Last]:
+        attr = self._session.leases.attr(ino, now_s)
+        return None if attr is None else Last(attr, self._session.leases.xattrs(ino, now_s) == [])
+
+    def _last(self, ino: int) -> Callable[[int], Optional[Last]]:
         """Before a removal is sent that means ``ino``. The result tells how the inode was that has been removed;
         None where that is another one, or somebody may have changed it meanwhile."""
         leases, now_s = self._session.leases, self._session.now_s()
-        attr, ticket = leases.attr(ino, now_s), leases.ask(now_s)
-        return lambda removed: attr if removed == ino and not leases.recalled_since(ticket, (ino,)) else None
+        last, ticket = self._as_it_is(ino, now_s), leases.ask(now_s)
+        return lambda removed: last if removed == ino and not leases.recalled_since(ticket, (ino,)) else None
 
     async def _learn_anew(self, *inos: int) -> None:
         """Have the sizes of these known again where they are open and this mount's alone: else what is appended to them
@@ -298,7 +302,7 @@ class Namespace:
         not_held = self._vouched(ino) if ino else ()
         if ino is None or not_held is None:
             return False
-        last, unseen = leases.attr(ino, now_s), leases.unseen(ino)
+        last, unseen = self._as_it_is(ino, now_s), leases.unseen(ino)
         removed = self._local.remove(replace(op, not_held=not_held))
         if removed is None:
             return False
@@ -327,7 +331,7 @@ class Namespace:
         not_held = self._vouched(other) if other else ()
         if not_held is None:
             return False
-        last, unseen = leases.attr(other, now_s) if other else None, leases.unseen(other)
+        last, unseen = self._as_it_is(other, now_s) if other else None, leases.unseen(other)
         renamed = self._local.rename(replace(op, not_held=not_held))
         if renamed is None:
             return False
@@ -389,7 +393,7 @@ class Namespace:
         leases, now_s = self._session.leases, self._session.now_s()
         attr = leases.attr(ino, now_s) if name in api.acl.FLAGS else None
         lacks = attr is not None and not attr.flags & api.acl.FLAGS[name]
-        known = (None,) if lacks or self._holds.last(ino) else leases.xattr(ino, name, now_s)
+        known = (None,) if lacks or self._holds.bare(ino) else leases.xattr(ino, name, now_s)
         if known == (None,):
             raise FsError(Code.NO_ATTRIBUTE, name.decode(errors="replace"))
         return None if known is None else known[0]
@@ -411,7 +415,7 @@ class Namespace:
             file.note(result.attr)
 
     async def listxattr(self, ino: int) -> list[bytes]:
-        known = [] if self._holds.last(ino) else self._session.leases.xattrs(ino, self._session.now_s())
+        known = [] if self._holds.bare(ino) else self._session.leases.xattrs(ino, self._session.now_s())
         return list((await self._session.query(api.ListXattr(ino), api.Names)).names) if known is None else known
 
     async def removexattr(self, ino: int, name: bytes, owner: Optional[int] = None) -> None:

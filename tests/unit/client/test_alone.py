@@ -887,3 +887,19 @@ async def test_an_append_comes_before_what_is_done_later_though_the_end_of_the_f
         assert any(isinstance(op, api.Make) for op in entries[-1]), "nothing comes after it"
         assert len(entries) == 1 or not told
         assert await contents(volume, attr.ino) == b"first second third"
+
+
+@pytest.mark.parametrize("replaced", [False, True], ids=["removed", "replaced"])
+async def test_a_file_that_is_gone_does_not_deny_its_extended_attributes(replaced: bool) -> None:
+    """Who looked its name up a moment before still asks by number. After ESTALE Linux looks it up again."""
+    async with World(alone=True).mount() as volume:
+        parent = await own_directory(volume)
+        for name in (b"new", b"old"):
+            handle, attr = await volume.create(parent, name, 0o644, os.O_RDWR, 0, 0)
+            await volume.release(handle)
+            await volume.setxattr(attr.ino, b"user.a", b"1")
+        await (volume.rename(parent, b"new", parent, b"old", 0) if replaced else volume.unlink(parent, b"old"))
+        for ask in (lambda: volume.getxattr(attr.ino, b"user.a"), lambda: volume.listxattr(attr.ino)):
+            with pytest.raises(FsError) as raised:
+                await ask()
+            assert raised.value.code is Code.STALE
