@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 import importlib
+import os
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,7 +14,12 @@ from types import ModuleType
 
 def load(name: str) -> ModuleType:
     """Import a module that stays until the process ends. The collector looks at none of what that makes: neither
-    meanwhile, nor later, nor at the exit."""
+    meanwhile, nor later, nor at the exit.
+
+    From here on SIGTERM ends the first process of a container as it ends any other, until the program takes it over:
+    Linux drops a signal for which that process has no handler, and who stops a container sends only one."""
+    if os.getpid() == 1 and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     enabled = gc.isenabled()
     gc.disable()
     try:

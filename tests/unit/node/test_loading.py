@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import signal
 import sys
+from pathlib import Path
 
 import pytest
 
 from fusefs.cli.main import COMMANDS
-from tests.harness import run
+from tests.harness import need_fuse, run
 
 # Each in a Python of its own: most tests fork commands from one that has loaded them all.
 PROGRAMS = [
@@ -42,3 +44,13 @@ except ImportError:
     print(gc.isenabled(), gc.get_freeze_count() > 0)
 """
     assert printed(script) == "True True"
+
+
+@pytest.mark.root
+def test_sigterm_ends_the_first_process_of_a_container_while_it_loads(tmp_path: Path) -> None:
+    """Else it would go on to serve, and be killed for not stopping, with what it has not stored."""
+    need_fuse()
+    (tmp_path / "slow.py").write_text("import os, signal; os.kill(os.getpid(), signal.SIGTERM); print('goes on')")
+    script = f"import sys; from node.host.loading import load; sys.path.append({str(tmp_path)!r}); load('slow')"
+    done = run("unshare", "--pid", "--fork", sys.executable, "-c", script, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (128 + signal.SIGTERM, "", "")
