@@ -12,7 +12,7 @@ import click
 from fusefs.cli.layout import MEMBER_PREFIX, SERVER_PREFIX, Layout, check_entry, layout_of
 from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress
-from fusefs.cli.processes import Ending, started
+from fusefs.cli.processes import OUT_OF_REACH, Ending, started
 from fusefs.cli.unmounting import (
     Busy, LocalMount, MountedElsewhere, detach, mounts_here, synced, unmount, users, warn_of_dead_servers,
 )
@@ -117,7 +117,9 @@ def _stop_servers(layout: Layout, failures: list[str]) -> list[str]:
     with Progress("stopping") as progress:
         for name, server in servers.items():
             progress.update(f"waiting for {name} to stop")
-            if not server.wait(max(0.0, deadline - time.monotonic())):
+            if server.stays_out_of_reach():
+                failures.append(f"{name} {OUT_OF_REACH}")
+            elif not server.wait(max(0.0, deadline - time.monotonic())):
                 where = layout.log(name)
                 failures.append(f"{name} (process {server.pid}) has not stopped within {WAIT_S:g}s; see {where}")
     still = {*layout.living(), *(name for name in unlocked if started(layout, name))}

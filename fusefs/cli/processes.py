@@ -19,6 +19,9 @@ from node.host.paths import open_plain, replace_file
 
 _TAIL_BYTES = 16_384
 _POLL_S = 0.05
+_UNSEEN_S = 2.0  # a process of ours that is ending may hold its lock, and show nothing of it, for a moment
+
+OUT_OF_REACH = "cannot be told to stop from here, as when it runs in another container: stop it there"
 
 
 @dataclass(slots=True)
@@ -94,6 +97,11 @@ def started(layout: Layout, name: str) -> int | None:
     return None
 
 
+def process_named(pid: int | None) -> str:
+    """The holder of a lock, for a person, who must not be given 0 for a number to kill."""
+    return f"process {pid}" if pid else "a process that cannot be seen from here"
+
+
 class Ending:
     """A process on its way out, found by the lock it holds. Made before it is told to stop, so as not to miss its end.
 
@@ -125,6 +133,10 @@ class Ending:
         if self._pidfd is not None:
             with contextlib.suppress(ProcessLookupError):
                 pidfd_send_signal(self._pidfd, signal.SIGTERM)
+
+    def stays_out_of_reach(self) -> bool:
+        """Whether it has no pid here, so that ``terminate`` does nothing, and does not end in a moment by itself."""
+        return self.pid == 0 and not self.wait(_UNSEEN_S)
 
     def wait(self, timeout_s: float) -> bool:
         """Wait until it has ended; False when that takes too long, and then it may be waited for again."""

@@ -18,7 +18,7 @@ import trio
 from fusefs.cli.layout import Layout, can_do_without
 from fusefs.cli.notifications import Notifications
 from fusefs.cli.output import Failure, Output, Progress
-from fusefs.cli.processes import Child, start
+from fusefs.cli.processes import Child, process_named, start
 from fusefs.cli.query import Answers, ask_all
 from fusefs.mount.launch import MountRequest, check_answer, spawn
 from metadata.api import StatusReply
@@ -41,7 +41,7 @@ def check_not_running(layout: Layout, names: list[str]) -> None:
     """Raise Failure when one of these servers lives: then it is not for us to start it again."""
     living = {name: pid for name, pid in layout.living().items() if name in names}
     if living:
-        who = ", ".join(f"{name} is process {pid}" for name, pid in living.items())
+        who = ", ".join(f"{name} is {process_named(pid)}" for name, pid in living.items())
         dead = [name for name in names if name not in living]
         hint = f"start the rest: {layout.start_command(dead[0])}" if dead else f"stop it with: {layout.down_command}"
         hint += f", and likewise {', '.join(dead[1:])}" if dead[1:] else ""

@@ -14,7 +14,7 @@ from fusefs.cli.layout import Layout, can_do_without, names_of
 from fusefs.cli.mounted import interruptibly
 from fusefs.cli.options import client_keys
 from fusefs.cli.output import Failure, Output, Progress
-from fusefs.cli.processes import Ending
+from fusefs.cli.processes import OUT_OF_REACH, Ending, process_named
 from fusefs.mount import syncing, table, utab
 from fusefs.mount.state import MountState, Receipt, find_state, states_of
 from node.host.cluster import load_cluster
@@ -201,6 +201,8 @@ def detach(mount: LocalMount) -> None:
     """Have the process unmount, lazily where somebody uses the mount, flush and end; a dead mount is cleared."""
     process = mount.process()
     process.terminate()
+    if process.stays_out_of_reach():  # it may have been told there, and needs the servers to flush
+        Output().warning(f"the process of {mount.path} {OUT_OF_REACH}; it is waited for {WAIT_S:g}s")
     _wait_flushed(mount, process)
     if mount.on_top and not mount.traced:  # the next one there may have the same device
         table.unmount(mount.path, lazy=True)
@@ -223,7 +225,7 @@ def _wait_flushed(mount: LocalMount, process: Ending) -> None:
     with Progress(f"flushing {mount.path}"):
         ended = _ends(process, mount.receipt)
     if not ended:
-        raise Failure(f"{mount.path}: its process ({process.pid}) has not ended in time; it may be flushing")
+        raise Failure(f"{mount.path}: {process_named(process.pid)} has not ended in time; it may be flushing")
     if mount.state is None:
         return
     if warning := mount.state.take_warning():

@@ -1,4 +1,4 @@
-"""Of which dead servers ``down`` and ``umount`` warn."""
+"""Of which dead servers ``down`` and ``umount`` warn, and what ``down`` says of processes out of its reach."""
 
 from __future__ import annotations
 
@@ -9,12 +9,16 @@ from typing import Any
 
 import pytest
 
-from fusefs.cli import umount_helper, unmounting
+from fusefs.cli import cmd_down, umount_helper, unmounting
 from fusefs.cli.create import Flags, create_cluster
 from fusefs.cli.layout import Layout, layout_of
+from fusefs.cli.output import Failure, Output
+from fusefs.cli.processes import Ending
 from fusefs.cli.query import Answers
 from fusefs.mount import table
+from fusefs.mount.state import claim
 from metadata.api import MemberStatus, StatusReply
+from node.host.lock import LivenessLock
 
 
 @pytest.mark.parametrize(
@@ -81,3 +85,35 @@ def test_the_helper_of_umount_warns_too_but_reads_no_file_that_another_user_name
     monkeypatch.setattr(unmounting, "unmount", lambda _: None)
     umount_helper.run([str(tmp_path)])
     assert (layout.start_command("storage-1") in capsys.readouterr().err) == own
+
+
+def test_a_server_in_another_container_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nobody has told it to stop."""
+    layout, waits = layout_of(tmp_path), list[float]()
+    layout.data("storage-1").mkdir()
+    monkeypatch.setattr(Ending, "wait", lambda _, timeout_s: waits.append(timeout_s))
+    with LivenessLock(layout.lock("storage-1")), pytest.raises(Failure, match="storage-1 .* container: stop it there"):
+        monkeypatch.setattr("node.host.lock._pid_namespace", lambda: b"pid:[1]")
+        cmd_down.bring_down(layout, Output())
+    assert sum(waits) < 5
+
+
+def test_who_waits_for_a_mount_in_another_container_is_told_to_end_it_there(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """It is waited for all the same: it may have been told there, and needs the servers to flush."""
+    layout = layout_of(tmp_path)
+    layout.run.mkdir()
+    state, lock = claim(layout.config_path, "/there", "")
+    monkeypatch.setattr("node.host.lock._pid_namespace", lambda: b"pid:[1]")
+
+    def wait(_: Ending, timeout_s: float) -> bool:
+        if timeout_s < 5:
+            return False
+        assert "container: stop it there" in capsys.readouterr().err
+        state.own_receipt().sign()
+        lock.release()
+        return True
+
+    monkeypatch.setattr(Ending, "wait", wait)
+    assert cmd_down.bring_down(layout, Output())["unmounted"] == ["/there"]

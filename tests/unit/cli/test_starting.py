@@ -34,6 +34,13 @@ def test_all_that_do_not_run_are_named(tmp_path: Path) -> None:
     assert raised.value.message.endswith(f"{layout.start_command('metadata-1')}, and likewise storage-2")
 
 
+def test_a_server_in_another_container_is_given_no_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Who was told of "process 0" and killed that would hit his own group."""
+    monkeypatch.setattr(Layout, "living", lambda _: {"metadata-1": 7, "storage-1": 0})
+    with pytest.raises(Failure, match=r"\(metadata-1 is process 7, storage-1 is a process that cannot be seen from"):
+        check_not_running(Layout(tmp_path), ["metadata-1", "storage-1"])
+
+
 @pytest.mark.parametrize("wanted", [True, False])
 async def test_the_end_of_a_server_that_another_command_has_started_is_reported(
     wanted: bool, tmp_path: Path, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
