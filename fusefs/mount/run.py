@@ -145,7 +145,8 @@ async def _claim(plan: Plan, life: Lifecycle) -> MountState:
                 raise
             if trio.current_time() >= deadline:  # nothing is to be seen there, and to kill it would lose what it has
                 raise FsError(Code.BUSY, f"{error.detail}: an earlier mount that still flushes, or is still used "
-                              "elsewhere; do not kill it, but try again when it has ended") from None
+                              "elsewhere, as in another container; do not kill it, but try again when it has ended, "
+                              "or mount on another path") from None
         with trio.move_on_after(CLAIM_PAUSE_S):
             await life.wait_stop()
             raise FsError(Code.INTERRUPTED, _STOPPED_EARLY)
@@ -529,7 +530,8 @@ class _Kernel:
 def check_fuse() -> None:
     """Raise FsError saying what this host or user lacks to mount anything."""
     if not os.path.exists(DEVICE):
-        raise FsError(Code.NOT_SUPPORTED, f"{DEVICE} is missing; load the kernel module: modprobe fuse")
+        raise FsError(Code.NOT_SUPPORTED, f"{DEVICE} is missing; load the kernel module: modprobe fuse; a container "
+                      f"has to be given the device: --device {DEVICE}")
     if not os.access(DEVICE, os.R_OK | os.W_OK):
         raise FsError(Code.PERMISSION, f"this user may not open {DEVICE}; mount as root or have it chmod 666")
     if os.geteuid() != 0 and shutil.which("fusermount3") is None:

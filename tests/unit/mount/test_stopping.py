@@ -95,7 +95,7 @@ async def test_who_mounts_there_again_too_early_is_told_why(tmp_path: Path, monk
     (tmp_path / "run").mkdir()
     plan: Any = SimpleNamespace(cluster_path=tmp_path / "cluster.toml", mount=str(tmp_path / "mnt"), log_path="")
     _, lock = claim(plan.cluster_path, plan.mount, "")
-    with pytest.raises(FsError, match=f"process {os.getpid()} .* still flushes.*try again") as raised:
+    with pytest.raises(FsError, match=f"process {os.getpid()} .* still flushes.*try again.*another path") as raised:
         await run._claim(plan, daemon.Lifecycle())
     lock.release()
     assert raised.value.code is Code.BUSY
