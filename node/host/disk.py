@@ -9,8 +9,8 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Optional, Protocol
 
@@ -176,27 +176,24 @@ class SystemDisk:
         if not directory.is_dir():
             directory.mkdir(mode=0o700)
             fsync_directory(directory.parent)
+        self._first = directory.stat()
 
     def open(self, name: str, *, create: bool = False) -> SystemFile:
-        with nullcontext() if create else self._in_place():
-            return SystemFile(self._directory / name, create=create, direct=self._direct)
+        return SystemFile(self._in_place() / name, create=create, direct=self._direct)
 
     def list(self) -> list[str]:
         return sorted(os.listdir(self._directory))
 
     def remove(self, name: str) -> None:
-        with self._in_place():
-            os.unlink(self._directory / name)
+        os.unlink(self._in_place() / name)
 
-    @contextmanager
-    def _in_place(self) -> Iterator[None]:
-        """No file is taken for lost while the whole directory is away: renamed, or its disk unmounted lazily."""
-        try:
-            yield
-        except FileNotFoundError:
-            if self._directory.is_dir():
-                raise
-            raise OSError(errno.EAGAIN, "the directory is not where it was", str(self._directory)) from None
+    def _in_place(self) -> Path:
+        """No file is taken for lost while the whole directory is away: renamed, or its disk unmounted lazily. And none
+        is touched on a disk that was mounted over it: another store's segments have the same names."""
+        with suppress(FileNotFoundError):
+            if os.path.samestat(self._directory.stat(), self._first):
+                return self._directory
+        raise OSError(errno.EAGAIN, "the directory is not where it was", str(self._directory))
 
     def fsync_directory(self) -> None:
         fsync_directory(self._directory)

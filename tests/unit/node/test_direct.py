@@ -98,3 +98,17 @@ def test_no_file_is_missing_while_its_directory_is_away(tmp_path: Path) -> None:
         with pytest.raises(OSError, match="not where it was") as raised:
             reach("f")
         assert raised.value.errno in PASSING
+
+
+def test_a_disk_that_is_mounted_over_the_directory_is_left_alone(tmp_path: Path) -> None:
+    """It has another store's segments, by the same names: compaction would remove them, and no store starts among
+    those of another one."""
+    path = tmp_path / "segments"
+    disk = SystemDisk(path)
+    path.rename(tmp_path / "covered")
+    SystemDisk(path).open("theirs", create=True).close()
+    for reach in (lambda: disk.remove("theirs"), lambda: disk.open("theirs"), lambda: disk.open("ours", create=True)):
+        with pytest.raises(OSError, match="not where it was") as raised:
+            reach()
+        assert raised.value.errno in PASSING
+    assert os.listdir(path) == ["theirs"]
