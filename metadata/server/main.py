@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 from metadata.server.member import MetadataMember, Place
-from metadata.store.disk import RealDisk
+from metadata.store.disk import Disk, MemberDisk
 from metadata.store.engine_lmdb import note_damage
 from metadata.store.layout import state_path
 from node.host import notify
@@ -45,15 +45,16 @@ async def serve(place: Place, life: Lifecycle) -> None:
     """Recover, serve until asked to stop, make everything durable."""
     data_directory(place.data)
     restore_socket_directory(place.own.address)
+    disk = MemberDisk(str(place.data))
     with (
         LivenessLock(place.data / "lock", f"metadata member {place.own.name}"),
-        deaths_noted(place.data, partial(note_damage, RealDisk(), state_path(str(place.data)))),
+        deaths_noted(place.data, partial(note_damage, disk, state_path(str(place.data)))),
     ):
         try:
             alone = False
             while True:
                 async with Transport() as transport:
-                    alone = await _serve(place, life, transport, alone)
+                    alone = await _serve(place, life, transport, disk, alone)
                 if not alone:
                     break
         except* FatalDiskError as group:
@@ -63,7 +64,7 @@ async def serve(place: Place, life: Lifecycle) -> None:
             os._exit(Exit.FAILED)  # nothing more may be written: what the kernel shows may not be on disk
 
 
-async def _serve(place: Place, life: Lifecycle, transport: Transport, alone: bool) -> bool:
+async def _serve(place: Place, life: Lifecycle, transport: Transport, disk: Disk, alone: bool) -> bool:
     """Return whether the member is to begin again, alone."""
 
     async def stop_after_mounts() -> None:
@@ -72,9 +73,7 @@ async def _serve(place: Place, life: Lifecycle, transport: Transport, alone: boo
         stopping.set()
 
     stopping = trio.Event()
-    member = MetadataMember(
-        place, transport, RealDisk(), report=notify.status, tick=watchdog(time.monotonic), alone=alone
-    )
+    member = MetadataMember(place, transport, disk, report=notify.status, tick=watchdog(time.monotonic), alone=alone)
     async with trio.open_nursery() as nursery:
         if http := place.own.http or place.config.metadata.http:
             from node.host.http import serve_http

@@ -16,7 +16,7 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Protocol
 
 from node.host.disk import FULL
@@ -239,6 +239,35 @@ class RealDisk:
             yield
         finally:
             os.close(fd)
+
+
+class MemberDisk(RealDisk):
+    """For the files under ``home``. FatalDiskError once a disk was mounted over that: it has another log and state, by
+    the same names."""
+
+    def __init__(self, home: str) -> None:
+        self._home, self._first = home, os.stat(home)
+
+    def open(self, path: str, *, create: bool = False) -> File:
+        self._check()
+        return super().open(path, create=create)
+
+    def make_directory(self, path: str) -> None:
+        self._check()
+        super().make_directory(path)
+
+    def rename(self, source: str, target: str) -> None:
+        self._check()
+        super().rename(source, target)
+
+    def remove(self, path: str) -> None:
+        self._check()
+        super().remove(path)
+
+    def _check(self) -> None:
+        with suppress(OSError):  # what is asked for will meet that too
+            if not os.path.samestat(os.stat(self._home), self._first):
+                raise FatalDiskError(f"{self._home} is another directory than at the start: was a disk mounted there?")
 
 
 def write_file(disk: Disk, path: str, data: bytes) -> None:

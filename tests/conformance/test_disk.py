@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from metadata.store.disk import Disk, RealDisk, read_file, write_file
+from metadata.store.disk import Disk, MemberDisk, RealDisk, read_file, write_file
 from metadata.store.reserve import Reserve
 from node.wire.errors import Code, FatalDiskError, FsError
 from tests.sim.disk import FaultDisk, PowerCut
@@ -177,3 +177,21 @@ def test_power_fails_in_the_middle_of_a_write() -> None:
             file.pwrite(b"x" * 9, 0)
         lengths.add(len(disk.read("/file")))
     assert lengths == set(range(10))
+
+
+def test_a_member_leaves_a_disk_alone_that_is_mounted_over_its_directory(tmp_path: Path) -> None:
+    """It has started on the empty directory underneath, and would put its own log in the place of the true one."""
+    home = tmp_path / "member"
+    home.mkdir()
+    disk, log = MemberDisk(str(home)), f"{home}/log"
+    write_file(disk, log, b"by mistake")
+    home.rename(tmp_path / "covered")
+    home.mkdir()
+    write_file(RealDisk(), log, b"true")
+    for change in (
+        lambda: disk.open(log), lambda: disk.remove(log), lambda: disk.rename(log, f"{log}.old"),
+        lambda: disk.make_directory(f"{home}/backup"),
+    ):
+        with pytest.raises(FatalDiskError, match="another directory"):
+            change()
+    assert disk.list(str(home)) == ["log"]
