@@ -24,6 +24,10 @@ class LogCut(LogDamaged):
     """The log ends before what this member has acknowledged."""
 
 
+class LogForked(LogDamaged):
+    """The leader lacks what is committed here: most members have once forgotten what they had acknowledged."""
+
+
 class RaftLog:
     __slots__ = (
         "storage", "unstable", "offset", "writing", "snapshot", "snapshot_writing", "last", "committed", "applying",
@@ -151,6 +155,16 @@ class RaftLog:
             self.unstable.extend(entries)
             self.writing = min(self.writing, first)
         self.last = self.unstable[-1].index
+
+    def check_history(self, index: int, term: int, entries: Sequence[Entry]) -> None:
+        """Follower: raise where a leader's (index, term) and what follows cannot be of a log that has all that is
+        committed here. Earlier entries may be compacted, but none has a higher term than the last."""
+        shared = min(self.committed - index, len(entries))
+        if shared < 0:
+            return
+        index, term, own = index + shared, entries[shared - 1].term if shared else term, self.term(self.committed)
+        if term > own or (term < own and index == self.committed):
+            raise LogForked(f"entry {index} is committed here, and the leader has another one")
 
     def try_append(self, index: int, term: int, commit: int, entries: Sequence[Entry]) -> int:
         """Follower: append what follows (index, term), where this log has that entry. Returns the last index proved

@@ -290,6 +290,7 @@ def handle_append(core: Core, message: Message) -> None:
         )  # fmt: skip
         core.after_append.append(reply)
         return
+    log.check_history(message.index, message.log_term, message.entries)
     if message.index < log.committed:
         # Old news. What is committed here matches the leader's log by itself.
         _reply(core, leader, log.committed, session)

@@ -25,7 +25,7 @@ from typing import Optional
 import trio
 
 from metadata.raft.core import VOTE_REQUESTS, ProposalDropped, RawNode, Ready, Role, StorageAppend, StorageApply
-from metadata.raft.log import LogCut, LogDamaged
+from metadata.raft.log import LogCut, LogDamaged, LogForked
 from metadata.raft.membership import ConfChangeInvalid, decode_change
 from metadata.raft.messages import ConfChange, Entry, EntryKind, Kind, Message, SnapshotMeta
 from metadata.raft.progress import State
@@ -262,7 +262,8 @@ class Node:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Take turns until cancelled. An error of the disk ends it, and with it the process. STATE_DIFFERS where the
-        disk was put back as it once was: this member would vote for leaders without what it has acknowledged since."""
+        disk was put back as it once was: this member would vote for leaders without what it has acknowledged since.
+        And where most were, so that there are two histories: it could never follow a leader of the other one."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._pulse)
             if self.stable.conf.voters == (self.member,) and not self.stable.conf.outgoing:
@@ -274,6 +275,8 @@ class Node:
                     await self._pause()
             except LogCut as error:
                 raise FsError(Code.STATE_DIFFERS, f"{error}: its data are as they were once, before that") from None
+            except LogForked as error:
+                raise FsError(Code.STATE_DIFFERS, f"{error}: members were put back to earlier states") from None
             finally:
                 self.settled = False  # other tasks run for a moment yet, and an entry may be half applied
 

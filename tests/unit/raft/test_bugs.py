@@ -901,3 +901,13 @@ def test_bug_42_a_repeated_command_finds_its_first_result_after_fail_over() -> N
 def test_every_bug_has_a_test() -> None:
     numbers = {int(name.split("_")[2]) for name in globals() if name.startswith("test_bug_")}
     assert numbers == set(range(1, 43))
+
+
+@pytest.mark.parametrize(("index", "term", "sent"), [(1, 1, (4,)), (3, 4, ()), (3, 1, (4,)), (1, 1, (1, 1, 4))])
+def test_nothing_is_confirmed_to_a_leader_that_lacks_what_is_committed(
+    index: int, term: int, sent: tuple[int, ...]
+) -> None:
+    """Most members were put back to snapshots."""
+    one = member(1, 2, 2, hard=HardState(2, 0, 3))
+    with pytest.raises(LogDamaged):
+        one.node.step(Message(Kind.APPEND, 1, 2, 4, term, index, 0, entries(index + 1, *sent)))

@@ -1,0 +1,46 @@
+"""Members whose disks are put back to snapshots that were taken at different moments."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+import trio
+
+from node.wire.errors import Code, FsError
+from tests.unit.metaserver.world import Session, World, make, without_a_thread, world
+
+
+async def work_and_stop(made: World, prefix: bytes, changes: int, *numbers: int) -> None:
+    await made.start(*numbers)
+    session = await Session.open(made)
+    for number in range(changes):
+        await session.do(make(b"%s%d" % (prefix, number)))
+    await trio.sleep(1)
+    for number in numbers:
+        await made.running[number].stop()
+
+
+def is_refusal(error: FsError) -> bool:
+    return error.code is Code.STATE_DIFFERS and "members were put back" in error.detail
+
+
+async def test_a_member_ends_whose_leader_lacks_what_it_has_committed(
+    tmp_path: Path, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would confirm entries that it does not have, and then take none: the cluster would pass for healthy, and stand
+    still when another member fails."""
+    monkeypatch.setattr("trio.to_thread.run_sync", without_a_thread)
+    with pytest.RaisesGroup(pytest.RaisesExc(FsError, check=is_refusal), flatten_subgroups=True):
+        async with world(tmp_path, 3, start=False) as made:
+            await work_and_stop(made, b"early", 1, 1, 2, 3)
+            for number in 1, 2:
+                shutil.copytree(tmp_path / f"metadata-{number}", tmp_path / f"snapshot-{number}")
+            await work_and_stop(made, b"late", 10, 1, 2, 3)
+            for number in 1, 2:
+                shutil.rmtree(tmp_path / f"metadata-{number}")
+                (tmp_path / f"snapshot-{number}").rename(tmp_path / f"metadata-{number}")
+            await work_and_stop(made, b"other", 0, 1, 2)
+            await made.start(1, 2, 3)
+            await trio.sleep(5)
