@@ -31,6 +31,7 @@ from metadata.api import (
     StatusReply,
 )
 from metadata.raft.core import Config, RawNode, Role
+from metadata.raft.log import LogForked
 from metadata.raft.messages import ConfState
 from metadata.server import wire
 from metadata.server.alone import go_on_alone
@@ -244,12 +245,21 @@ class MetadataMember:
                 self._note_difference(part)
         if not isinstance(error, FsError) or error.code is not Code.STATE_DIFFERS:
             return
-        error.detail = (
-            f"{self.place.own.name} has stopped: {error.detail}. It does not serve again with this data: "
-            f"remove it from the cluster and add a new member"
+        path = f"{self._data}/{DIFFERS}"
+        replace_it = (
+            "remove it from the cluster and add a new member; where too few are left to elect a leader, "
+            "`fusefs member recover` one that has not stopped"
         )
+        advice = f"It does not serve again with this data: {replace_it}"
+        if isinstance(error.__cause__, LogForked):  # nothing is wrong with its state: only a person can choose
+            advice = (
+                "It may be the only one that has some acknowledged changes, whose blocks the others will delete. To "
+                f"keep those, and lose what only the others have: end all mounts and members, remove {path}, start "
+                f"this member alone, and `fusefs member recover` it. To give them up: {replace_it}"
+            )
+        error.detail = f"{self.place.own.name} has stopped: {error.detail}. {advice}"
         log.critical("the state differs", reason=error.detail)
-        write_file(self._disk, f"{self._data}/{DIFFERS}", f"{error.detail}\n".encode())
+        write_file(self._disk, path, f"{error.detail}\n".encode())
 
     async def _form(self, started: Callable[[], None]) -> None:
         """Begin this member's log, once it is known that it may and with what membership."""

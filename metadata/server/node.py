@@ -276,7 +276,7 @@ class Node:
             except LogCut as error:
                 raise FsError(Code.STATE_DIFFERS, f"{error}: its data are as they were once, before that") from None
             except LogForked as error:
-                raise FsError(Code.STATE_DIFFERS, f"{error}: members were put back to earlier states") from None
+                raise FsError(Code.STATE_DIFFERS, f"{error}: members were put back to earlier states") from error
             finally:
                 self.settled = False  # other tasks run for a moment yet, and an entry may be half applied
 

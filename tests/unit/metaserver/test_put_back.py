@@ -8,7 +8,10 @@ from pathlib import Path
 import pytest
 import trio
 
+from metadata import api
+from metadata.server.member import DIFFERS
 from node.wire.errors import Code, FsError
+from tests.unit.metaserver.test_alone import recover
 from tests.unit.metaserver.world import Session, World, make, without_a_thread, world
 
 
@@ -30,7 +33,7 @@ async def test_a_member_ends_whose_leader_lacks_what_it_has_committed(
     tmp_path: Path, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would confirm entries that it does not have, and then take none: the cluster would pass for healthy, and stand
-    still when another member fails."""
+    still when another member fails. Nobody else has the late files, so it must tell how to keep them."""
     monkeypatch.setattr("trio.to_thread.run_sync", without_a_thread)
     with pytest.RaisesGroup(pytest.RaisesExc(FsError, check=is_refusal), flatten_subgroups=True):
         async with world(tmp_path, 3, start=False) as made:
@@ -41,6 +44,16 @@ async def test_a_member_ends_whose_leader_lacks_what_it_has_committed(
             for number in 1, 2:
                 shutil.rmtree(tmp_path / f"metadata-{number}")
                 (tmp_path / f"snapshot-{number}").rename(tmp_path / f"metadata-{number}")
-            await work_and_stop(made, b"other", 0, 1, 2)
+            for _ in range(4):  # beyond the terms of the third, or that might win, and the audit would end the two
+                await work_and_stop(made, b"other", 0, 1, 2)
             await made.start(1, 2, 3)
             await trio.sleep(5)
+    marker = tmp_path / "metadata-3" / DIFFERS
+    advice = marker.read_text()
+    assert f"remove {marker}" in advice and "one that has not stopped" in advice, advice
+    marker.unlink()
+    async with world(tmp_path, 3, start=False) as made:
+        await made.start(3)
+        await recover(made, 3)
+        session = await Session.open(made)
+        assert isinstance(await session.look(b"late9"), api.AttrResult)
