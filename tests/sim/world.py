@@ -17,7 +17,7 @@ import metadata.server.node
 import metadata.server.snapshots
 import metadata.server.stable
 from metadata.raft.core import Role
-from metadata.raft.log import LogDamaged
+from metadata.raft.log import LogDamaged, LogForked
 from metadata.raft.messages import ConfState, Kind, Message
 from metadata.raft.storage import Compacted
 from metadata.server.node import Hooks
@@ -248,7 +248,7 @@ class World:
         except Violation:
             raise
         except LogDamaged as error:
-            if not member.weak:
+            if not member.weak or isinstance(error, LogForked):  # no majority ever forgets here
                 raise Violation("assertion", f"{member.id}: {error}\n{traceback.format_exc()}") from error
             self.say(f"m{member.id} stops: {error}")
             self.lose(member)
