@@ -195,3 +195,24 @@ def test_a_member_leaves_a_disk_alone_that_is_mounted_over_its_directory(tmp_pat
         with pytest.raises(FatalDiskError, match="another directory"):
             change()
     assert disk.list(str(home)) == ["log"]
+
+
+@pytest.mark.parametrize("accident", ["removed", "replaced", "covered"])
+def test_no_sync_succeeds_of_a_file_that_the_next_start_would_not_find(tmp_path: Path, accident: str) -> None:
+    home = tmp_path / "member"
+    home.mkdir()
+    disk, log = MemberDisk(str(home)), f"{home}/log"
+    file = disk.open(f"{log}.tmp", create=True)
+    disk.rename(f"{log}.tmp", log)
+    file.datasync()
+    if accident == "removed":
+        disk.remove(log)
+    elif accident == "replaced":
+        write_file(disk, log, b"from a backup")
+    else:
+        home.rename(tmp_path / "covered")
+        home.mkdir()
+    file.pwrite(b"entry", 0)
+    with pytest.raises(FatalDiskError):
+        file.datasync()
+    file.close()
