@@ -138,6 +138,8 @@ class Segments:
     def check_there(self, number: int) -> None:
         """Raise FileNotFoundError unless a start would find a segment: one that is open is read without its name."""
         self._disk.open(segment_name(number)).close()
+        if self._file(number).removed():  # another file has its name now
+            raise FileNotFoundError(errno.ENOENT, "replaced", segment_name(number))
 
     def _check(self, name: str, number: int, header: SegmentHeader) -> None:
         if header.cluster != self._cluster:
@@ -179,6 +181,10 @@ class Segments:
         self._check_sound()
         total = sum(RECORD_HEADER_BYTES + record.stored for record, _ in group)
         length = self._lengths[self.active]
+        if self.active != self._sealed and self._writer.removed():  # no reason to end: only this process has the rest
+            what = "segment %s was removed or replaced: `fusefs scrub` saves its blocks while this server still runs"
+            _log.error(what, segment_name(self.active))
+            self.seal()
         if self.active == self._sealed or (length > SEGMENT_HEADER_BYTES and length + total > self._max_bytes):
             self.roll()
         if self._lengths[self.active] + total > self._asked:

@@ -38,6 +38,9 @@ class DiskFile(Protocol):
     def size(self) -> int:
         """Return the length in bytes."""
 
+    def removed(self) -> bool:
+        """Whether the file has no name any more."""
+
     def pread(self, length: int, offset: int) -> bytes:
         """Return up to ``length`` bytes, fewer only at the end of the file."""
 
@@ -104,7 +107,6 @@ class SystemFile:
         return self._fd
 
     def removed(self) -> bool:
-        """Whether the file has no name any more."""
         return not os.fstat(self._fd).st_nlink
 
     def pread(self, length: int, offset: int) -> bytes:

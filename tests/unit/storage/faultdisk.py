@@ -47,6 +47,9 @@ class FaultFile:
     def size(self) -> int:
         return len(self._inode.data)
 
+    def removed(self) -> bool:
+        return self._inode not in self._disk._names.values()
+
     def pread(self, length: int, offset: int) -> bytes:
         self._disk.reads += 1
         if length < 0 or offset < 0:

@@ -182,6 +182,25 @@ def test_a_segment_that_was_removed_and_is_still_open_is_written_anew() -> None:
     assert all(read(again, name) for name in names)
 
 
+@pytest.mark.parametrize("replaced", [False, True])
+def test_nothing_is_stored_in_a_segment_that_has_lost_its_name(replaced: bool) -> None:
+    """By rm, or by rsync of a backup. What it held is saved by a scrub."""
+    disk = FaultDisk()
+    store = open_store(disk)
+    names = fill(store)
+    active = segment_name(store.journal.segments.active)
+    backup = disk.contents(active)
+    names += store_all(store, [plain(1000, 10)])
+    disk.remove(active)
+    if replaced:
+        disk.open(active, create=True).pwrite([backup], 0)
+    names += store_all(store, [plain(1001, 10)])
+    assert segment_name(store.locate(names[-1]).segment) != active
+    scrub(store)
+    again = open_store(disk, MemoryCatalog())
+    assert all(read(again, name) for name in names)
+
+
 def test_the_blocks_of_a_segment_that_is_gone_are_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("storage.segments.STORE_OPEN_SEGMENTS_MAX", 1)
     disk = FaultDisk()
