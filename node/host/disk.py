@@ -201,5 +201,5 @@ class SystemDisk:
         fsync_directory(self._directory)
 
     def free_bytes(self) -> int:
-        stat = os.statvfs(self._directory)
+        stat = os.statvfs(self._in_place())
         return stat.f_bavail * stat.f_frsize

@@ -112,3 +112,13 @@ def test_a_disk_that_is_mounted_over_the_directory_is_left_alone(tmp_path: Path)
             reach()
         assert raised.value.errno in PASSING
     assert os.listdir(path) == ["theirs"]
+
+
+def test_the_room_of_a_disk_that_is_mounted_over_the_directory_is_not_told(tmp_path: Path) -> None:
+    """A store asks before it takes blocks: in its open segment underneath, the next start would not find them."""
+    path = tmp_path / "segments"
+    disk = SystemDisk(path)
+    path.rename(tmp_path / "covered")
+    path.mkdir()
+    with pytest.raises(OSError, match="not where it was"):
+        disk.free_bytes()
