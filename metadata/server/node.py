@@ -30,6 +30,7 @@ from metadata.raft.membership import ConfChangeInvalid, decode_change
 from metadata.raft.messages import ConfChange, Entry, EntryKind, Kind, Message, SnapshotMeta
 from metadata.raft.progress import State
 from metadata.server.stable import Stable
+from metadata.store.disk import FileGone
 from metadata.server.ticker import Ticker
 from metadata.server.waiting import Done, Proposals, Reads
 from metadata.state.machine import Machine, Outcome
@@ -352,6 +353,9 @@ class Node:
         began_s = self._clock()
         try:
             self.stable.append(work.hard_state, work.entries, work.must_sync)
+        except FileGone:
+            self.stable.commit()  # what was acknowledged in the last second is nowhere else now
+            raise
         except FsError as error:
             if error.code != Code.NO_SPACE:
                 raise

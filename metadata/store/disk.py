@@ -24,6 +24,10 @@ from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.types import Buffer
 
 
+class FileGone(FatalDiskError):
+    """The file that was synced has lost its name. The disk is sound: other files may still be written before the end."""
+
+
 class File(Protocol):
     """An open file. Offsets and sizes in bytes."""
 
@@ -143,7 +147,7 @@ class RealFile:
         except OSError as error:
             raise FatalDiskError(f"{self._path}: fdatasync: {error.strerror}") from error
         if self._removed():
-            raise FatalDiskError(f"{os.path.dirname(self._path)}: the file being written was removed or replaced")
+            raise FileGone(f"{os.path.dirname(self._path)}: the file being written was removed or replaced")
         self._check()
 
     def _removed(self) -> bool:
