@@ -19,11 +19,14 @@ from metadata.store.layout import MemberDirectory
 from metadata.store.log import LogStore
 from metadata.store.newest import go_on_without
 from metadata.store.replay import Damaged
-from metadata.store.rescue import rescue
+from metadata.store.rescue import begin_anew, rescue
+from metadata.store.scan import segment_numbers
 from node.host.cluster import ClusterConfig
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
 from node.wire.limits import RAFT_APPLY_BYTES_MAX
+
+WITHOUT_LOG = "WITHOUT_LOG"  # made by a person: the log will not come back
 
 log = get_logger(__name__)
 
@@ -62,6 +65,9 @@ class Recovery:
 
     def _log(self) -> LogStore:
         """The only voter goes on with a damaged log where its state holds all that is lost."""
+        path = self._directory.log_path
+        if not self._disk.exists(path) or not segment_numbers(self._disk, path):
+            self._do_without_log()
         try:
             return self._open_log(sole_voter=True)
         except FsError as error:
@@ -75,6 +81,23 @@ class Recovery:
                 raise
             self._bear(error, state)
         return self._open_log(sole_voter=False)
+
+    def _do_without_log(self) -> None:
+        """Only when told so, each time: it may be on a disk that is not mounted, and have more than the state."""
+        home, path = self._directory.path, self._directory.log_path
+        state, consent = self._committed(), f"{home}/{WITHOUT_LOG}"
+        if state is not None and state.conf.has_only(self._own):
+            advice = f"bring it back, or create the file {consent} to go on without the last second or so of changes"
+            if self._disk.exists(consent):
+                self._disk.remove(consent)
+                self._disk.sync_directory(home)
+                log.warning("the log is gone, and begins anew behind the state", applied=state.index)
+                return begin_anew(self._disk, path, self._directory.identity.cluster_id, state)
+        elif state is None and len(self._config.members) == 1:
+            advice = "bring it back"
+        else:
+            advice = "remove this member from the cluster and add a new one"
+        raise FsError(Code.STATE_DAMAGED, f"{path}: the log is gone; {advice}")
 
     def _rescue(self, state: SnapshotMeta) -> bool:
         return rescue(self._disk, self._directory.log_path, self._directory.identity.cluster_id, state)

@@ -35,18 +35,31 @@ def rescue(disk: Disk, path: str, cluster_id: bytes, state: SnapshotMeta) -> boo
     if entries is None or not isinstance(newest, Record) or newest.last < state.index:
         return False
     hard = HardState(newest.hard.term, newest.hard.vote, max(newest.hard.commit, state.index))
+    _publish(disk, path, cluster_id, chain[-1].number + 1, state, hard, entries)
+    return True
+
+
+def begin_anew(disk: Disk, path: str, cluster_id: bytes, state: SnapshotMeta) -> None:
+    """Make a log behind a durable state, durably, where no segment is left. What went beyond the state is given up."""
+    disk.make_directory(path)
+    disk.sync_directory(path.rpartition("/")[0])
+    number = noted_newest(disk, path).number + 1
+    _publish(disk, path, cluster_id, number, state, HardState(state.term, 0, state.index), [])
+
+
+def _publish(
+    disk: Disk, path: str, cluster_id: bytes, number: int, state: SnapshotMeta, hard: HardState, entries: list[Entry]
+) -> None:
     cut = Cut(0, 0, Mark(state, state.index + 1, state.term), state.index, state.term, hard)
     tail = [
         Record(0, 0, RecordKind.APPEND, 0, entry.index, entry.term, hard, memoryview(msgspec.msgpack.encode([entry])))
         for entry in entries
     ]
-    number = chain[-1].number + 1
     writer = SegmentWriter(disk, path, number, encode_segment(number, cluster_id, cut, tail), 0)
     try:
         writer.sync()
     finally:
         writer.close()
-    return True
 
 
 def _after(record: Record, entries: list[Entry] | None, applied: int) -> list[Entry] | None:
