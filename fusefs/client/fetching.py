@@ -170,7 +170,7 @@ class Fetcher:
     async def _run(
         self, race: _Race, servers: list[int], wanted: Wanted, deadline: float, nursery: trio.Nursery
     ) -> None:
-        patience_s = self._patience_s(wanted.length)
+        patience_s, began_s, crowded = self._patience_s(wanted.length), trio.current_time(), False
         while race.plain is None and (servers or race.running):
             if servers and not race.running:
                 nursery.start_soon(self._enter, race, servers.pop(0), wanted, deadline)
@@ -183,7 +183,9 @@ class Fetcher:
                 return
             free = [one for one in servers if wanted.length <= SMALL_BYTES or not self._is_behind(one)]
             if not free:  # then it is the line that is slow, and a second answer would take its share of it
-                patience_s = max(patience_s, BEHIND_S)
+                patience_s, crowded = max(patience_s, BEHIND_S), True
+            elif crowded and trio.current_time() < began_s + 2.0 * self.pace.took_s:
+                continue  # the line has not become faster because one server is through
             elif self.hedging.spend():
                 servers.remove(free[0])
                 nursery.start_soon(self._enter, race, free[0], wanted, deadline)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -11,8 +12,10 @@ from typing import Any
 import msgspec
 import pytest
 import trio
+import trio.testing
 
 from fusefs.client import journal, logdata
+from fusefs.client.fetching import Fetcher
 from fusefs.client.handles import Handle
 from fusefs.client.pace import BYTES_MAX, BYTES_MIN, Pace
 from fusefs.client.volume import Volume
@@ -146,17 +149,28 @@ async def test_nor_do_small_reads_or_none(small_reads: int, autojump_clock: obje
         nursery.cancel_scope.cancel()
 
 
-async def test_little_is_fetched_twice_while_all_servers_owe_answers(autojump_clock: object) -> None:
-    """Before the first block has come nobody knows that the line is slow."""
+@pytest.mark.parametrize("firsts", [(1, 2, 3, 1, 2, 3, 1, 2, 3), (1, 2, 3, 2, 3, 2, 3, 2, 3)])
+async def test_little_is_fetched_twice_while_all_servers_owe_answers(
+    firsts: tuple[int, ...], monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """Before the first block has come nobody knows that the line is slow. Nor is it fast when one server is through.
+    ``firsts`` are asked first: by chance one might not be asked at all, and the others would seem to hang."""
     world, line, rng = World(servers=3, replicas=3), Line(12 * 125_000), random.Random(1)
     async with world.mount() as volume:
-        handles = [await write(volume, b"%d" % number, rng.randbytes(MIB)) for number in range(9)]
+        handles = []
+        for number in range(len(firsts)):
+            handles.append(await write(volume, b"%d" % number, rng.randbytes(MIB)))
+            await volume.fsync(handles[-1])
+            await trio.sleep(1)  # a server that lags is not given its copy
     for store in world.stores.values():
         store.before.append(line)
+    orders: defaultdict[bytes, list[int]] = defaultdict(lambda: [first := firsts[len(orders)], *{1, 2, 3} - {first}])
+    monkeypatch.setattr(Fetcher, "order", lambda _self, block: list(orders[block]))
     async with world.mount() as volume, trio.open_nursery() as nursery:
         for handle in handles:
             nursery.start_soon(contents, volume, handle.ino)
-    assert line.sent_bytes < 2 * len(handles) * MIB
+            await trio.testing.wait_all_tasks_blocked()
+    assert line.sent_bytes < 1.5 * len(handles) * MIB
 
 
 async def test_files_that_are_closed_arrive_too(autojump_clock: object) -> None:
