@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, Optional
 import trio
 
 from fusefs.client.codec import Encoded
-from fusefs.client.pace import Pace
+from fusefs.client.pace import TIMEOUT_S_MAX, Pace
 from fusefs.client.placement import Placement
 from fusefs.client.session import Session
 from fusefs.client.tasks import dispensable
@@ -34,6 +34,7 @@ from storage.api import BlockInfo, Put, Touch
 log = logging.getLogger(__name__)
 
 TRY_TIMEOUT_S = 10.0
+SLOW_S = 1.0  # after a put that took longer the next may miss its time, if other servers join in, and yet arrive
 LONGER_S = 5.0  # by which a deadline is put off at a time
 BETWEEN_S_MAX = 2.5  # from a put to the next, for a commit; less than from a failure to the next attempt
 IN_FLIGHT_MAX = 4  # requests to one server
@@ -400,7 +401,7 @@ class Writer:
             answer = await self._placement.call(server, request, [item.encoded.frame for item in batch], timeout_s)
             outbox.moved_s = trio.current_time()
             outbox.pace.done(outbox.moved_s - began_s, outbox.moved_s, flying_bytes, len(batch))
-            outbox.moves_until_s = outbox.moved_s + outbox.pace.timeout_s
+            outbox.moves_until_s = outbox.moved_s + (TIMEOUT_S_MAX if outbox.pace.took_s > SLOW_S else TRY_TIMEOUT_S)
             codes, copies = answer.body.codes, answer.body.copies
             self._placement.learn(answer.body.table)
             if len(codes) != len(batch) or len(copies) != len(batch):

@@ -304,6 +304,16 @@ async def test_a_file_arrives_after_an_outage_too(alone: bool, autojump_clock: o
 
 
 @pytest.mark.parametrize("alone", [False, True])
+async def test_a_sync_outlasts_a_put_that_misses_its_time_on_a_slow_line(alone: bool, autojump_clock: object) -> None:
+    """As one does that had the line to itself before, and now shares it with those to other servers."""
+    world = World(servers=1, replicas=1, alone=alone)
+    takes_s = iter([8.0, 8.0, 8.0, 3.0, 11.0, 12.0])
+    world.stores[1].before.append(lambda put: trio.sleep(next(takes_s, 0) if isinstance(put, storage.Put) else 0))
+    async with world.mount() as volume:
+        await volume.fsync(await write(volume, b"f", random.Random(0).randbytes(10 * MIB)))
+
+
+@pytest.mark.parametrize("alone", [False, True])
 async def test_a_file_arrives_while_epochs_pass(alone: bool, autojump_clock: object) -> None:
     """Puts are too old by the time of their commit, and their bytes would be so again."""
     world, line = World(servers=5, replicas=3, alone=alone), Line(5 * 125_000)
