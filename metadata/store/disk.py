@@ -25,7 +25,7 @@ from node.wire.types import Buffer
 
 
 class FileGone(FatalDiskError):
-    """The file that was synced has lost its name. The disk is sound: other files may still be written before the end."""
+    """The file that was synced has lost its name. The disk is sound: other files may still be written."""
 
 
 class File(Protocol):
