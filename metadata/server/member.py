@@ -300,7 +300,8 @@ class MetadataMember:
                     f"{self._data} is the data of member {directory.identity.member}, not of {self.place.own.name} "
                     f"(member {self.place.own.id}): give each member its own --data, and a new one an empty one",
                 )
-            stable, backups = Recovery(self._disk, directory, config, alone=self._alone).open(self._trailing)
+            recovery = Recovery(self._disk, directory, config, self._wall_ns, alone=self._alone)
+            stable, backups = recovery.open(self._trailing)
             with closing(stable):
                 if self._alone:
                     go_on_alone(stable, self.place.own.id, self._wall_ns())

@@ -6,13 +6,13 @@ cluster.toml may be out of date, and names learners too.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, closing
 
-from metadata.raft import membership
-from metadata.raft.messages import ConfState, EntryKind, SnapshotMeta
+from metadata.raft.messages import SnapshotMeta
+from metadata.server.alone import memberships, parting
 from metadata.server.backups import Backups
-from metadata.server.stable import Stable, committed_of
+from metadata.server.stable import Stable, committed_of, directory_of
 from metadata.store.disk import Disk
 from metadata.store.engine_lmdb import LmdbEngine, is_whole_copy
 from metadata.store.layout import MemberDirectory
@@ -24,7 +24,6 @@ from metadata.store.scan import segment_numbers
 from node.host.cluster import ClusterConfig
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
-from node.wire.limits import RAFT_APPLY_BYTES_MAX
 
 WITHOUT_LOG = "WITHOUT_LOG"  # made by a person: the log will not come back
 
@@ -34,7 +33,11 @@ log = get_logger(__name__)
 class Recovery:
     """One start of the member in ``directory``. ``alone``: it is about to give all others up."""
 
-    def __init__(self, disk: Disk, directory: MemberDirectory, config: ClusterConfig, *, alone: bool = False) -> None:
+    def __init__(
+        self, disk: Disk, directory: MemberDirectory, config: ClusterConfig, wall_ns: Callable[[], int], *,
+        alone: bool = False,
+    ) -> None:
+        self._wall_ns = wall_ns
         self._alone = alone
         self._disk = disk
         self._directory = directory
@@ -91,13 +94,20 @@ class Recovery:
             if self._disk.exists(consent):
                 self._disk.remove(consent)
                 self._disk.sync_directory(home)
-                log.warning("the log is gone, and begins anew behind the state", applied=state.index)
-                return begin_anew(self._disk, path, self._directory.identity.cluster_id, state)
+                return self._begin_anew(state)
         elif state is None and len(self._config.members) == 1:
             advice = "bring it back"
         else:
             advice = "remove this member from the cluster and add a new one"
         raise FsError(Code.STATE_DAMAGED, f"{path}: the log is gone; {advice}")
+
+    def _begin_anew(self, state: SnapshotMeta) -> None:
+        """As one that goes on alone: mounts and learners may know terms, entries and numbers beyond the state."""
+        log.warning("the log is gone, and begins anew behind the state", applied=state.index)
+        with closing(self._open_state()) as engine:
+            highest = directory_of(engine).highest
+        end = parting(state.conf, self._own, self._wall_ns(), highest=highest, term=state.term, last=state.index)
+        begin_anew(self._disk, self._directory.log_path, self._directory.identity.cluster_id, state, *end)
 
     def _rescue(self, state: SnapshotMeta) -> bool:
         return rescue(self._disk, self._directory.log_path, self._directory.identity.cluster_id, state)
@@ -202,19 +212,3 @@ class Recovery:
     def _open_state(self, *, doubtful: bool = False) -> LmdbEngine:
         path, map_bytes = self._directory.state_path, self._config.metadata.map_bytes
         return LmdbEngine(self._disk, path, map_bytes=map_bytes, doubtful=doubtful, upgrade=self._directory.outdated)
-
-
-def memberships(store: LogStore) -> Iterator[ConfState]:
-    """Yield each membership that may be in force, by the log alone: the last that is committed, and those behind it."""
-    hard, first = store.initial_state()
-    conf = membership.restore(first)
-    index = store.snapshot().index
-    while index < store.last_index():
-        for entry in store.entries(index + 1, store.last_index() + 1, RAFT_APPLY_BYTES_MAX):
-            index = entry.index
-            if entry.kind == EntryKind.CONF:
-                if index > hard.commit:
-                    yield conf.state()
-                with suppress(membership.ConfChangeInvalid):
-                    conf = membership.change(conf, membership.decode_change(entry.data))
-    yield conf.state()

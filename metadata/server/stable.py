@@ -67,7 +67,7 @@ class Stable:
         self._committed = meta_of(engine, store)
         reconcile(store, self._committed, own)
         self.conf = self._committed.conf
-        self.directory = _directory_of(engine)
+        self.directory = directory_of(engine)
         self.applied, self._term = self._committed.index, self._committed.term
         if engine.get(CONF_KEY) is None:
             engine.put(CONF_KEY, _encode_conf(self.conf))
@@ -95,7 +95,7 @@ class Stable:
         assert (state.index, state.term) == (meta.index, meta.term), (state, meta)
         self.store.install(state)
         self.conf = state.conf
-        self.directory = _directory_of(self.engine)
+        self.directory = directory_of(self.engine)
         self.applied, self._term = state.index, state.term
         self._uncommitted = 0
 
@@ -228,7 +228,7 @@ def _unless_full() -> Iterator[None]:
             raise
 
 
-def _directory_of(state: Tables) -> Directory:
+def directory_of(state: Tables) -> Directory:
     value = state.get(DIRECTORY_KEY)
     return Directory() if value is None else decode_directory(value)
 

@@ -39,12 +39,14 @@ def rescue(disk: Disk, path: str, cluster_id: bytes, state: SnapshotMeta) -> boo
     return True
 
 
-def begin_anew(disk: Disk, path: str, cluster_id: bytes, state: SnapshotMeta) -> None:
-    """Make a log behind a durable state, durably, where no segment is left. What went beyond the state is given up."""
+def begin_anew(
+    disk: Disk, path: str, cluster_id: bytes, state: SnapshotMeta, hard: HardState, entries: list[Entry]
+) -> None:
+    """Make a log of ``entries`` behind a durable state, where no segment is left. Durable, all or nothing."""
     disk.make_directory(path)
     disk.sync_directory(path.rpartition("/")[0])
     number = noted_newest(disk, path).number + 1
-    _publish(disk, path, cluster_id, number, state, HardState(state.term, 0, state.index), [])
+    _publish(disk, path, cluster_id, number, state, hard, entries)
 
 
 def _publish(

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import itertools
 import shutil
 from pathlib import Path
+from random import Random
 
 import pytest
 import trio
 
 from metadata import api
+from metadata.raft.messages import ConfState
 from metadata.server.recovery import WITHOUT_LOG
 from node.wire.errors import Code, FsError
+from tests.unit.metaserver.moody import MoodyDisk
 from tests.unit.metaserver.world import Session, make, without_a_thread, world
 
 
@@ -59,3 +63,57 @@ async def test_one_of_several_never_does_for_it_has_lost_its_votes(tmp_path: Pat
     shutil.rmtree(tmp_path / "metadata-1" / "log")
     (tmp_path / "metadata-1" / WITHOUT_LOG).touch()
     await assert_refused(tmp_path, 3, "add a new one")
+
+
+def remove_log(home: Path) -> None:
+    for segment in home.glob("log/*.log"):
+        segment.unlink()
+
+
+async def test_what_is_lost_with_it_is_not_given_out_again(tmp_path: Path, autojump_clock: object) -> None:
+    """Nor does a learner stay, which has other entries under the same numbers."""
+    home = tmp_path / "metadata-1"
+    async with world(tmp_path) as made:
+        await made.add(2)
+        await made.start(2)
+        old = await Session.open(made)
+        await trio.sleep(5)
+        (lost,) = await old.do(make(b"lost"))
+        for running in made.running.values():
+            await running.crash()
+        remove_log(home)
+        (home / WITHOUT_LOG).touch()
+        await made.start(1)
+        new = await Session.open(made)
+        assert not isinstance(await new.look(b"lost"), api.AttrResult)
+        (other,) = await new.do(make(b"other"))
+        assert other.attr.ino > lost.attr.ino
+        with pytest.raises(FsError) as ended:
+            await old.do(make(b"on what is lost"))
+        assert ended.value.code is Code.UNKNOWN_SESSION
+        assert made.parts(1).node.stable.conf == ConfState((1,))
+
+
+async def test_power_may_fail_at_every_step_of_going_on(tmp_path: Path, autojump_clock: object) -> None:
+    home = tmp_path / "metadata-1"
+    async with world(tmp_path) as made:
+        await (await Session.open(made)).do(make(b"file"))
+        for steps in itertools.count():
+            foundings = len(made.parts(1).node.machine.foundings)
+            await made.running[1].stop()
+            remove_log(home)
+            (home / WITHOUT_LOG).touch()
+            disk = made.disks[1] = MoodyDisk()
+            disk.changes_left = steps
+            await made.start(1)
+            await made.running[1].crash()
+            disk.lose_power(home, Random(steps))
+            through = disk.changes_left >= 0
+            disk.mend()
+            if not any(home.glob("log/*.log")):
+                (home / WITHOUT_LOG).touch()
+            await made.start(1)
+            assert isinstance(await (await Session.open(made)).look(b"file"), api.AttrResult)
+            assert len(made.parts(1).node.machine.foundings) == foundings + 1
+            if through:
+                break
