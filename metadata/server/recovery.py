@@ -26,6 +26,7 @@ from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
 
 WITHOUT_LOG = "WITHOUT_LOG"  # made by a person: the log will not come back
+ALONE_WITHOUT_LOG = "ALONE_WITHOUT_LOG"  # nor will that of any other member: this one gives them all up
 
 log = get_logger(__name__)
 
@@ -71,6 +72,7 @@ class Recovery:
         path = self._directory.log_path
         if not self._disk.exists(path) or not segment_numbers(self._disk, path):
             self._do_without_log()
+        self._forget_consent()
         try:
             return self._open_log(sole_voter=True)
         except FsError as error:
@@ -88,18 +90,30 @@ class Recovery:
     def _do_without_log(self) -> None:
         """Only when told so, each time: it may be on a disk that is not mounted, and have more than the state."""
         home, path = self._directory.path, self._directory.log_path
-        state, consent = self._committed(), f"{home}/{WITHOUT_LOG}"
-        if state is not None and state.conf.has_only(self._own):
-            advice = f"bring it back, or create the file {consent} to go on without the last second or so of changes"
+        state, advice = self._committed(), "remove this member from the cluster and add a new one"
+        if state is not None:
+            only = state.conf.has_only(self._own)
+            consent = f"{home}/{WITHOUT_LOG if only else ALONE_WITHOUT_LOG}"
             if self._disk.exists(consent):
-                self._disk.remove(consent)
-                self._disk.sync_directory(home)
+                self._forget_consent()
                 return self._begin_anew(state)
-        elif state is None and len(self._config.members) == 1:
+            if only:
+                advice = f"bring it back, or create the file {consent} to go on without about a second of changes"
+            else:
+                advice += (
+                    f". Only if no member has a log left: create the file {ALONE_WITHOUT_LOG} in the directory of one "
+                    f"whose state goes furthest (this one: to entry {state.index}), and it goes on alone"
+                )
+        elif len(self._config.members) == 1:
             advice = "bring it back"
-        else:
-            advice = "remove this member from the cluster and add a new one"
         raise FsError(Code.STATE_DAMAGED, f"{path}: the log is gone; {advice}")
+
+    def _forget_consent(self) -> None:
+        """Also where the log has come back: it must not hold for a loss that nobody has looked at."""
+        for name in (WITHOUT_LOG, ALONE_WITHOUT_LOG):
+            if self._disk.exists(consent := f"{self._directory.path}/{name}"):
+                self._disk.remove(consent)
+                self._disk.sync_directory(self._directory.path)
 
     def _begin_anew(self, state: SnapshotMeta) -> None:
         """As one that goes on alone: mounts and learners may know terms, entries and numbers beyond the state."""

@@ -12,7 +12,7 @@
     incoming    a snapshot on its way in (``snapshot.py``)
 
 ``metadata.server.member`` keeps INCARNATION, PEERS, EPOCH_AGE and DIFFERS beside them; ``metadata.server.recovery``
-looks for WITHOUT_LOG.
+looks for WITHOUT_LOG and ALONE_WITHOUT_LOG.
 
 A member's number is never given twice. A member whose directory was lost comes back under a new number, as a learner:
 under its old one it would have forgotten its votes and acknowledgements.

@@ -12,7 +12,7 @@ import trio
 
 from metadata import api
 from metadata.raft.messages import ConfState
-from metadata.server.recovery import WITHOUT_LOG
+from metadata.server.recovery import ALONE_WITHOUT_LOG, WITHOUT_LOG
 from node.wire.errors import Code, FsError
 from tests.unit.metaserver.moody import MoodyDisk
 from tests.unit.metaserver.world import Session, make, without_a_thread, world
@@ -117,3 +117,28 @@ async def test_power_may_fail_at_every_step_of_going_on(tmp_path: Path, autojump
             assert len(made.parts(1).node.machine.foundings) == foundings + 1
             if through:
                 break
+
+
+async def test_where_all_have_lost_theirs_one_goes_on_alone_when_told(tmp_path: Path, autojump_clock: object) -> None:
+    async with world(tmp_path, 3) as made:
+        await (await Session.open(made)).do(make(b"file"))
+        await trio.sleep(3)
+    for home in tmp_path.glob("metadata-*"):
+        remove_log(home)
+    await assert_refused(tmp_path, 3, ALONE_WITHOUT_LOG)
+    (tmp_path / "metadata-1" / ALONE_WITHOUT_LOG).touch()
+    for _ in range(2):
+        async with world(tmp_path, 3, start=False) as made:
+            await made.start(1)
+            assert isinstance(await (await Session.open(made)).look(b"file"), api.AttrResult)
+
+
+async def test_a_consent_that_was_not_needed_does_not_hold_for_later(tmp_path: Path, autojump_clock: object) -> None:
+    home = tmp_path / "metadata-1"
+    async with world(tmp_path) as made:
+        await Session.open(made)
+    (home / WITHOUT_LOG).touch()
+    async with world(tmp_path):
+        pass
+    remove_log(home)
+    await assert_refused(tmp_path, 1, "create the file")
