@@ -101,7 +101,8 @@ class Recovery:
                 advice = f"bring it back, or create the file {consent} to go on without about a second of changes"
             else:
                 advice += (
-                    f". Only if no member has a log left: create the file {ALONE_WITHOUT_LOG} in the directory of one "
+                    "; where too few are left to elect a leader, `fusefs member recover` one that has its log. "
+                    f"Only if no member has a log left: create the file {ALONE_WITHOUT_LOG} in the directory of one "
                     f"whose state goes furthest (this one: to entry {state.index}), and it goes on alone"
                 )
         elif len(self._config.members) == 1:
