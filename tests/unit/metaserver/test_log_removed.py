@@ -23,6 +23,11 @@ def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("trio.to_thread.run_sync", without_a_thread)
 
 
+def remove_log(home: Path) -> None:
+    for segment in home.glob("log/*.log"):
+        segment.unlink()
+
+
 async def assert_refused(path: Path, members: int, advice: str) -> None:
     refusal = pytest.RaisesExc(FsError, check=lambda error: error.code is Code.STATE_DAMAGED and advice in error.detail)
     with pytest.RaisesGroup(refusal, flatten_subgroups=True):
@@ -39,8 +44,7 @@ async def test_the_only_member_keeps_what_it_has_acknowledged_and_goes_on_when_t
         async with world(tmp_path) as made:
             session = await Session.open(made)
             await session.do(make(name))
-            for segment in home.glob("log/*.log"):
-                segment.unlink()
+            remove_log(home)
             if whole:
                 shutil.rmtree(home / "log")
             with trio.move_on_after(5):
@@ -63,11 +67,6 @@ async def test_one_of_several_never_does_for_it_has_lost_its_votes(tmp_path: Pat
     shutil.rmtree(tmp_path / "metadata-1" / "log")
     (tmp_path / "metadata-1" / WITHOUT_LOG).touch()
     await assert_refused(tmp_path, 3, "add a new one")
-
-
-def remove_log(home: Path) -> None:
-    for segment in home.glob("log/*.log"):
-        segment.unlink()
 
 
 async def test_what_is_lost_with_it_is_not_given_out_again(tmp_path: Path, autojump_clock: object) -> None:
