@@ -30,7 +30,6 @@ from metadata.raft.membership import ConfChangeInvalid, decode_change
 from metadata.raft.messages import ConfChange, Entry, EntryKind, Kind, Message, SnapshotMeta
 from metadata.raft.progress import State
 from metadata.server.stable import Stable
-from metadata.store.disk import FileGone
 from metadata.server.ticker import Ticker
 from metadata.server.waiting import Done, Proposals, Reads
 from metadata.state.machine import Machine, Outcome
@@ -353,9 +352,6 @@ class Node:
         began_s = self._clock()
         try:
             self.stable.append(work.hard_state, work.entries, work.must_sync)
-        except FileGone:
-            self.stable.commit()  # what was acknowledged in the last second is nowhere else now
-            raise
         except FsError as error:
             if error.code != Code.NO_SPACE:
                 raise
@@ -377,7 +373,7 @@ class Node:
         work = self._stuck
         assert work is not None
         try:
-            self.stable.store.sync()
+            self.stable.sync()
         except FsError as error:
             if error.code != Code.NO_SPACE:
                 raise

@@ -9,7 +9,7 @@ Everything here is synchronous and runs on the loop's own thread.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 import msgspec
@@ -20,6 +20,7 @@ from metadata.server.trail import Trail
 from metadata.state.keys import APPLIED_KEY
 from metadata.state.records import Applied, decode_applied
 from metadata.state.tables import Engine, SnapshotView, Tables
+from metadata.store.disk import FileGone
 from metadata.store.log import LogStore, reconcile
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
@@ -85,7 +86,19 @@ class Stable:
         self.store.append(hard, entries)
         self._trail.appended(entries)
         if must_sync:
-            self.store.sync()
+            self.sync()
+
+    def sync(self) -> None:
+        """Make the log durable. NO_SPACE: may be repeated. FileGone only when the state has been committed."""
+        self._with_log(self.store.sync)
+
+    def _with_log(self, syncing: Callable[[], None]) -> None:
+        """Call between two entries only: the state may be committed."""
+        try:
+            syncing()
+        except FileGone:
+            self.commit()  # what was acknowledged in the last second is nowhere else now
+            raise
 
     def install(self, meta: SnapshotMeta, loaded: int) -> None:
         """Switch to a snapshot that the engine has loaded: the state durably, the log behind it with the next append
@@ -106,7 +119,7 @@ class Stable:
 
         That it is committed is made durable, where there is room: a start would ask voters that may be gone."""
         with _unless_full():
-            self.store.sync()
+            self.sync()
         directory = following(self.directory, change, self.conf, conf)
         if directory != self.directory:
             self.engine.put(DIRECTORY_KEY, encode_directory(directory))
@@ -191,7 +204,7 @@ class Stable:
 
     def _drop(self, trailing: int) -> None:
         with _unless_full():
-            self.store.compact(self._committed, trailing)
+            self._with_log(lambda: self.store.compact(self._committed, trailing))
             self._trail.dropped(self._committed.index - trailing)
 
     @contextmanager

@@ -11,8 +11,9 @@ import pytest
 import trio
 
 from metadata import api
-from metadata.raft.messages import ConfState
+from metadata.raft.messages import ConfChange, ConfState
 from metadata.server.recovery import ALONE_WITHOUT_LOG, WITHOUT_LOG
+from metadata.store.disk import FileGone
 from node.wire.errors import Code, FsError
 from tests.unit.metaserver.moody import MoodyDisk
 from tests.unit.metaserver.world import Session, make, without_a_thread, world
@@ -58,6 +59,20 @@ async def test_the_only_member_keeps_what_it_has_acknowledged_and_goes_on_when_t
             session = await Session.open(made)
             for name in names:
                 assert isinstance(await session.look(name), api.AttrResult)
+
+
+async def test_the_state_is_kept_also_where_a_change_of_members_notices(tmp_path: Path, autojump_clock: object) -> None:
+    home = tmp_path / "metadata-1"
+    async with world(tmp_path) as made:
+        await (await Session.open(made)).do(make(b"file"))
+        remove_log(home)
+        stable = made.parts(1).node.stable
+        with pytest.raises(FileGone):
+            stable.set_conf(stable.conf, ConfChange())
+        await made.running[1].crash()
+        (home / WITHOUT_LOG).touch()
+        await made.start(1)
+        assert isinstance(await (await Session.open(made)).look(b"file"), api.AttrResult)
 
 
 async def test_one_of_several_never_does_for_it_has_lost_its_votes(tmp_path: Path, autojump_clock: object) -> None:
