@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Protocol
 
-from node.host.disk import FULL
+from node.host.disk import FULL, is_removed
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.types import Buffer
 
@@ -146,16 +146,9 @@ class RealFile:
             os.fdatasync(self._fd)
         except OSError as error:
             raise FatalDiskError(f"{self._path}: fdatasync: {error.strerror}") from error
-        if self._removed():
+        if is_removed(self._fd):
             raise FileGone(f"{os.path.dirname(self._path)}: the file being written was removed or replaced")
         self._check()
-
-    def _removed(self) -> bool:
-        """/proc is asked first: after an fstat, Linux 6.13 and later give the next write a new time, and a sync then
-        takes half as long again (measured on ext4)."""
-        with suppress(OSError):
-            return os.readlink(f"/proc/self/fd/{self._fd}").endswith(" (deleted)") and not os.fstat(self._fd).st_nlink
-        return False
 
     def truncate(self, size: int) -> None:
         try:
@@ -180,6 +173,7 @@ class RealDisk:
     """The operating system's file systems."""
 
     def open(self, path: str, *, create: bool = False) -> File:
+        self._check()
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
         try:
             return RealFile(path, os.open(path, flags, 0o600), self._check)
@@ -198,6 +192,7 @@ class RealDisk:
             raise FsError(Code.NOT_FOUND, path) from error
 
     def make_directory(self, path: str) -> None:
+        self._check()
         try:
             os.mkdir(path, 0o700)
         except FileExistsError:
@@ -206,12 +201,14 @@ class RealDisk:
             raise write_error(error, path) from error
 
     def rename(self, source: str, target: str) -> None:
+        self._check()
         try:
             os.rename(source, target)
         except OSError as error:
             raise write_error(error, target) from error
 
     def remove(self, path: str) -> None:
+        self._check()
         try:
             os.unlink(path)
         except FileNotFoundError:
@@ -224,6 +221,7 @@ class RealDisk:
             return
         for name in self.list(path):
             self.remove(f"{path}/{name}")
+        self._check()
         try:
             os.rmdir(path)
         except OSError as error:
@@ -256,7 +254,7 @@ class RealDisk:
             os.close(fd)
 
     def _check(self) -> None:
-        """Any directory will do."""
+        """Before every change and after every sync of a file. Here any directory will do."""
 
 
 class MemberDisk(RealDisk):
@@ -265,22 +263,6 @@ class MemberDisk(RealDisk):
 
     def __init__(self, home: str) -> None:
         self._home, self._first = home, os.stat(home)
-
-    def open(self, path: str, *, create: bool = False) -> File:
-        self._check()
-        return super().open(path, create=create)
-
-    def make_directory(self, path: str) -> None:
-        self._check()
-        super().make_directory(path)
-
-    def rename(self, source: str, target: str) -> None:
-        self._check()
-        super().rename(source, target)
-
-    def remove(self, path: str) -> None:
-        self._check()
-        super().remove(path)
 
     def _check(self) -> None:
         with suppress(OSError):  # what is asked for will meet that too

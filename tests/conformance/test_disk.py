@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from random import Random
 
@@ -188,13 +189,14 @@ def test_a_member_leaves_a_disk_alone_that_is_mounted_over_its_directory(tmp_pat
     home.rename(tmp_path / "covered")
     home.mkdir()
     write_file(RealDisk(), log, b"true")
+    (home / "spool").mkdir()
     for change in (
         lambda: disk.open(log), lambda: disk.remove(log), lambda: disk.rename(log, f"{log}.old"),
-        lambda: disk.make_directory(f"{home}/backup"),
+        lambda: disk.make_directory(f"{home}/backup"), lambda: disk.remove_directory(f"{home}/spool"),
     ):
         with pytest.raises(FatalDiskError, match="another directory"):
             change()
-    assert disk.list(str(home)) == ["log"]
+    assert disk.list(str(home)) == ["log", "spool"]
 
 
 @pytest.mark.parametrize("accident", ["removed", "replaced", "covered"])
@@ -213,6 +215,17 @@ def test_no_sync_succeeds_of_a_file_that_the_next_start_would_not_find(tmp_path:
         home.rename(tmp_path / "covered")
         home.mkdir()
     file.pwrite(b"entry", 0)
+    with pytest.raises(FatalDiskError):
+        file.datasync()
+    file.close()
+
+
+def test_a_removed_file_is_noticed_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    readlink = os.readlink
+    monkeypatch.setattr("os.readlink", lambda path: readlink(f"{tmp_path}{path}"))
+    file = RealDisk().open(f"{tmp_path}/log", create=True)
+    file.datasync()
+    (tmp_path / "log").unlink()
     with pytest.raises(FatalDiskError):
         file.datasync()
     file.close()
