@@ -51,7 +51,7 @@ from metadata.server.node import Hooks, Node
 from metadata.server.outbound import ChunkServers
 from metadata.server.peers import Peers
 from metadata.server.pins import FilePins
-from metadata.server.recovery import Recovery
+from metadata.server.recovery import REPLACE_OR_RECOVER, Recovery
 from metadata.server.roster import came_later, roster
 from metadata.server.service import Service
 from metadata.server.snapshots import Receiver, wanted
@@ -246,10 +246,7 @@ class MetadataMember:
         if not isinstance(error, FsError) or error.code is not Code.STATE_DIFFERS:
             return
         path = f"{self._data}/{DIFFERS}"
-        replace_it = (
-            "remove it from the cluster and add a new member; where too few are left to elect a leader, "
-            "`fusefs member recover` one that has not stopped"
-        )
+        replace_it = f"{REPLACE_OR_RECOVER} has not stopped"
         advice = f"It does not serve again with this data: {replace_it}"
         if isinstance(error.__cause__, LogForked):  # nothing is wrong with its state: only a person can choose
             advice = (

@@ -28,6 +28,9 @@ from node.wire.errors import Code, FsError
 WITHOUT_LOG = "WITHOUT_LOG"  # made by a person: the log will not come back
 ALONE_WITHOUT_LOG = "ALONE_WITHOUT_LOG"  # nor will that of any other member: this one gives them all up
 
+REPLACE_IT = "remove this member from the cluster and add a new one"
+REPLACE_OR_RECOVER = f"{REPLACE_IT}; where too few are left to elect a leader, `fusefs member recover` one that"
+
 log = get_logger(__name__)
 
 
@@ -90,7 +93,7 @@ class Recovery:
     def _do_without_log(self) -> None:
         """Only when told so, each time: it may be on a disk that is not mounted, and have more than the state."""
         home, path = self._directory.path, self._directory.log_path
-        state, advice = self._committed(), "remove this member from the cluster and add a new one"
+        state, advice = self._committed(), REPLACE_IT
         if state is not None:
             only = state.conf.has_only(self._own)
             consent = f"{home}/{WITHOUT_LOG if only else ALONE_WITHOUT_LOG}"
@@ -100,8 +103,8 @@ class Recovery:
             if only:
                 advice = f"bring it back, or create the file {consent} to go on without about a second of changes"
             else:
-                advice += (
-                    "; where too few are left to elect a leader, `fusefs member recover` one that has its log. "
+                advice = (
+                    f"{REPLACE_OR_RECOVER} has its log. "
                     f"Only if no member has a log left: create the file {ALONE_WITHOUT_LOG} in the directory of one "
                     f"whose state goes furthest (this one: to entry {state.index}), and it goes on alone"
                 )
@@ -136,7 +139,7 @@ class Recovery:
                 raise damage
             log.warning("the log is damaged, and begins anew: the state has everything", reason=damage.detail)
         elif damage.last == (0, 0):
-            damage.detail += "; remove this member from the cluster and add a new one"
+            damage.detail += f"; {REPLACE_IT}"
             raise damage
         else:
             log.error("the log lost entries: this member does not lead before it has them again", reason=damage)

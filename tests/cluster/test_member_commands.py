@@ -251,7 +251,7 @@ def test_a_member_whose_state_differs_stops_for_good(three: Cluster, tmp_path: P
     assert len(said) == 1 and "differs from that of most members" in said[0], three.log(victim)[-2000:]
     assert "Traceback" not in three.log(victim)
     done = run(FUSEFS, "up", three.directory, "--only", victim, "--detach", check=False)
-    assert done.returncode == 7 and "add a new member" in done.stderr and done.stderr.count("\n") == 1, done.stderr
+    assert done.returncode == 7 and "add a new one" in done.stderr and done.stderr.count("\n") == 1, done.stderr
     others = [row for name, row in rows(three).items() if name != victim]
     assert sorted(row["role"] for row in others) == ["follower", "leader"], "the healthy ones go on"
     (top / "after").write_text("y")
@@ -274,7 +274,7 @@ def test_a_member_with_data_of_yesterday_stops_for_good(three: Cluster, tmp_path
     wait_for(lambda: victim not in three.server_pids(), 60, "the member to find out")
     done = run(FUSEFS, "up", three.directory, "--only", victim, "--detach", check=False)
     assert done.returncode == 7 and "the log lost entries" in done.stderr, done.stderr
-    assert "add a new member" in done.stderr and done.stderr.count("\n") == 1, done.stderr
+    assert "add a new one" in done.stderr and done.stderr.count("\n") == 1, done.stderr
 
 
 def spoil(state: Path) -> None:
