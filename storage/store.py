@@ -155,7 +155,7 @@ class BlockStore:
             if operation.kind == Kind.TOUCH and entry.state == State.LIVE:
                 continue
             try:
-                if self._segments.payload(operation.block, entry.segment, entry.stored, entry.offset) is not None:
+                if self._may_rest_on(operation, entry):
                     continue
             except OSError:
                 operation.code = Code.OVERLOADED
@@ -165,6 +165,18 @@ class BlockStore:
             operation.bad_copy = entry.segment, entry.offset
             if entry.state == State.QUARANTINED:
                 self.condemn(operation.block, entry, "found when it was needed again")
+
+    def _may_rest_on(self, operation: Operation, entry: Entry) -> bool:
+        """Raises only what is PASSING. A segment that was removed is still read while it is open: better than nothing
+        for a touch, but who brings the bytes again may be restoring just what that one held."""
+        if operation.kind == Kind.DATA:
+            try:
+                self._segments.check_there(entry.segment)
+            except OSError as error:
+                if error.errno in PASSING:
+                    raise
+                return False
+        return self._segments.payload(operation.block, entry.segment, entry.stored, entry.offset) is not None
 
     def commit(self, operations: Sequence[Operation]) -> None:
         """Do all operations whose code is 0 and set their codes. Those still 0 are durable when this returns.

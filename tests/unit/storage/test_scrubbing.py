@@ -182,6 +182,19 @@ def test_a_segment_that_was_removed_and_is_still_open_is_written_anew() -> None:
     assert all(read(again, name) for name in names)
 
 
+def test_a_put_does_not_rest_on_a_segment_that_was_removed() -> None:
+    """Somebody notices the mistake, and copies the files in again before a scrub."""
+    disk = FaultDisk()
+    store = open_store(disk)
+    names = fill(store)
+    disk.remove(segment_name(1))
+    puts = [put(plain(seed, SIZE)) for seed in range(1, len(names) + 1)]
+    store.check_copies(puts)
+    assert not any(commit(store, *puts))
+    again = open_store(disk, MemoryCatalog())
+    assert all(read(again, name) for name in names)
+
+
 @pytest.mark.parametrize("replaced", [False, True])
 def test_nothing_is_stored_in_a_segment_that_has_lost_its_name(replaced: bool) -> None:
     """By rm, or by rsync of a backup. What it held is saved by a scrub."""
