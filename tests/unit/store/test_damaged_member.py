@@ -12,6 +12,7 @@ import pytest
 
 from metadata import api
 from metadata.raft.core import Role
+from metadata.server.recovery import ALONE_WITHOUT_LOG
 from metadata.store.scan import segment_numbers, segment_path
 from metadata.store.disk import RealDisk
 from node.host.exitcodes import Exit, exit_code
@@ -212,6 +213,31 @@ async def test_a_state_can_be_put_back_where_all_were_found_damaged(tmp_path: Pa
         await made.running[2].stop()
         await made.start(2)
         assert not (tmp_path / "metadata-2" / "damaged").exists()
+
+
+async def test_a_state_that_is_put_back_and_lacks_the_last_entries_goes_on_without_the_log(tmp_path: Path) -> None:
+    home = tmp_path / "metadata-1"
+    async with world(tmp_path, 3, trailing=5) as made:
+        session = await compacted(made, 1, 2, 3)
+        await made.until(lambda: not made[1].statistics()["state_uncommitted"])
+        with mock.patch("metadata.server.stable.Stable.commit"):
+            await session.do(make(b"late"))
+            await agreed(made)
+            await crash_all(made)
+        for number in (1, 2, 3):
+            (tmp_path / f"metadata-{number}" / "state" / "DAMAGED").touch()
+        await made.start(1)
+        await made.running[1].stop()
+        shutil.rmtree(home / "state")
+        (home / "damaged").rename(home / "state")
+        (home / "state" / "DAMAGED").unlink()
+        await made.start(1)
+        assert (node := made[1].node) and node.stable.store.damaged  # so it neither leads nor can be recovered
+        await made.running[1].stop()
+        shutil.rmtree(home / "log")
+        (home / ALONE_WITHOUT_LOG).touch()
+        await made.start(1)
+        assert isinstance(await (await Session.open(made)).look(b"39"), api.AttrResult)
 
 
 async def test_changes_of_membership_are_not_made_twice_for_a_lost_state(tmp_path: Path) -> None:
