@@ -178,6 +178,7 @@ class Recovery:
         try:
             if not store.damaged:
                 self._disk.remove_directory(self._directory.damaged_state_path)
+                store.drop_set_aside()
         except BaseException:
             engine.close()
             raise

@@ -20,7 +20,7 @@ from metadata.server.trail import Trail
 from metadata.state.keys import APPLIED_KEY
 from metadata.state.records import Applied, decode_applied
 from metadata.state.tables import Engine, SnapshotView, Tables
-from metadata.store.disk import FileGone
+from metadata.store.disk import FileGone, unless_full
 from metadata.store.log import LogStore, reconcile
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
@@ -118,7 +118,7 @@ class Stable:
         """The applied entry changed the membership, and with it the directory of members.
 
         That it is committed is made durable, where there is room: a start would ask voters that may be gone."""
-        with _unless_full():
+        with unless_full():
             self.sync()
         directory = following(self.directory, change, self.conf, conf)
         if directory != self.directory:
@@ -203,7 +203,7 @@ class Stable:
             log.info("the log has its reserve of space back")
 
     def _drop(self, trailing: int) -> None:
-        with _unless_full():
+        with unless_full():
             self._with_log(lambda: self.store.compact(self._committed, trailing))
             self._trail.dropped(self._committed.index - trailing)
 
@@ -229,16 +229,6 @@ class Stable:
             **{f"log_{name}": value for name, value in self.store.statistics().items()},
             **{f"state_{name}": value for name, value in self.engine.statistics().items()},
         }
-
-
-@contextmanager
-def _unless_full() -> Iterator[None]:
-    """For what may be left undone where the disk has no room."""
-    try:
-        yield
-    except FsError as error:
-        if error.code != Code.NO_SPACE:
-            raise
 
 
 def directory_of(state: Tables) -> Directory:

@@ -111,6 +111,16 @@ def write_error(error: OSError, path: str) -> Exception:
     return FatalDiskError(f"{path}: {error.strerror}")
 
 
+@contextmanager
+def unless_full() -> Iterator[None]:
+    """For what may be left undone where the disk has no room."""
+    try:
+        yield
+    except FsError as error:
+        if error.code != Code.NO_SPACE:
+            raise
+
+
 class RealFile:
     """A file of the operating system. ``check`` raises where its directory is no longer the one that a start finds."""
 

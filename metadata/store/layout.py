@@ -8,7 +8,7 @@
     state/      the applied state (``engine_lmdb.py``)
     backup-N/   of the only voter: the state as of entry N (``metadata.server.backups``); 0 while it is being made
     CRASH       the stack of a process that a signal has killed, until the next start
-    damaged/    a state that was found damaged, until a start finds all well again
+    damaged/    a state that was found damaged, until a start finds all well again; log/damaged/ has its log
     incoming    a snapshot on its way in (``snapshot.py``)
 
 ``metadata.server.member`` keeps INCARNATION, PEERS, EPOCH_AGE and DIFFERS beside them; ``metadata.server.recovery``

@@ -20,7 +20,7 @@ from metadata.raft.messages import ConfState, Entry, HardState, SnapshotMeta
 from metadata.raft.storage import ENTRY_OVERHEAD_BYTES, Compacted, Unavailable
 from metadata.store import record as rec
 from metadata.store.batches import Batches
-from metadata.store.disk import Disk
+from metadata.store.disk import Disk, unless_full
 from metadata.store.index import LogIndex
 from metadata.store.newest import go_on_without, noted_newest
 from metadata.store.record import Mark, RecordKind
@@ -36,6 +36,8 @@ from node.wire.limits import (
     LOG_SEGMENT_BYTES,
     LOG_TRAILING_ENTRIES,
 )
+
+SET_ASIDE = "damaged"  # a directory in that of the log: its segments, as they were when the state was found damaged
 
 _T = TypeVar("_T")
 
@@ -319,8 +321,10 @@ class LogStore:
         """The state that this log continues is lost: let go of every entry, durably, as where the disk lost them. So
         this member is ``damaged`` until others have brought it a state and what it had acknowledged.
 
-        The membership goes too: entries from the first on would change one that they have changed already."""
+        The membership goes too: entries from the first on would change one that they have changed already. The
+        segments are set aside until ``drop_set_aside``, unless the disk is full: the others may be letting go, too."""
         self.sync()
+        segments = list(self._chain)
         hard, mark, index = self._hard, self._mark, self._index
         lost_term, lost_index = max((mark.lost_term, mark.lost_index), (index.last_term, index.last))
         self._index = LogIndex(0, 0)
@@ -330,8 +334,27 @@ class LogStore:
         self._mark = Mark(SnapshotMeta(0, 0, self._conf), 1, 0, False, lost_index, lost_term)
         # As a base, of which there are two: no later record repeats the mark, and without it nothing would seem lost.
         self._begin(encode_segment(self._next_number, self._cluster_id, Cut(0, 0, self._mark, 0, 0, self._hard), []))
-        self._obsolete = True
         self.sync()
+        if not self.full:
+            with unless_full():
+                self._set_aside(segments)
+        self._remove_unused()
+        self._reserve.regain()
+
+    def _set_aside(self, segments: Sequence[int]) -> None:
+        """In the log's own directory, which may be a disk of its own."""
+        aside = f"{self.path}/{SET_ASIDE}"
+        self.drop_set_aside()
+        self._disk.make_directory(aside)
+        for number in segments:
+            self._batches.forget_segment(number)
+            self._disk.rename(segment_path(self.path, number), segment_path(aside, number))
+        self._disk.sync_directory(aside)
+        self._disk.sync_directory(self.path)
+
+    def drop_set_aside(self) -> None:
+        """Remove what ``lose_all`` has kept, if anything."""
+        self._disk.remove_directory(f"{self.path}/{SET_ASIDE}")
 
     def compact(self, snapshot: SnapshotMeta, trailing: int = LOG_TRAILING_ENTRIES) -> None:
         """Let the log begin ``trailing`` entries before what a snapshot, durable elsewhere, holds. Durable on return.

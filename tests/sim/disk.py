@@ -176,8 +176,10 @@ class FaultDisk:
 
     def rename(self, source: str, target: str) -> None:
         (parent, old), (other, new) = _split(source), _split(target)
-        assert parent == other, "renames stay in one directory here"
         node = self._find(source)
+        if parent != other:  # either directory may forget its half
+            self._change(other, _naming(new, node))
+            return self._change(parent, _removing(old))
 
         def apply(names: dict[str, _Node]) -> None:
             names.pop(old, None)

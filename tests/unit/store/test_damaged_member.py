@@ -12,7 +12,6 @@ import pytest
 
 from metadata import api
 from metadata.raft.core import Role
-from metadata.server.recovery import ALONE_WITHOUT_LOG
 from metadata.store.scan import segment_numbers, segment_path
 from metadata.store.disk import RealDisk
 from node.host.exitcodes import Exit, exit_code
@@ -195,49 +194,31 @@ def change(made: World, number: int) -> Path:
     return seal_path(state)
 
 
-async def test_a_state_can_be_put_back_where_all_were_found_damaged(tmp_path: Path) -> None:
+async def test_state_and_log_can_be_put_back_where_all_states_were_found_damaged(tmp_path: Path) -> None:
     async with world(tmp_path, 3, trailing=5) as made:
         session = await compacted(made, 1, 2, 3)
-        await made.until(lambda: not any(made[n].statistics()["state_uncommitted"] for n in (1, 2, 3)))
-        await crash_all(made)
-        seals = [change(made, number) for number in (1, 2, 3)]
-        await made.start(1, 2, 3)
-        await made.running[1].stop()
-        shutil.rmtree(tmp_path / "metadata-1" / "state")
-        (tmp_path / "metadata-1" / "damaged").rename(tmp_path / "metadata-1" / "state")
-        seals[0].unlink()
-        await made.start(1)
-        assert isinstance(await session.look(b"39"), api.AttrResult)
-        await agreed(made)
-        assert (tmp_path / "metadata-2" / "damaged").exists()
-        await made.running[2].stop()
-        await made.start(2)
-        assert not (tmp_path / "metadata-2" / "damaged").exists()
-
-
-async def test_a_state_that_is_put_back_and_lacks_the_last_entries_goes_on_without_the_log(tmp_path: Path) -> None:
-    home = tmp_path / "metadata-1"
-    async with world(tmp_path, 3, trailing=5) as made:
-        session = await compacted(made, 1, 2, 3)
-        await made.until(lambda: not made[1].statistics()["state_uncommitted"])
         with mock.patch("metadata.server.stable.Stable.commit"):
-            await session.do(make(b"late"))
+            await session.do(make(b"only in the logs"))
             await agreed(made)
             await crash_all(made)
-        for number in (1, 2, 3):
-            (tmp_path / f"metadata-{number}" / "state" / "DAMAGED").touch()
-        await made.start(1)
-        await made.running[1].stop()
-        shutil.rmtree(home / "state")
-        (home / "damaged").rename(home / "state")
-        (home / "state" / "DAMAGED").unlink()
-        await made.start(1)
-        assert (node := made[1].node) and node.stable.store.damaged  # so it neither leads nor can be recovered
-        await made.running[1].stop()
-        shutil.rmtree(home / "log")
-        (home / ALONE_WITHOUT_LOG).touch()
-        await made.start(1)
-        assert isinstance(await (await Session.open(made)).look(b"39"), api.AttrResult)
+        seals = [change(made, number) for number in (1, 2, 3)]
+        for _ in range(2):
+            await made.start(1, 2, 3)
+            await crash_all(made)
+        home, other = tmp_path / "metadata-1", tmp_path / "metadata-2"
+        for kept, place in (("damaged", "state"), ("log/damaged", "log")):
+            (home / kept).rename(home / "kept")
+            shutil.rmtree(home / place)
+            (home / "kept").rename(home / place)
+        seals[0].unlink()
+        await made.start(1, 2, 3)
+        for name in (b"39", b"only in the logs"):
+            assert isinstance(await session.look(name), api.AttrResult)
+        await agreed(made)
+        assert len(list(other.rglob("damaged"))) == 2
+        await made.running[2].stop()
+        await made.start(2)
+        assert not list(other.rglob("damaged"))
 
 
 async def test_changes_of_membership_are_not_made_twice_for_a_lost_state(tmp_path: Path) -> None:
