@@ -55,7 +55,7 @@ def add(
     output.line(f"{name} is member {number}, a learner")
     if all(known.id != number for known in config.members) and (layout.data(name) / "IDENTITY").exists():
         output.line(f"first stop what runs under this name, and remove {layout.data(name)}: that is another member's")
-    output.line(layout.start_hint(name, keyed=config.transport == "tcp"))
+    output.line(layout.start_hint(name, "fusefs-meta", keyed=config.transport == "tcp"))
     word = shlex.quote(cluster)
     output.line(f"once `fusefs member list {word}` shows no lag: fusefs member promote {word} {name}")
     output.document({"name": name, "id": number, "role": "learner", "address": wanted.address})
@@ -88,7 +88,8 @@ def remove(context: click.Context, cluster: str, name: str, key: Path | None) ->
         remove_process(path, config.member(name))
     stopped = stop(layout, name)
     output.line(f"{name} is no member any more" + (", and stopped" if stopped else ""))
-    output.line(f"its data in {layout.data(name)} are of no use to anybody")
+    here = f" in {layout.data(name)}" if layout.data(name).exists() else ""  # else on another host, or a unit's
+    output.line(f"its data{here} are of no use to anybody")
     output.document({"name": name, "removed": True, "stopped": stopped})
 
 

@@ -84,7 +84,7 @@ def add(
     size = format_size(entry.capacity_bytes) if entry.capacity_bytes else "as much as its disk has"
     output.line(f"{name} is {'back' if running else 'configured'}, {size}")
     if not running:
-        output.line(layout.start_hint(name, keyed=config.transport == "tcp"))
+        output.line(layout.start_hint(name, "fusefs-chunk", keyed=config.transport == "tcp"))
     output.line(f"then watch its share come: fusefs rebalance {shlex.quote(cluster)}")
     output.document({"name": name, "address": entry.address, "capacity_bytes": entry.capacity_bytes,
                      "introduced": introduced})

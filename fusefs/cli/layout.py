@@ -16,6 +16,7 @@ from node.host.paths import full_path
 from node.wire.errors import Code, FsError
 
 CONFIG_NAME = "cluster.toml"
+UNITS_DIRECTORY = Path("/etc/fusefs")  # where those of systemd/ have their configuration
 MEMBER_PREFIX, SERVER_PREFIX = "metadata-", "storage-"
 
 
@@ -64,10 +65,14 @@ class Layout:
         """What a person types to start this server."""
         return shlex.join(["fusefs", "up", str(self.directory), "--only", name, "--detach"])
 
-    def start_hint(self, name: str, *, keyed: bool) -> str:
-        """The line that tells how to start a new server, maybe on another host. ``keyed``: it needs its key there."""
+    def start_hint(self, name: str, unit: str, *, keyed: bool) -> str:
+        """The line that tells how to start a new server, maybe on another host. ``keyed``: it needs its key there.
+        Where units run the servers, ``up`` would put the data among the configuration, and not start it at boot."""
+        command = self.start_command(name)
+        if self.directory == UNITS_DIRECTORY:
+            command = shlex.join(["systemctl", "enable", "--now", f"{unit}@{name}"])
         needs = f", with this {CONFIG_NAME} and keys/{name}.key" if keyed else ""
-        return f"start it, on its host{needs}: {self.start_command(name)}"
+        return f"start it, on its host{needs}: {command}"
 
     @property
     def down_command(self) -> str:

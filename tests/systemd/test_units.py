@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from fusefs.cli.layout import UNITS_DIRECTORY, Layout
 from tests.harness import CI, contained, need_fuse, run
 
 UNITS = Path(__file__).parents[2] / "systemd"
@@ -34,6 +35,13 @@ def test_unit_is_valid(units: Path, name: str) -> None:
     done = run("systemd-analyze", "verify", "--man=no", units / name.replace("@.", "@x."), check=False)
     ours = [line for line in done.stderr.splitlines() if "fusefs" in line]
     assert done.returncode == 0 and not ours, done.stderr
+
+
+@pytest.mark.parametrize("unit", ["fusefs-meta", "fusefs-chunk"])
+def test_a_new_server_is_to_be_started_by_its_unit_where_units_read_the_configuration(unit: str) -> None:
+    layout = Layout(UNITS_DIRECTORY)
+    assert f"--cluster {layout.config_path} " in (UNITS / f"{unit}@.service").read_text()
+    assert layout.start_hint("new", unit, keyed=True).endswith(f": systemctl enable --now {unit}@new")
 
 
 @pytest.mark.parametrize("name", sorted(EXPOSURE))
