@@ -49,6 +49,7 @@ async def serve(place: Place, life: Lifecycle) -> None:
     with (
         LivenessLock(place.data / "lock", f"metadata member {place.own.name}"),
         deaths_noted(place.data, partial(note_damage, disk, state_path(str(place.data)))),
+        life.needing(place.data),
     ):
         try:
             alone = False

@@ -15,13 +15,16 @@ import os
 import resource
 import signal
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import trio
 
 from node.host import notify
 from node.host.exitcodes import Exit, describe, exit_code
 from node.host.streams import drop_unwritable
+from node.wire.errors import FatalDiskError
 from node.wire.limits import STOP_FLUSH_S
 
 log = logging.getLogger(__name__)
@@ -62,6 +65,24 @@ class Lifecycle:
         gc.freeze()
         gc.set_threshold(GC_ALLOCATIONS, 10, 10)
         notify.ready(status)
+
+    @contextmanager
+    def needing(self, directory: Path) -> Iterator[None]:
+        """What fails once this directory is away has failed for that, unless it is a bug: one line says so."""
+
+        def in_place() -> bool:
+            with suppress(FileNotFoundError, NotADirectoryError):
+                return os.path.samestat(directory.stat(), first)
+            return False
+
+        first = directory.stat()
+        try:
+            yield
+        except Exception as error:
+            if describe(error) is None or in_place():
+                raise
+            self.ending = True
+            raise FatalDiskError(f"{directory} was removed, moved or covered while this process used it") from error
 
 
 Main = Callable[[Lifecycle], Awaitable[None]]

@@ -169,9 +169,10 @@ async def serve(place: Place, life: Lifecycle) -> None:
         deaths_noted(place.data, lambda _: discard(place.data / "catalog")),
     ):
         store = await _recover(place)
-        async with Transport() as transport:
-            await _serve_store(place, life, store, transport)
-        await in_thread(store.close)
+        with life.needing(place.data / "segments"):
+            async with Transport() as transport:
+                await _serve_store(place, life, store, transport)
+            await in_thread(store.close)
 
 
 async def _recover(place: Place) -> BlockStore:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,7 @@ from node.host.lock import lock_holder
 from node.rpc.client import Connection
 from node.rpc.context import Transport
 from node.rpc.server import Call, Server
+from node.wire.errors import FsError
 from storage import api
 from tests.unit.storage.stores import plain
 from tests.unit.storage.test_service import get, send
@@ -100,6 +102,21 @@ async def test_a_second_server_on_the_same_data(cluster: Path) -> None:
             assert "chunk server storage-1 is in use by process" in said
             assert len(said.splitlines()) == 1
             assert (await client.call(api.GetServerStatus())).body.blocks == 0
+
+
+@pytest.mark.parametrize("removed", [False, True])
+async def test_it_ends_with_one_line_when_its_directory_is_away(cluster: Path, removed: bool) -> None:
+    data = cluster.parent / "storage-1"
+    with running(cluster) as process:
+        async with connected(load_cluster(cluster)) as client:
+            away = data.rename(cluster.parent / "away")
+            if removed:
+                shutil.rmtree(away)
+            with suppress(FsError):
+                await send(client, [plain(1, 20_000)])
+        said = process.communicate(timeout=30)[1].decode()
+    assert process.returncode == 1 and "Traceback" not in said
+    assert said.endswith(f"fusefs-chunk: {data}/segments was removed, moved or covered while this process used it\n")
 
 
 async def test_data_of_another_cluster(cluster: Path) -> None:

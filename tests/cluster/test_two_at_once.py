@@ -147,3 +147,4 @@ def test_down_believes_a_mount_whose_cluster_directory_was_renamed(cluster: Clus
     finally:
         moved.rename(cluster.directory)
     assert down.returncode == 0, down.stderr
+    assert "Traceback" not in cluster.log("metadata-1") + cluster.log("storage-1")
