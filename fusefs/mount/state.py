@@ -247,7 +247,7 @@ def find_state(cluster_path: Path, mount: str, owner: int = 0) -> MountState | N
 
 def states_of(cluster_path: Path) -> Iterator[tuple[MountState, MountInfo]]:
     """Yield the state of this host's mounts of one cluster.toml, living or not; also where its directory has been
-    renamed since they began."""
+    renamed since they began, whatever has its old name now."""
     real = os.path.realpath(cluster_path)
     for directory in state_directories(cluster_path):
         for path in sorted(directory.glob("mount-*.json")):
@@ -255,7 +255,8 @@ def states_of(cluster_path: Path) -> Iterator[tuple[MountState, MountInfo]]:
             info = state.info()
             if info is None:
                 continue
-            moved = directory.parent == cluster_path.parent and not os.path.exists(os.path.dirname(info.cluster))
+            began_in = os.path.realpath(Path(info.cluster).parent / "run")
+            moved = directory == cluster_path.parent / "run" and began_in != os.path.realpath(directory)
             if moved or os.path.realpath(info.cluster) == real:
                 yield state, info
 

@@ -148,3 +148,16 @@ def test_down_believes_a_mount_whose_cluster_directory_was_renamed(cluster: Clus
         moved.rename(cluster.directory)
     assert down.returncode == 0, down.stderr
     assert "Traceback" not in cluster.log("metadata-1") + cluster.log("storage-1")
+
+
+def test_down_finds_the_mount_of_a_renamed_directory_whose_name_is_taken(cluster: Cluster, mount: Path) -> None:
+    assert cluster.command("sync", mount).returncode == 0
+    process = cluster.mount_pid(mount)
+    moved = cluster.directory.rename(cluster.directory.with_name("moved"))
+    cluster.directory.mkdir()
+    try:
+        down = cluster.command("down", moved)
+    finally:
+        moved.rename(cluster.directory)
+    assert down.returncode == 0, down.stderr
+    assert not alive(process) and table.mounted_at(str(mount)) is None
