@@ -386,3 +386,8 @@ def _check_ipc(path: str) -> None:
         outcome = probe.connect_ex(path)
     if outcome in (0, errno.EAGAIN):
         raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE), f"ipc://{path}")
+    if outcome == errno.ECONNREFUSED:
+        try:
+            os.unlink(path)  # ZeroMQ would too, but where it cannot, it says that the address is in use
+        except OSError as error:
+            raise OSError(error.errno, f"it is stale, and cannot be removed: {error.strerror}", path) from None

@@ -187,3 +187,10 @@ def test_files_are_private(cluster: Path) -> None:
     for directory, _, names in os.walk(data):
         for each in names:
             assert (Path(directory) / each).stat().st_mode & 0o077 == 0, each
+
+
+def test_what_cannot_be_removed_from_the_place_of_its_socket_is_no_other_server(cluster: Path) -> None:
+    """As a socket in a lower layer of fuse-overlayfs."""
+    (cluster.parent / "run" / "s.sock").mkdir()
+    code, said = refuse(cluster)
+    assert code == 1 and "s.sock: it is stale, and cannot be removed" in said and "in use" not in said
