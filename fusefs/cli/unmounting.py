@@ -120,10 +120,17 @@ def warn_of_dead_servers(layout: Layout, output: Output) -> None:
 
         with suppress(FsError, ConfigError, OSError):
             config = without_learners(config, client_keys(config, layout.config_path, None))
-    if not can_do_without(config, dead):
-        for name in [name for name in names_of(config) if name in dead]:
-            output.warning(f"{name} has ended: what mounts have not stored yet is lost, unless it is started within "
-                           f"{STOP_FLUSH_S:g}s: {layout.start_command(name)}")
+    if can_do_without(config, dead):
+        return
+    unfit = {one.name: why for one in config.members if one.name in dead and (why := layout.unfit(one.name))}
+    for why in unfit.values():
+        output.warning(why)
+    if not can_do_without(config, unfit):
+        output.warning("what mounts have not stored yet will be lost when they give up: no mere start saves it")
+        return
+    for name in [name for name in names_of(config) if name in dead and name not in unfit]:
+        output.warning(f"{name} has ended: what mounts have not stored yet is lost, unless it is started within "
+                       f"{STOP_FLUSH_S:g}s: {layout.start_command(name)}")
 
 
 @contextmanager

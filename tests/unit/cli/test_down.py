@@ -18,6 +18,8 @@ from fusefs.cli.query import Answers
 from fusefs.mount import table
 from fusefs.mount.state import claim
 from metadata.api import MemberStatus, StatusReply
+from metadata.store import layout as directories
+from metadata.store.disk import RealDisk
 from node.host.lock import LivenessLock
 
 
@@ -67,6 +69,25 @@ def test_a_server_is_missed_also_after_a_start_that_failed(tmp_path: Path, monke
     output: Any = SimpleNamespace(warning=said.append)
     unmounting.warn_of_dead_servers(layout, output)
     assert [line.split()[0] for line in said] == ["storage-1"]
+
+
+@pytest.mark.parametrize(("members", "lost", "hinted"), [(1, 0, [1]), (1, 1, []), (3, 1, [2, 3]), (3, 2, [])])
+def test_no_start_is_advised_that_saves_nothing(members: int, lost: int, hinted: list[int], tmp_path: Path) -> None:
+    """All members have ended, and the first ones have lost their logs."""
+    layout = layout_of(tmp_path / "d")
+    create_cluster(layout, Flags(members=members))
+    for at in range(1, members + 1):
+        data = layout.data(f"metadata-{at}")
+        directories.create(RealDisk(), str(data), cluster_id=bytes(16), member=at, incarnation=bytes(16))
+        layout.pid(data.name).touch()
+        for segment in data.glob("log/*.log") if at <= lost else ():
+            segment.unlink()
+    said: list[str] = []
+    output: Any = SimpleNamespace(warning=said.append)
+    unmounting.warn_of_dead_servers(layout, output)
+    assert [line.split()[0] for line in said if "unless it is started" in line] == [f"metadata-{at}" for at in hinted]
+    assert sum("its log is gone" in line for line in said) == lost
+    assert ("will be lost" in said[-1]) == (not hinted)
 
 
 @pytest.mark.parametrize("own", [True, False])
