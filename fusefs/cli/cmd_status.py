@@ -8,7 +8,7 @@ from typing import Any
 import click
 import trio
 
-from fusefs.cli.layout import config_path_of
+from fusefs.cli.layout import Layout, config_path_of
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Output, count, missing_copies
 from fusefs.cli.query import Answers, ask_all
@@ -48,6 +48,9 @@ def status(context: click.Context, cluster: str, key: Path | None) -> None:
         _print(output, report)
         for trouble in troubles(answers):
             output.line(trouble)
+        for row in report["members"]:
+            if row["role"] == DOWN and (why := Layout(path.parent).unfit(row["name"])):
+                output.line(why)
     context.exit(HEALTH_EXIT[report["health"]])
 
 

@@ -275,6 +275,8 @@ def test_a_member_with_data_of_yesterday_stops_for_good(three: Cluster, tmp_path
     done = run(FUSEFS, "up", three.directory, "--only", victim, "--detach", check=False)
     assert done.returncode == 7 and "the log lost entries" in done.stderr, done.stderr
     assert "add a new one" in done.stderr and done.stderr.count("\n") == 1, done.stderr
+    said = three.command("status", three.config).stdout
+    assert f"{victim} has stopped: " in said and "the log lost entries" in said, said
 
 
 def spoil(state: Path) -> None:
