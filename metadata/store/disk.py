@@ -269,7 +269,7 @@ class RealDisk:
 
 class MemberDisk(RealDisk):
     """For the files under ``home``. FatalDiskError once a disk was mounted over that: it has another log and state, by
-    the same names."""
+    the same names. One that is merely renamed is served on, through the open files: mounts may still have to flush."""
 
     def __init__(self, home: str) -> None:
         self._home, self._first = home, os.stat(home)

@@ -16,13 +16,14 @@ import resource
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 import trio
 
 from node.host import notify
 from node.host.exitcodes import Exit, describe, exit_code
+from node.host.paths import is_in_place
 from node.host.streams import drop_unwritable
 from node.wire.errors import FatalDiskError
 from node.wire.limits import STOP_FLUSH_S
@@ -69,17 +70,11 @@ class Lifecycle:
     @contextmanager
     def needing(self, directory: Path) -> Iterator[None]:
         """What fails once this directory is away has failed for that, unless it is a bug: one line says so."""
-
-        def in_place() -> bool:
-            with suppress(FileNotFoundError, NotADirectoryError):
-                return os.path.samestat(directory.stat(), first)
-            return False
-
         first = directory.stat()
         try:
             yield
         except Exception as error:
-            if describe(error) is None or in_place():
+            if describe(error) is None or is_in_place(directory, first):
                 raise
             self.ending = True
             raise FatalDiskError(f"{directory} was removed, moved or covered while this process used it") from error

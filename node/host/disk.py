@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Optional, Protocol
 
 from node.host.direct import PAGE_BYTES, DirectWriter, split
-from node.host.paths import fsync_directory
+from node.host.paths import fsync_directory, is_in_place
 from node.wire.limits import DIRECT_BYTES_MIN
 from node.wire.types import Buffer
 
@@ -201,9 +201,8 @@ class SystemDisk:
     def _in_place(self) -> Path:
         """No file is taken for lost while the whole directory is away: renamed, or its disk unmounted lazily. And none
         is touched on a disk that was mounted over it: another store's segments have the same names."""
-        with suppress(FileNotFoundError):
-            if os.path.samestat(self._directory.stat(), self._first):
-                return self._directory
+        if is_in_place(self._directory, self._first):
+            return self._directory
         raise OSError(errno.EAGAIN, "the directory is not where it was", str(self._directory))
 
     def fsync_directory(self) -> None:

@@ -26,6 +26,14 @@ def full_path(path: str | os.PathLike[str]) -> str:
     return full
 
 
+def is_in_place(path: Path, first: os.stat_result) -> bool:
+    """Whether a path still leads where it did when ``first`` was taken of it."""
+    try:
+        return os.path.samestat(path.stat(), first)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+
+
 def fsync_directory(path: Path) -> None:
     """Make creations, renames and removals in a directory durable. OSError ends the caller's work."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
