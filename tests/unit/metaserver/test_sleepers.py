@@ -43,6 +43,7 @@ async def start_with(made: World, number: int, config: ClusterConfig) -> None:
 
 
 async def follows(made: World, number: int, leader: int) -> None:
+    await made.until(lambda: made.parts(leader).node.machine.formatted)  # the first leader is settled before that
     applied = made.parts(leader).node.machine.applied
     await made.until(lambda: (node := made[number].node) is not None and node.machine.applied >= applied)
 
