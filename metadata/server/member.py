@@ -9,12 +9,12 @@ made durable.
 from __future__ import annotations
 
 import os
-import random
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from random import SystemRandom
 from typing import Optional
 
 import trio
@@ -366,7 +366,7 @@ class Parts:
                 read_rounds=READ_ROUNDS_MAX,
             ),
             stable.store,
-            random.SystemRandom().randrange,
+            SystemRandom().randrange,
         )
         self.receiver = receiver = Receiver(
             disk,
