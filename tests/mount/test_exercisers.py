@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import re
 from pathlib import Path
 
 import pytest
@@ -43,7 +44,8 @@ def test_stress_ng_with_everything_at_once(work: Path, other: Path) -> None:
     stressors = [f"--{name}=1" for name in STRESSORS]
     options = ["--verify", f"--timeout={STRESS_S}", f"--seed={seed('stress-ng')}", "--temp-path=.", *SIZES]
     done = run("stress-ng", *stressors, *options, cwd=work, timeout_s=STRESS_S + 300)
-    assert "fail" not in done.stdout + done.stderr and "skip" not in done.stdout + done.stderr
+    said = re.sub(r" (failed|skipped): 0\n", "\n", done.stdout + done.stderr)  # newer versions always count them
+    assert "fail" not in said and "skip" not in said
     assert not list(other.iterdir())
 
 
