@@ -56,7 +56,9 @@ def parse_call(arguments: Sequence[str]) -> Call:
 def run(call: Call) -> None:
     """Check what can be checked before, then mount. Raises UsageError, FsError, OSError or StartFailed."""
     if any("remount" in split_options(text) for text in call.options):
-        raise UsageError(f"the kernel changes a mount by itself: mount -i -o remount,ro {call.directory}")
+        # By fsconfig(2), as util-linux does since 2.39, FUSE refuses even the options that a mount has already
+        command = f"LIBMOUNT_FORCE_MOUNT2=always mount -i -o remount,ro {call.directory}"
+        raise UsageError(f"the kernel changes a mount by itself: {command}")
     parse_options(call.options, sloppy=call.sloppy)
     cluster_path = Path(full_path(call.source))
     load_cluster(cluster_path)

@@ -717,7 +717,7 @@ def test_read_only_and_unknown_options(running: Cluster, tmp_path: Path) -> None
     with pytest.raises(OSError, match="Read-only"):
         (mount / "x").touch()
     if os.geteuid() == 0:
-        run("mount", "-i", "-o", "remount,rw", mount)
+        run("env", "LIBMOUNT_FORCE_MOUNT2=always", "mount", "-i", "-o", "remount,rw", mount)
         (mount / "x").touch()
     running.umount(mount)
     assert "unknown mount option: frob" in refused("mount", running.config, mount, "-o", "frob", code=2)
@@ -739,7 +739,7 @@ def test_the_mount_helper(running: Cluster, tmp_path: Path) -> None:
 def test_the_mount_helper_tells_how_to_remount(running: Cluster, tmp_path: Path) -> None:
     """mount(8) calls it for that where fstab names the type."""
     done = run(MOUNT_HELPER, running.config, tmp_path, "-o", "rw,remount,ro", check=False)
-    assert done.returncode == 32 and f"mount -i -o remount,ro {tmp_path}" in done.stderr
+    assert done.returncode == 32 and f"LIBMOUNT_FORCE_MOUNT2=always mount -i -o remount,ro {tmp_path}" in done.stderr
 
 
 def test_the_umount_helper(running: Cluster, tmp_path: Path) -> None:
