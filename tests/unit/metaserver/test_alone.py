@@ -69,10 +69,7 @@ async def test_it_has_what_it_had_and_takes_new_members(
             await session.do(make(b"on what may be lost"))
         assert ended.value.code is Code.UNKNOWN_SESSION
         newcomer = 5 + MEMBERS_SKIPPED
-        await made.add(newcomer)
-        await made.start(newcomer)
-        await trio.sleep(5)
-        await made.promote(newcomer)
+        await made.join(newcomer)
         (made_now,) = await new.do(make(b"new"))
         assert made_now.attr.ino > last.attr.ino, "a program may still be in what is lost"
 

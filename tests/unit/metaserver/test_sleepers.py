@@ -24,14 +24,6 @@ def simulated_time(autojump_clock: trio.testing.MockClock, monkeypatch: pytest.M
     monkeypatch.setattr(trio.to_thread, "run_sync", without_a_thread)
 
 
-async def join(made: World, number: int) -> None:
-    await made.add(number)
-    await made.start(number)
-    await follows(made, number, await made.leader())
-    await trio.sleep(0.3)  # until the leader has heard so
-    await made.promote(number)
-
-
 async def lead(made: World, number: int) -> None:
     await made.ask(api.ChangeMembers("transfer", f"metadata-{number}"))
 
@@ -59,7 +51,7 @@ async def test_one_that_was_away_makes_a_quorum_with_those_that_came_meanwhile(t
         await made.leader()
         old = made.config
         await made.running[3].stop()
-        await join(made, 4)
+        await made.join(4)
         await lead(made, 4)
         await follows(made, 1, await made.leader(4))
         for number in (1, 2):
@@ -76,7 +68,7 @@ async def test_one_that_was_away_makes_a_quorum_with_those_that_came_meanwhile(t
 
 async def test_a_newcomer_follows_a_leader_that_its_file_does_not_name(tmp_path: Path) -> None:
     async with world(tmp_path, keyed=True) as made:
-        await join(made, 2)
+        await made.join(2)
         await lead(made, 2)
         await made.add(3)
         first, _, own = made.config.members
@@ -88,7 +80,7 @@ async def test_one_whose_connections_stood_hears_of_a_new_leader_too(tmp_path: P
     async with world(tmp_path, 3, keyed=True) as made:
         await lead(made, 1)
         with mock.patch.object(made.parts(3).node, "step"):  # it misses all entries
-            await join(made, 4)
+            await made.join(4)
             await lead(made, 4)
         await follows(made, 3, 4)
 
@@ -140,7 +132,7 @@ async def test_one_that_goes_on_alone_gives_up_whom_it_has_never_heard_of(tmp_pa
         await follows(made, 3, await made.leader())
         old = made.config
         await made.running[3].stop()
-        await join(made, 4)
+        await made.join(4)
         for running in made.running.values():
             await running.crash()
         newest, made.config = made.config, old

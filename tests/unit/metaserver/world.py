@@ -136,6 +136,18 @@ class World:
     async def promote(self, number: int) -> None:
         await self.ask(api.ChangeMembers("promote", _member(number).name))
 
+    async def caught_up(self, number: int) -> None:
+        """Wait until the leader has heard that a member has all of its log: that is later than the member has it."""
+        node = self.parts(await self.leader()).node
+        await self.until(lambda: (known := node.core.progress.get(number)) and known.match == node.core.log.last)
+
+    async def join(self, number: int) -> None:
+        """Make a new member, and a voter of it."""
+        await self.add(number)
+        await self.start(number)
+        await self.caught_up(number)
+        await self.promote(number)
+
     async def remove(self, number: int) -> None:
         """Remove a member, as ``fusefs member remove`` does."""
         try:

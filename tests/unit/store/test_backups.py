@@ -156,7 +156,7 @@ async def test_there_is_a_backup_while_there_is_no_other_voter(tmp_path: Path, a
         await compacted(made, 1)
         await made.add(2)
         await made.start(2)
-        await agreed(made)
+        await made.caught_up(2)
         assert backups(made)
         await made.promote(2)
         await made.until(lambda: not backups(made))

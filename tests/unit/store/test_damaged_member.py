@@ -244,10 +244,7 @@ async def test_a_dead_member_is_replaced_when_no_founder_is_left(tmp_path: Path)
             if number == 4:
                 await agreed(made)
                 await made.running[1].crash()
-            await made.add(number)
-            await made.start(number)
-            await agreed(made)
-            await made.promote(number)
+            await made.join(number)
 
 
 async def test_a_member_that_lost_its_state_takes_it_from_the_others(tmp_path: Path) -> None:
