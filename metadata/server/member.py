@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from random import SystemRandom
+from random import Random, SystemRandom
 from typing import Optional
 
 import trio
@@ -84,6 +84,7 @@ EPOCH_AGE = "EPOCH_AGE"  # for how long this member has seen the epoch of garbag
 DIFFERS = "DIFFERS"  # why this member may not serve any more: its state is not that of the others
 _LEADER_KNOWS = ("servers_alive", "heal_under_way", "lost_blocks", "moving_stuck")  # stale at any other member
 _LOOK_S = 0.01
+_UNFORESEEN = SystemRandom()
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +99,7 @@ class Place:
 
 class MetadataMember:
     """A member for one life of its process. ``report`` is told the role whenever it changes.
-    ``alone``: it removes all others as it starts (``server.alone``)."""
+    ``random`` draws its election time-outs. ``alone``: it removes all others as it starts (``server.alone``)."""
 
     def __init__(
         self,
@@ -109,6 +110,7 @@ class MetadataMember:
         report: Callable[[str], None] = lambda _: None,
         tick: Callable[[], None] = lambda: None,
         wall_ns: Callable[[], int] = time.time_ns,
+        random: Random = _UNFORESEEN,
         trailing: int = LOG_TRAILING_ENTRIES,
         alone: bool = False,
     ) -> None:
@@ -120,6 +122,7 @@ class MetadataMember:
         self._report = report
         self._tick = tick
         self._wall_ns = wall_ns
+        self._random = random
         self._trailing = trailing
         self._data = str(place.data)
         self._formable = trio.Event()
@@ -305,7 +308,7 @@ class MetadataMember:
                 self.parts = parts = Parts(
                     self.place, self._disk, directory, stable, backups, self.peers, self.server, let_in=self._let_in,
                     connect=self._connect_server, report=self._report, tick=self._tick, wall_ns=self._wall_ns,
-                    alone=self._serving.cancel,
+                    random=self._random, alone=self._serving.cancel,
                 )  # fmt: skip
                 self._let_in()
                 with closing(parts.receiver):
@@ -346,7 +349,8 @@ class Parts:
     def __init__(
         self, place: Place, disk: Disk, directory: MemberDirectory, stable: Stable, backups: Backups, peers: Peers,
         server: Server, *, let_in: Callable[[], None], connect: Callable[[ServerRecord], Connection],
-        report: Callable[[str], None], tick: Callable[[], None], wall_ns: Callable[[], int], alone: Callable[[], None],
+        report: Callable[[str], None], tick: Callable[[], None], wall_ns: Callable[[], int], random: Random,
+        alone: Callable[[], None],
     ) -> None:
         config = place.config
         self.backups = backups
@@ -366,7 +370,7 @@ class Parts:
                 read_rounds=READ_ROUNDS_MAX,
             ),
             stable.store,
-            SystemRandom().randrange,
+            random.randrange,
         )
         self.receiver = receiver = Receiver(
             disk,

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
+import random
 from collections.abc import Iterator
-from random import Random
-from unittest import mock
 
 import pytest
 from hypothesis import settings
@@ -22,6 +21,6 @@ settings.load_profile("unit")
 def _tasks_in_an_order_that_can_be_repeated() -> Iterator[None]:
     """And elections. Else a test on simulated time could fail once and never again."""
     chosen = seed("order of tasks") if LONG or os.environ.get("SEED") else 0
-    draws = Random(chosen)
-    with order_of_tasks(chosen), mock.patch("metadata.server.member.SystemRandom", lambda: draws):
+    random.seed(chosen)
+    with order_of_tasks(chosen):
         yield

@@ -360,12 +360,12 @@ def live(number: int, path: Path) -> None:
 
     async def main() -> None:
         async with world(path, random.choice((1, 3, 3)), start=False) as made:
+            made.random = random
             await Life(number, made).live()
 
     path.mkdir()
     with (
         mock.patch("trio.to_thread.run_sync", without_a_thread),
-        mock.patch("random.SystemRandom", lambda: random),
         mock.patch.object(LogStore, "open", partial(LogStore.open, segment_bytes=SEGMENT_BYTES[number % 2])),
     ):
         run_seeded(number, main)

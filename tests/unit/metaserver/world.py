@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -74,6 +75,7 @@ class World:
         self.running: dict[int, Running] = {}
         self.nursery: trio.Nursery
         self.tick: Callable[[], None] = lambda: None
+        self.random = random.Random(random.getrandbits(64))  # for elections; each test seeds the module's
         self.wall_ns = 1_700_000_000_000_000_000
         self.keys = create_keys(key_path(path / "cluster.toml", CLIENT_NAME)) if keyed else None
         self.config = ClusterConfig(
@@ -104,6 +106,7 @@ class World:
             self.disks.get(number, RealDisk()),
             tick=self.tick,
             wall_ns=lambda: self.wall_ns,
+            random=self.random,
             trailing=self.trailings.get(number, self.trailing),
             alone=alone,
         )
