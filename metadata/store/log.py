@@ -132,12 +132,10 @@ class LogStore:
         """Make everything durable and close the files. What a full disk refuses was never acknowledged."""
         try:
             if self._writer is not None and not self._broken:
-                self.sync()
-                self._put(self._writer, RecordKind.APPEND, b"")  # vouches for everything before it
-                self._writer.flush()
-        except FsError as error:
-            if error.code != Code.NO_SPACE:
-                raise
+                with unless_full():
+                    self.sync()
+                    self._put(self._writer, RecordKind.APPEND, b"")  # vouches for everything before it
+                    self._writer.flush()
         finally:
             self._close_files()
 
@@ -423,11 +421,8 @@ class LogStore:
         )
         self._records += 1
         if writer.crowded:
-            try:
+            with unless_full():  # sync will say it
                 self._guarded(writer.flush)
-            except FsError as error:
-                if error.code != Code.NO_SPACE:  # sync will say it
-                    raise
 
     def _put_mark(self, writer: SegmentWriter, mark: Mark) -> None:
         self._mark = mark

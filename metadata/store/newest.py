@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from metadata.store.disk import Disk, read_file, write_file
+from metadata.store.disk import Disk, read_file, unless_full, write_file
 from node.wire.errors import Code, FsError
 
 _NAME = "newest"
@@ -23,11 +23,8 @@ class Newest(NamedTuple):
 
 def note_newest(disk: Disk, path: str, newest: Newest) -> None:
     """Note it durably. On a full disk the older note stays, which asks for less."""
-    try:
+    with unless_full():
         write_file(disk, f"{path}/{_NAME}", b"%d %d\n" % newest)
-    except FsError as error:
-        if error.code != Code.NO_SPACE:
-            raise
 
 
 def noted_newest(disk: Disk, path: str) -> Newest:
