@@ -17,6 +17,7 @@ from fusefs.cli.options import client_keys, key_option, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.query import Answers, ask_all
 from fusefs.cli.rewriting import about_process, check_address, check_name, listeners, open_cluster, stop
+from fusefs.cli.remains import holds_member
 from fusefs.cli.rows import DOWN, member_rows
 from metadata.api import ChangeMembers
 from node.host.cluster import ClusterConfig, Member
@@ -53,7 +54,7 @@ def add(
     number = _ask(config, path, key, request)
     add_process(path, msgspec.structs.replace(wanted, id=number))
     output.line(f"{name} is member {number}, a learner")
-    if all(known.id != number for known in config.members) and (layout.data(name) / "IDENTITY").exists():
+    if all(known.id != number for known in config.members) and holds_member(layout.data(name)):
         output.line(f"first stop what runs under this name, and remove {layout.data(name)}: that is another member's")
     output.line(layout.start_hint(name, "fusefs-meta", keyed=config.transport == "tcp"))
     word = shlex.quote(cluster)

@@ -8,10 +8,11 @@ from typing import Any
 import click
 import trio
 
-from fusefs.cli.layout import Layout, config_path_of
+from fusefs.cli.layout import config_path_of, layout_of
 from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Output, count, missing_copies
 from fusefs.cli.query import Answers, ask_all
+from fusefs.cli.remains import why_unfit
 from fusefs.cli.rows import DOWN, member_rows, troubles, uncompared
 from metadata.api import ServerRecord, StatusReply
 from node.host.cluster import ClusterConfig, load_cluster
@@ -49,7 +50,7 @@ def status(context: click.Context, cluster: str, key: Path | None) -> None:
         for trouble in troubles(answers):
             output.line(trouble)
         for row in report["members"]:
-            if row["role"] == DOWN and (why := Layout(path.parent).unfit(row["name"])):
+            if row["role"] == DOWN and (why := why_unfit(layout_of(path.parent).data(row["name"]))):
                 output.line(why)
     context.exit(HEALTH_EXIT[report["health"]])
 

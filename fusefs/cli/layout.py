@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shlex
 from collections.abc import Collection, Iterator
@@ -13,13 +12,12 @@ from metadata.placement import write_quorum
 from node.host.cluster import ClusterConfig
 from node.host.exitcodes import UsageError
 from node.host.lock import lock_holder
-from node.host.paths import full_path, open_plain
+from node.host.paths import full_path
 from node.wire.errors import Code, FsError
 
 CONFIG_NAME = "cluster.toml"
 UNITS_DIRECTORY = Path("/etc/fusefs")  # where those of systemd/ have their configuration
 MEMBER_PREFIX, SERVER_PREFIX = "metadata-", "storage-"
-_REASON_BYTES_MAX = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,17 +54,6 @@ class Layout:
     def segments(self, name: str) -> Iterator[Path]:
         """The files in which a chunk server has its blocks."""
         return self.data(name).glob("segments/*.seg")
-
-    def unfit(self, name: str) -> str:
-        """Say why a member that does not run will not serve by a mere start; "" where nothing here tells of that."""
-        data = self.data(name)
-        with contextlib.suppress(OSError):  # it may be another user's
-            if (descriptor := open_plain(data / "DIFFERS")) is not None:
-                with open(descriptor, "rb") as file:
-                    return file.read(_REASON_BYTES_MAX).decode(errors="replace").strip()
-            if (data / "IDENTITY").exists() and not any(data.glob("log/*.log")):
-                return f"{name} has ended, and its log is gone from {data / 'log'}"
-        return ""
 
     def log(self, name: str) -> Path:
         return self.directory / "log" / f"{name}.log"

@@ -122,7 +122,9 @@ def warn_of_dead_servers(layout: Layout, output: Output) -> None:
             config = without_learners(config, client_keys(config, layout.config_path, None))
     if can_do_without(config, dead):
         return
-    unfit = {one.name: why for one in config.members if one.name in dead and (why := layout.unfit(one.name))}
+    from fusefs.cli.remains import why_unfit  # likewise
+
+    unfit = {one.name: why for one in config.members if one.name in dead and (why := why_unfit(layout.data(one.name)))}
     for why in unfit.values():
         output.warning(why)
     if not can_do_without(config, unfit):

@@ -51,7 +51,7 @@ from metadata.server.node import Hooks, Node
 from metadata.server.outbound import ChunkServers
 from metadata.server.peers import Peers
 from metadata.server.pins import FilePins
-from metadata.server.recovery import REPLACE_OR_RECOVER, Recovery
+from metadata.server.recovery import Recovery, replace_or_recover
 from metadata.server.roster import came_later, roster
 from metadata.server.service import Service
 from metadata.server.snapshots import Receiver, wanted
@@ -81,7 +81,6 @@ DYNAMIC_USERS = range(61184, 65535)  # services as well, by systemd's DynamicUse
 INCARNATION = "INCARNATION"  # which life of the directory this is; made before the member introduces itself
 PEERS = "PEERS"
 EPOCH_AGE = "EPOCH_AGE"  # for how long this member has seen the epoch of garbage collection; may be lost
-DIFFERS = "DIFFERS"  # why this member may not serve any more: its state is not that of the others
 _LEADER_KNOWS = ("servers_alive", "heal_under_way", "lost_blocks", "moving_stuck")  # stale at any other member
 _LOOK_S = 0.01
 _UNFORESEEN = SystemRandom()
@@ -232,7 +231,7 @@ class MetadataMember:
     def _fit_to_serve(self) -> Iterator[None]:
         """Raise STATE_DIFFERS where this member's state is not that of the others: at the time, and at every start from
         then on, because it must not come back by itself."""
-        path = f"{self._data}/{DIFFERS}"
+        path = f"{self._data}/{layout.DIFFERS}"
         if self._disk.exists(path):
             raise FsError(Code.STATE_DIFFERS, read_file(self._disk, path).decode(errors="replace").strip())
         try:
@@ -248,8 +247,8 @@ class MetadataMember:
                 self._note_difference(part)
         if not isinstance(error, FsError) or error.code is not Code.STATE_DIFFERS:
             return
-        path = f"{self._data}/{DIFFERS}"
-        replace_it = f"{REPLACE_OR_RECOVER} has not stopped"
+        path = f"{self._data}/{layout.DIFFERS}"
+        replace_it = replace_or_recover("one that has not stopped")
         advice = f"It does not serve again with this data: {replace_it}"
         if isinstance(error.__cause__, LogForked):  # nothing is wrong with its state: only a person can choose
             advice = (

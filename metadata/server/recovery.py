@@ -20,7 +20,7 @@ from metadata.store.log import LogStore
 from metadata.store.newest import go_on_without
 from metadata.store.replay import Damaged
 from metadata.store.rescue import begin_anew, rescue
-from metadata.store.scan import segment_numbers
+from metadata.store.scan import has_log
 from node.host.cluster import ClusterConfig
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
@@ -29,9 +29,13 @@ WITHOUT_LOG = "WITHOUT_LOG"  # made by a person: the log will not come back
 ALONE_WITHOUT_LOG = "ALONE_WITHOUT_LOG"  # nor will that of any other member: this one gives them all up
 
 REPLACE_IT = "remove this member from the cluster and add a new one"
-REPLACE_OR_RECOVER = f"{REPLACE_IT}; where too few are left to elect a leader, `fusefs member recover` one that"
 
 log = get_logger(__name__)
+
+
+def replace_or_recover(whom: str) -> str:
+    """What to do about a member that cannot serve. ``whom``: which other member can go on alone."""
+    return f"{REPLACE_IT}; where too few are left to elect a leader, `fusefs member recover` {whom}"
 
 
 class Recovery:
@@ -72,8 +76,7 @@ class Recovery:
 
     def _log(self) -> LogStore:
         """The only voter goes on with a damaged log where its state holds all that is lost."""
-        path = self._directory.log_path
-        if not self._disk.exists(path) or not segment_numbers(self._disk, path):
+        if not has_log(self._disk, self._directory.log_path):
             self._do_without_log()
         self._forget_consent()
         try:
@@ -104,7 +107,7 @@ class Recovery:
                 advice = f"bring it back, or create the file {consent} to go on without about a second of changes"
             else:
                 advice = (
-                    f"{REPLACE_OR_RECOVER} has its log. "
+                    f"{replace_or_recover('one that has its log')}. "
                     f"Only if no member has a log left: create the file {ALONE_WITHOUT_LOG} in the directory of one "
                     f"whose state goes furthest (this one: to entry {state.index}), and it goes on alone"
                 )

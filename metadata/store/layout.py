@@ -36,6 +36,7 @@ from node.wire.errors import Code, FsError
 FORMAT_VERSION = 2  # 1: the rows of the state have no checksums
 _BACKUP = "backup-"
 _IDENTITY = "IDENTITY"
+DIFFERS = "DIFFERS"  # why this member may not serve any more: its state is not that of the others
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -63,7 +64,7 @@ class MemberDirectory:
     @property
     def log_path(self) -> str:
         """Where the log is."""
-        return f"{self.path}/log"
+        return log_path(self.path)
 
     @property
     def state_path(self) -> str:
@@ -99,6 +100,11 @@ class MemberDirectory:
         _write_identity(disk, self.path, msgspec.structs.replace(self.identity, format=FORMAT_VERSION))
 
 
+def log_path(path: str) -> str:
+    """Where the log of the member in ``path`` is."""
+    return f"{path}/log"
+
+
 def state_path(path: str) -> str:
     """Where the applied state of the member in ``path`` is."""
     return f"{path}/state"
@@ -119,8 +125,8 @@ def check_vacant(disk: Disk, path: str) -> None:
     creation is neither."""
     if exists(disk, path):
         raise FsError(Code.EXISTS, f"{path}: a member is here already")
-    log_path = f"{path}/log"
-    if disk.exists(log_path) and segment_numbers(disk, log_path) not in ([], [1]) or disk.exists(state_path(path)):
+    log = log_path(path)
+    if disk.exists(log) and segment_numbers(disk, log) not in ([], [1]) or disk.exists(state_path(path)):
         raise FsError(Code.STATE_DAMAGED, f"{path}: holds data, but no {_IDENTITY}")
 
 
@@ -137,9 +143,8 @@ def create(
     disk.sync_directory(path.rpartition("/")[0])
     with disk.lock(f"{path}/LOCK"):
         check_vacant(disk, path)
-        log_path = f"{path}/log"
-        disk.remove_directory(log_path)
-        LogStore.create(disk, log_path, cluster_id=cluster_id, conf=conf)
+        disk.remove_directory(log_path(path))
+        LogStore.create(disk, log_path(path), cluster_id=cluster_id, conf=conf)
         return _write_identity(disk, path, Identity(FORMAT_VERSION, cluster_id.hex(), member, incarnation.hex()))
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from metadata.store.disk import Disk, read_file, unless_full, write_file
-from node.wire.errors import Code, FsError
 
 _NAME = "newest"
 

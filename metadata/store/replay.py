@@ -23,10 +23,10 @@ from metadata.store.record import Base, Mark, Record, RecordKind
 from metadata.store.scan import (
     Hole,
     Segment,
+    has_log,
     read_chain,
     read_segment,
     scan,
-    segment_numbers,
     segment_path,
     segment_size,
     stable_end,
@@ -244,7 +244,7 @@ def replay(disk: Disk, path: str, cluster_id: bytes) -> Replay:
     NOT_FOUND where there is no log; Damaged where its beginning or how far it went cannot be told; ``Replay.damage``
     where something is lost, and the outcome then is the state before.
     """
-    if not disk.exists(path) or not segment_numbers(disk, path):
+    if not has_log(disk, path):
         raise FsError(Code.NOT_FOUND, f"{path}: no log here")
     chain = read_chain(disk, path, cluster_id)
     walk = _Walk(chain[-1].number + 1, cluster_id)

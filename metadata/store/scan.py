@@ -52,6 +52,11 @@ def segment_numbers(disk: Disk, path: str) -> list[int]:
     return sorted(int(name) for name in names if name.isdigit())
 
 
+def has_log(disk: Disk, path: str) -> bool:
+    """Return whether there is such a directory, with a finished segment in it."""
+    return disk.exists(path) and bool(segment_numbers(disk, path))
+
+
 def segment_size(disk: Disk, path: str, number: int) -> int:
     """Return the length of a segment's file."""
     file = disk.open(segment_path(path, number))

@@ -343,6 +343,7 @@ STOP_TOGETHER_S = 0.5  # a mount that begins its end so long after a server of i
 STOP_AFTER_MOUNTS_S = STOP_FLUSH_S - 15.0  # and for so long: the rest is left for the server's own stop
 STOP_MOVING_S_MAX = SURRENDER_MOVING_S_MAX  # for a mount whose data are still on their way over a slow line
 SOCKET_PATH_BYTES_MAX = 107
+REASON_BYTES_MAX = 4 * KIB  # shown of the file in which a member has left why it ended
 
 assert BLOCK_BYTES_MAX % PIECE_BYTES == 0
 assert BLOCK_STORED_BYTES_MAX <= PUT_BYTES_MAX <= MESSAGE_BYTES_MAX

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from metadata import api
-from metadata.server.member import DIFFERS
+from metadata.store.layout import DIFFERS
 from node.wire.errors import Code, FsError
 from tests.unit.metaserver.test_alone import recover
 from tests.unit.metaserver.world import Session, World, make, without_a_thread, world
