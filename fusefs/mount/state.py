@@ -56,10 +56,14 @@ def _directories_of(user: int, login: Path | None) -> list[Path]:
     return [*([login / "fusefs"] if login else []), Path(f"/tmp/fusefs-{user}")]
 
 
+def _beside(cluster_path: Path) -> Path:
+    return cluster_path.parent / "run"
+
+
 def state_directories(cluster_path: Path, owner: int = 0) -> list[Path]:
     """Return where mounts of this cluster.toml may have left their state. Root looks where ``owner``, who has mounted,
     mostly has it too: that mount would not let root ask it to sync."""
-    directories = [cluster_path.parent / "run", *filter(is_ours, runtime_directories())]
+    directories = [_beside(cluster_path), *filter(is_ours, runtime_directories())]
     if owner and os.geteuid() == 0:
         for directory in _directories_of(owner, Path(f"/run/user/{owner}")):
             with contextlib.suppress(OSError):
@@ -215,7 +219,7 @@ class MountState:
 
 def claim(cluster_path: Path, mount: str, log: str) -> tuple[MountState, LivenessLock]:
     """Register this process as the one that serves ``mount``; the lock is held. BUSY when another process does."""
-    directory = cluster_path.parent / "run"
+    directory = _beside(cluster_path)
     if not (directory.is_dir() and os.access(directory, os.W_OK)):
         directory = private_directory(runtime_directories()[0])
     state = MountState(directory, label_of(mount))
@@ -255,8 +259,8 @@ def states_of(cluster_path: Path) -> Iterator[tuple[MountState, MountInfo]]:
             info = state.info()
             if info is None:
                 continue
-            began_in = os.path.realpath(Path(info.cluster).parent / "run")
-            moved = directory == cluster_path.parent / "run" and began_in != os.path.realpath(directory)
+            began_in = os.path.realpath(_beside(Path(info.cluster)))
+            moved = directory == _beside(cluster_path) and began_in != os.path.realpath(directory)
             if moved or os.path.realpath(info.cluster) == real:
                 yield state, info
 

@@ -325,7 +325,7 @@ class ZmqServerLink:
 
     def _bind(self) -> None:
         if self._address.startswith("ipc://"):
-            _check_ipc(self._address[len("ipc://"):])
+            _clear_ipc(self._address[len("ipc://"):])
         sock = self._transport.context.socket(zmq.ROUTER)
         try:
             _prepare(sock)
@@ -374,8 +374,9 @@ class ZmqServerLink:
         return self._turns()
 
 
-def _check_ipc(path: str) -> None:
-    """Refuse what ZeroMQ would do silently: take a living server's path, or serve where others may enter."""
+def _clear_ipc(path: str) -> None:
+    """Remove a stale socket. Refuse what ZeroMQ would do silently: take a living server's path, or serve where others
+    may enter."""
     if len(os.fsencode(path)) > SOCKET_PATH_BYTES_MAX:
         raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG), path)
     directory = os.stat(os.path.dirname(path) or ".")
