@@ -307,8 +307,8 @@ class Server:
             self._failed(call, error)
         except FatalDiskError:
             raise
-        except Exception as error:
-            self._crashed(call, error)
+        except Exception:
+            self._crashed(call)
         else:
             if pending is not None and inspect.isawaitable(pending):
                 assert self._nursery is not None
@@ -327,8 +327,8 @@ class Server:
             self._failed(call, error)
         except FatalDiskError:
             raise
-        except Exception as error:
-            self._crashed(call, error)
+        except Exception:
+            self._crashed(call)
         self._consumed(call)
 
     def _failed(self, call: Call, error: FsError) -> None:
@@ -338,12 +338,9 @@ class Server:
         elif call._weight:
             log.warning("one-way %s: %s", call._method.request.__name__, error)
 
-    def _crashed(self, call: Call, error: Exception) -> None:
+    def _crashed(self, call: Call) -> None:
         name = call._method.request.__name__
-        if isinstance(error, BlockingIOError):  # no bug: a directory is away, say
-            log.warning("handling %s failed: %s", name, error)
-        else:
-            log.error("handling %s failed", name, exc_info=error)
+        log.exception("handling %s failed", name)
         self._failed(call, FsError(Code.IO, f"{name} failed at {self.address}, its log says why"))
 
     def _consumed(self, call: Call) -> None:

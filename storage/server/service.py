@@ -307,7 +307,7 @@ class Service:
         call.reply(api.GroupDigestsReply(tuple([digest_of(self._store, g, request.groups) for g in request.wanted])))
 
     def _check_meant(self, server: int) -> None:
-        own = self._status().server
+        own = self._own_view().server
         if server and server != own:
             raise FsError(Code.STALE, f"this is chunk server {own}, not {server}")
 
@@ -457,7 +457,14 @@ class Service:
 
     def get_status(self, call: Call) -> None:
         """Answer with the server's own view."""
-        call.reply(self._status())
+        call.reply(self._own_view())
+
+    def _own_view(self) -> api.ServerStatus:
+        """IO where the disk cannot be asked, as when the directory is away."""
+        try:
+            return self._status()
+        except OSError as error:
+            raise FsError(Code.IO, f"this chunk server cannot ask its disk for room: {error.strerror}") from error
 
     def statistics(self) -> dict[str, int]:
         """Return counters since the start."""

@@ -290,21 +290,6 @@ async def test_a_handler_that_fails_answers(
     assert server.in_flight == 0
 
 
-async def test_a_directory_that_is_away_is_no_bug_of_a_handler(
-    rig: Rig, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
-) -> None:
-    def handle(call: Call) -> None:
-        raise OSError(errno.EAGAIN, "the directory is not where it was")
-
-    server = Server(rig.transport, rig.address, cluster_id=CLUSTER, security=rig.server_security())
-    server.register(ECHO, handle)
-    await nursery.start(server.run)
-    connection = rig.connection()
-    await nursery.start(connection.run)
-    assert (await failure(lambda: connection.call(Echo(0)))).code == Code.IO
-    assert "not where it was" in caplog.text and "Traceback" not in caplog.text
-
-
 async def test_an_unknown_method_is_refused(connection: Connection) -> None:
     assert (await failure(lambda: connection.call(Nobody()))).code == Code.NOT_SUPPORTED
     assert (await connection.call(Echo(1))).body.value == 1

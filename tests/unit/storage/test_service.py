@@ -89,6 +89,15 @@ async def test_a_server_that_lacks_descriptors_lists_its_blocks_later() -> None:
         assert (await server.client.call(request)).body.blocks == (api.name_block(plain(1)),)
 
 
+async def test_a_directory_that_is_away_is_no_bug_of_the_server(caplog: pytest.LogCaptureFixture) -> None:
+    async with chunk_servers() as (server,):
+        away = OSError(errno.EAGAIN, "the directory is not where it was")
+        with mock.patch.object(type(server.store), "_free_bytes", side_effect=away):
+            with pytest.raises(FsError, match="IO: .* not where it was"):
+                await server.client.call(api.GetServerStatus())
+        assert "Traceback" not in caplog.text
+
+
 async def test_a_list_that_is_slow_keeps_its_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next leader lists the same and confirms it, which is what compaction waits for."""
     read, reading, go_on = Segments.read_around, trio.Event(), threading.Event()
