@@ -221,6 +221,25 @@ async def test_state_and_log_can_be_put_back_where_all_states_were_found_damaged
         assert not list(other.rglob("damaged"))
 
 
+async def test_a_state_that_has_everything_can_be_put_back_without_its_log(tmp_path: Path) -> None:
+    """As where the disks had no room to keep the logs."""
+    async with world(tmp_path, 3, trailing=5) as made:
+        session = await compacted(made, 1, 2, 3)
+        await made.until(lambda: not any(made[n].statistics()["state_uncommitted"] for n in (1, 2, 3)))
+        await crash_all(made)
+        seals = [change(made, number) for number in (1, 2, 3)]
+        await made.start(1, 2, 3)
+        await made.running[1].stop()
+        home = tmp_path / "metadata-1"
+        shutil.rmtree(home / "log" / "damaged")
+        (home / "state").rename(home / "state.new")
+        (home / "damaged").rename(home / "state")
+        seals[0].unlink()
+        await made.start(1)
+        assert isinstance(await session.look(b"39"), api.AttrResult)
+        await agreed(made)
+
+
 async def test_changes_of_membership_are_not_made_twice_for_a_lost_state(tmp_path: Path) -> None:
     """The leader's log still has all entries; to apply them to the membership of today would make another state."""
     async with world(tmp_path, 3, start=False) as made:
