@@ -128,7 +128,8 @@ def warn_of_dead_servers(layout: Layout, output: Output) -> None:
     for why in unfit.values():
         output.warning(why)
     if not can_do_without(config, unfit):
-        output.warning("what mounts have not stored yet will be lost when they give up: no mere start saves it")
+        output.warning(f"what mounts have not stored yet will be lost, unless that is mended within {STOP_FLUSH_S:g}s: "
+                       "a mere start does not save it")
         return
     for name in [name for name in names_of(config) if name in dead and name not in unfit]:
         output.warning(f"{name} has ended: what mounts have not stored yet is lost, unless it is started within "
