@@ -124,10 +124,12 @@ async def ask_one(connection: Connection, request: Any, timeout_s: float) -> Any
     return answer
 
 
-def without_learners(config: ClusterConfig, keys: CurveKeys | None) -> ClusterConfig:
+def with_voters_only(config: ClusterConfig, keys: CurveKeys | None) -> ClusterConfig:
     """cluster.toml does not say who votes. A learner that lives says so itself, and a leader knows all. Blocks."""
     with ThreadPoolExecutor(1) as thread:  # ``up`` comes here with a loop of its own running
         answers = thread.submit(lambda: trio.run(ask_all, config, keys, ROLES_TIMEOUT_S)).result()
     replies = [reply for reply in answers.members.values() if isinstance(reply, StatusReply)]
     learners = {one.name for reply in replies for one in (reply.status, *reply.members) if one.role == "learner"}
-    return msgspec.structs.replace(config, members=tuple(one for one in config.members if one.name not in learners))
+    known = {one.name for one in (config.members if answers.leader is None else answers.leader.members)}
+    voters = known - learners  # after a member went on alone, the file still names the others
+    return msgspec.structs.replace(config, members=tuple(one for one in config.members if one.name in voters))

@@ -116,10 +116,10 @@ def warn_of_dead_servers(layout: Layout, output: Output) -> None:
     ours = [name for name in names_of(config) if layout.pid(name).exists() or layout.log(name).exists()]
     dead = [name for name in ours if name not in living]
     if any(member.name in dead for member in config.members):
-        from fusefs.cli.query import without_learners  # only here: it takes longer to load than the rest
+        from fusefs.cli.query import with_voters_only  # only here: it takes longer to load than the rest
 
         with suppress(FsError, ConfigError, OSError):
-            config = without_learners(config, client_keys(config, layout.config_path, None))
+            config = with_voters_only(config, client_keys(config, layout.config_path, None))
     if can_do_without(config, dead):
         return
     from fusefs.cli.remains import why_unfit  # likewise

@@ -31,9 +31,10 @@ from node.host.lock import LivenessLock
         (["leader", "follower", "follower"], [1], []),
         (["leader", "follower", "follower"], [1, 2], [1, 2]),
         (["leader", "learner", "learner"], [1], [1]),
+        (["leader", "given up", "given up"], [2, 3], []),
     ],
 )
-async def test_learners_are_neither_missed_nor_counted_on(
+async def test_who_does_not_vote_is_neither_missed_nor_counted_on(
     roles: list[str], dead: list[int], warned: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Inside a running loop, as when ``up`` is stopped."""
@@ -41,8 +42,9 @@ async def test_learners_are_neither_missed_nor_counted_on(
     create_cluster(layout, Flags(members=len(roles)))
     layout.run.mkdir(exist_ok=True)
     members = tuple(MemberStatus(at, f"metadata-{at}", "", role, 1, 0, 0, 0, 0) for at, role in enumerate(roles, 1))
+    known = tuple(one for one in members if one.role != "given up")
     replies = {
-        one.name: StatusReply(one, members if one.role == "leader" else ()) for one in members if one.member not in dead
+        one.name: StatusReply(one, known if one.role == "leader" else ()) for one in members if one.member not in dead
     }
     for one in members:
         layout.pid(one.name).touch()
