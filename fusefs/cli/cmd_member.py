@@ -16,8 +16,8 @@ from fusefs.cli.leading import ask_leader
 from fusefs.cli.options import client_keys, key_option, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.query import Answers, ask_all
-from fusefs.cli.rewriting import about_process, check_address, check_name, listeners, open_cluster, stop
 from fusefs.cli.remains import holds_member
+from fusefs.cli.rewriting import about_process, check_address, check_name, listeners, open_cluster, stop
 from fusefs.cli.rows import DOWN, member_rows
 from metadata.api import ChangeMembers
 from node.host.cluster import ClusterConfig, Member
