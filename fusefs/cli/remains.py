@@ -24,6 +24,7 @@ def why_unfit(data: Path) -> str:
         if (descriptor := open_plain(data / layout.DIFFERS)) is not None:
             with open(descriptor, "rb") as file:
                 return file.read(REASON_BYTES_MAX).decode(errors="replace").strip()
-        if holds_member(data) and not has_log(RealDisk(), log_path := layout.log_path(str(data))):
-            return f"{data.name} has ended, and its log is gone from {log_path}"
+        log = layout.log_path(str(data))  # maybe a link to a disk that is not there
+        if holds_member(data) and not (Path(log).is_dir() and has_log(RealDisk(), log)):
+            return f"{data.name} has ended, and its log is gone from {log}"
     return ""

@@ -15,6 +15,7 @@ from fusefs.cli.layout import Layout, layout_of
 from fusefs.cli.output import Failure, Output
 from fusefs.cli.processes import Ending
 from fusefs.cli.query import Answers
+from fusefs.cli.remains import why_unfit
 from fusefs.mount import table
 from fusefs.mount.state import claim
 from metadata.api import MemberStatus, StatusReply
@@ -90,6 +91,17 @@ def test_no_start_is_advised_that_saves_nothing(members: int, lost: int, hinted:
     assert [line.split()[0] for line in said if "unless it is started" in line] == [f"metadata-{at}" for at in hinted]
     assert sum("its log is gone" in line for line in said) == lost
     assert ("will be lost" in said[-1]) == (not hinted)
+
+
+def test_a_log_that_is_a_link_to_nothing_is_gone(tmp_path: Path) -> None:
+    """As where it lies on another disk, which is not mounted."""
+    data = tmp_path / "metadata-1"
+    directories.create(RealDisk(), str(data), cluster_id=bytes(16), member=1, incarnation=bytes(16))
+    elsewhere = (data / "log").rename(tmp_path / "elsewhere")
+    (data / "log").symlink_to(elsewhere)
+    assert why_unfit(data) == ""
+    elsewhere.rename(tmp_path / "away")
+    assert "its log is gone" in why_unfit(data)
 
 
 @pytest.mark.parametrize("own", [True, False])
