@@ -20,7 +20,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import trio
 
@@ -42,6 +42,8 @@ class Crossings:
         self.idle: Callable[[], bool] = bool  # whether none is there now
         self.wait_sent: Callable[[float], None] = lambda timeout_s: None  # ``Replies.wait_sent``
         self._idle_s = 0.0  # when that was so last
+        self._loop: tuple[int, trio.lowlevel.TrioToken] | None = None  # its thread, and the way there from others
+        self._to_look = False  # it has been asked to ``_look``, and has not begun
         self._lock = threading.Lock()
         self._invalidated: OrderedDict[int, float] = OrderedDict()  # inode -> when it was last
         self._others_s = float("-inf")  # when one was that is not in there any more, at latest
@@ -58,8 +60,22 @@ class Crossings:
         """When the kernel made the request whose handler begins now, at the earliest."""
         return max(self._clock_s() - QUEUE_S, self.idle_s(), self._idle_s)
 
-    def look(self) -> None:
-        """The kernel has been told something. Unless it has asked before, that crosses nothing. Only in the loop."""
+    def watch(self, idle: Callable[[], bool]) -> None:
+        """From now on ``idle`` says whether no request is there. Call it in the loop that reads them."""
+        self.idle, self._loop = idle, (threading.get_native_id(), trio.lowlevel.current_trio_token())
+
+    def _look_soon(self) -> None:
+        """The kernel has been told something. Unless it has asked before, that crosses nothing; but a loop that waits
+        for the next request would not know that none was there. Only the loop can tell: it may have just read one."""
+        if self._loop is None or self._loop[0] == threading.get_native_id():
+            self._look()
+        elif not self._to_look:
+            self._to_look = True
+            with suppress(trio.RunFinishedError):  # the thread was left behind
+                self._loop[1].run_sync_soon(self._look)
+
+    def _look(self) -> None:
+        self._to_look = False
         now_s = self._clock_s()
         if self.idle():
             self._idle_s = now_s
@@ -125,6 +141,7 @@ class Crossings:
                 noted.move_to_end(ino)
                 if len(noted) > INODES_MAX:
                     self._others_s = noted.popitem(last=False)[1]
+        self._look_soon()
 
     def awaits(self, ino: int) -> bool:
         """Whether a read was refused that is about to come again."""

@@ -42,7 +42,6 @@ class Lengthening:
         ino = attr.ino
         if forget is None or not (self._mappable.written(ino) and self._mappable.readable(ino)):
             await self._dropper.in_thread(partial(extend, ino, partial(sizes.extends, attr.size, cuts)))
-            self._crossings.look()
             return sizes.extended(attr.size, cuts)
         while (turn := self._turns.get(ino)) is not None:
             await turn.wait()
@@ -77,5 +76,4 @@ class Lengthening:
             extend(attr.ino, size_of)
 
         await self._dropper.in_thread(call)
-        self._crossings.look()
         return done

@@ -141,7 +141,6 @@ class Pages:
         for _ in range(TRIES_MAX):
             if await self._pieces(ino, pieces, left):
                 self._view.emptied(ino)
-                self._notifier.crossings.look()
                 if len(pieces) > 1:
                     self._mapped.fill(ino)  # with what is locked
                     self.counts["pages_around"] += 1

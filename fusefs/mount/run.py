@@ -401,7 +401,8 @@ class _Kernel:
             calls=self._calls,
         )
         operations.extend, operations.void = self._notifier.extend, self._notifier.forget_attributes
-        operations.forget_pages, self._crossings.idle = self._notifier.forget_pages, self._notifier.idle
+        operations.forget_pages = self._notifier.forget_pages
+        self._crossings.watch(self._notifier.idle)
         self._pruner = Pruner(operations.kernel, self._notifier, limits.kernel_inodes_bytes)
         nursery.start_soon(self._pruner.run)
         if leasing:

@@ -148,3 +148,15 @@ def test_what_the_maker_of_a_file_writes_is_read_and_mapped_at_once(mounts: tupl
                 finally:
                     end.set()
                 filling.result()
+
+
+def test_the_end_is_found_where_another_mount_has_cut_what_was_made_longer_here(mounts: tuple[Path, Path]) -> None:
+    """What the kernel was told for the change here is long over, and must not be taken to cross the question."""
+    there, here = (mount / "longer-and-shorter" for mount in mounts)
+    here.write_bytes(b"x" * 10)
+    with open(here, "rb", buffering=0) as reader, open(there, "rb", buffering=0):
+        for _ in range(ROUNDS):
+            assert len(here.read_bytes()) == 10
+            os.truncate(here, 200)
+            os.truncate(there, 10)
+            assert reader.seek(0, os.SEEK_END) == 10

@@ -46,7 +46,7 @@ class AttributeHandlers(Handlers):
             elif of_reader and (kept := cache.kept(attr)) is not None:
                 return entry_of(kept)
             if self.kernel.counts_down(attr):
-                self._void(inode)
+                self.void((inode,))
             sizes = self.kernel.sizes(inode)
             lengthens = attr.size > sizes.least and self.mappable.readable(inode)  # by a notification, further down
             taken = self._takes(attr, ctx.pid, asked_s, reads=of_reader, lengthens=lengthens)
@@ -62,7 +62,7 @@ class AttributeHandlers(Handlers):
                 break
             if self.extend is None or sizes.least >= attr.size:
                 if resizes:
-                    self._void(inode)
+                    self.void((inode,))
                 break
             if await self._lengthening.extend(attr, sizes, cuts, self.extend, self.forget_pages):
                 break

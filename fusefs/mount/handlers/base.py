@@ -145,7 +145,7 @@ class Handlers(pyfuse3.Operations):
         during which it holds none."""
         await self._drop_pages(attr.ino)
         if self.kernel.sizes(attr.ino).size < attr.size:  # it has been cut meanwhile
-            self._void(attr.ino)
+            self.void((attr.ino,))
         else:
             self.kernel.sends(attr)
 
@@ -161,7 +161,6 @@ class Handlers(pyfuse3.Operations):
         try:
             await self._dropper.drop_now(ino)
             self.kernel.dropped(ino, stale)
-            self._crossings.look()
         finally:
             self._going.pop(stale, None)
             going.set()
@@ -213,11 +212,6 @@ class Handlers(pyfuse3.Operations):
             else:
                 self.doubt(ino)
             nursery.cancel_scope.cancel()
-
-    def _void(self, ino: int) -> None:
-        """The kernel takes no notice of what is on its way about this inode."""
-        self.void((ino,))
-        self._crossings.look()
 
     def _takes(self, attr: Attr, thread: int, asked_s: float, *, reads: bool = False, lengthens: bool = False) -> bool:
         """Whether a reply with these attributes must not be made void, as ``KernelView.takes``. ``lengthens``: else a

@@ -123,7 +123,7 @@ class DirectoryHandlers(Handlers):
         if self.kernel.looked_up(attr):
             self._drop_soon(attr)
         if counted or self._resizes(attr):
-            self._void(attr.ino)
+            self.void((attr.ino,))
         self._shortens(attr, 0)
         if self.cache is not None:
             self.cache.listed(attr, min(attr_s, name_s))

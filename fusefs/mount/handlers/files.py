@@ -215,7 +215,7 @@ class FileHandlers(Handlers):
             if outdated() or not sizes.shorter(end):
                 return
             if sizes.overtaken(end, self._crossings.now_s()):
-                self._void(ino)
+                self.void((ino,))
             await self._crossings.effected(ino)
             if not self.mappable.written(ino) or (self._crossings.idle() and not self.mappable.resizes(ino)):
                 return
@@ -321,7 +321,7 @@ class FileHandlers(Handlers):
         with self.mappable.resizing(ino):
             yield
         if (sizes := self.kernel.sizes(ino)).size < sizes.shown:
-            self._void(ino)  # as its answer does: what was asked meanwhile cannot make the file shorter
+            self.void((ino,))  # as its answer does: what was asked meanwhile cannot make the file shorter
 
     def grown(self, ino: int, end: int, thread: int) -> None:
         """A request that may have extended a file is answered now: the kernel takes its size for at least ``end``."""

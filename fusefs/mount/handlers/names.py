@@ -58,7 +58,7 @@ class NameHandlers(Handlers):
         if drops:
             await self._drop(attr)
         if counted or (known and self._resizes(attr)):
-            self._void(attr.ino)
+            self.void((attr.ino,))
         self._shortens(attr, ctx.pid, shown)
         if cache is None:
             return entry_of(attr)
