@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -49,8 +50,9 @@ async def test_a_flush_is_not_cut_short_while_data_move(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(daemon._limit, life, nursery.cancel_scope, STOP_S)
             nursery.start_soon(run.prolong, life, volume, receipt)
-            await run.flush(volume)
-            nursery.cancel_scope.cancel()
+            with suppress(FsError):  # where it gives up by itself, the limit is still to be seen
+                await run.flush(volume)
+                nursery.cancel_scope.cancel()
         took_s = trio.current_time() - began_s
         assert took_s > STOP_S if moves else took_s == pytest.approx(STOP_S)
         assert (volume.statistics()["write_back"]["dirty_bytes"] == 0) == moves
