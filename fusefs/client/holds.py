@@ -56,7 +56,7 @@ class Holds:
         self._released: OrderedDict[int, Optional[Last]] = OrderedDict()  # gone for this mount; how it was, if known
         self._queue: dict[int, None] = {}
         self._sending = False
-        self.on_unlinked: Callable[[int, bool], None] = lambda ino, over: None  # Volume.on_unlinked
+        self.on_unlinked: Callable[[int, bool, int], None] = lambda ino, over, left: None  # Volume.on_unlinked
 
     # --- names --------------------------------------------------------------------------------------------------
 
@@ -92,7 +92,7 @@ class Holds:
         vouches = bool(ino) and not self._files.opened(ino) and ino not in self._removing
         if vouches:
             self._removing[ino] = trio.Event()
-        self.on_unlinked(ino, False)
+        self.on_unlinked(ino, False, 0)
         try:
             yield (ino,) if vouches else ()
         except BaseException as error:
@@ -100,7 +100,7 @@ class Holds:
                 keep_newest(self._doubted, ino, None, RELEASED_MAX)
             raise
         finally:
-            self.on_unlinked(ino, True)
+            self.on_unlinked(ino, True, 0)
             if vouches:
                 self._removing.pop(ino).set()
 
@@ -112,7 +112,7 @@ class Holds:
         """Take note of a removal's outcome. ``last``: how the inode was before, where that is known. ``unseen``: no
         other mount ever knew it."""
         if nlink:
-            self.on_unlinked(ino, True)
+            self.on_unlinked(ino, True, nlink)
             return
         file = self._files.get(ino)
         if file is not None and unseen:

@@ -545,8 +545,8 @@ class Volume:
         """Have ``tell`` called with the inodes whose attributes were just changed here under an exclusive lease."""
         self._session.leases.on_changed = tell
 
-    def on_unlinked(self, tell: Callable[[int, bool], None]) -> None:
-        """Have ``tell(ino, over)`` called when the removal of one of an inode's names begins, and when it is over."""
+    def on_unlinked(self, tell: Callable[[int, bool, int], None]) -> None:
+        """Have ``tell(ino, over, left)`` called as the removal of a name begins and ends; ``left``: links, if known."""
         self._holds.on_unlinked = tell
 
     def on_data_lost(self, tell: Callable[[int], None]) -> None:

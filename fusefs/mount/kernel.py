@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import stat
 from collections.abc import Iterable
 
 from fusefs.mount.arrival import LOOK_S, LOOKS_MAX
@@ -38,6 +39,7 @@ class _Known(Sizes):
     opened: bool = False
     since: int = 0
     kept: int = 0
+    links: int = 0  # it counts so many names once it has taken ``access``
     unlinked_s: float = 0.0
     listed: int = 0
     listed_s: float = 0.0
@@ -54,7 +56,7 @@ def _acls(attr: Attr) -> int:
 def _first(attr: Attr) -> _Known:
     known = _Known(attr.size, attr.size, attr.size)  # keywords would take twice the time
     known.count, known.version, known.mtime_ns = 1, attr.data_version, attr.mtime_ns
-    known.access, known.acls = _access(attr), _acls(attr)
+    known.access, known.acls, known.links = _access(attr), _acls(attr), attr.nlink
     return known
 
 
@@ -87,9 +89,25 @@ class KernelView:
             self._inodes[ino] = self._inodes.pop(ino)
         return inos
 
+    def _about(self, attr: Attr) -> _Known | None:
+        """The inode of which a reply is to tell. Of names that others have given a file the kernel must hear as of
+        other rights: it counts down by itself, and at 0 refuses link(2) and ends who watches the file."""
+        known = self._inodes.get(attr.ino)
+        if known is not None and known.links != attr.nlink:
+            if known.links < attr.nlink and not stat.S_ISDIR(attr.mode):
+                known.access = known.offered = 0
+            known.links = attr.nlink
+        return known
+
+    def linked(self, attr: Attr) -> None:
+        """A program here has given a file another name. That answer the kernel takes, whatever has crossed it."""
+        known = self._inodes.get(attr.ino)
+        if known is not None:
+            known.links = attr.nlink
+
     def looked_up(self, attr: Attr) -> bool:
         """A reply hands this inode to the kernel, which now holds one reference more. Returns what ``told`` does."""
-        known = self._inodes.get(attr.ino)
+        known = self._about(attr)
         if known is None:
             self._inodes[attr.ino] = _first(attr)
             return False
@@ -106,6 +124,7 @@ class KernelView:
             and known.least <= known.size == attr.size
             and not (known.stale or known.unlinked_s or known.named)
             and known.access == _access(attr)
+            and known.links == attr.nlink
             and known.acls == _acls(attr)
         )
 
@@ -144,7 +163,7 @@ class KernelView:
         before (somebody set mtime back). In the reply to a setattr it does not even compare mtime (``compared`` false).
         And those that are in ``doubt`` it would drop too late, or not at all.
         """
-        known = self._inodes.get(attr.ino)
+        known = self._about(attr)
         if known is None:
             return False
         known.named = False
@@ -154,7 +173,7 @@ class KernelView:
         """A thread has asked for attributes, and is to be ``told`` these. Return whether it is left to the kernel to
         drop pages, because the thread acts on what only an answer that is not void can change: who ``reads`` on a
         smaller size, others on who may do what. ``voids``: else it is made void even where no pages are in doubt."""
-        known = self._inodes.get(attr.ino)
+        known = self._about(attr)
         if known is None or (attr.size >= known.shown if reads else known.access == _access(attr)):
             return False
         known.disputed |= known.access != _access(attr)
@@ -180,14 +199,14 @@ class KernelView:
 
     def access_lags(self, attr: Attr) -> bool:
         """Whether the kernel may go by another mode or other owners than these."""
-        known = self._inodes.get(attr.ino)
+        known = self._about(attr)
         return known is not None and known.access != _access(attr)
 
     def name_lags(self, attr: Attr) -> bool:
         """The same for who looks a name up, and is answered now. Where the name has meant another inode the kernel
         throws the answer away and asks again: so no look-up settles that, until attributes are ``told`` by themselves.
         """
-        known = self._inodes.get(attr.ino)
+        known = self._about(attr)
         if known is None:
             return False
         if known.named:
@@ -329,17 +348,19 @@ class KernelView:
         if known is not None and known.ignored(self._crossings.now_s()):
             known.stale = next(self._findings)
 
-    def unlinked(self, ino: int, over: bool) -> None:
-        """A local program begins to remove a name of this inode; or, with ``over``, is answered now."""
+    def unlinked(self, ino: int, over: bool, left: int = 0) -> None:
+        """A local program begins to remove a name of this inode; or, with ``over``, is answered now. ``left``: how many
+        it has then; 0: not known."""
         known = self._inodes.get(ino)
         if known is not None:
+            known.links = min(known.links, left or known.links)
             known.unlinked_s = self._crossings.now_s() if over else math.inf
 
     def counts_down(self, attr: Attr) -> bool:
         """Whether a reply has to be void with these attributes, which are not ``told`` yet, because that thread may not
         have looked at its answer. The kernel takes one from the number of links then, also where it has been told the
         new one; at 0 it says ENOENT to link(2). Never where it has to hear of other data, or of who may do what."""
-        known = self._inodes.get(attr.ino)
+        known = self._about(attr)
         if known is None or not known.unlinked_s or not attr.nlink:
             return False
         if known.unlinked_s < self._crossings.now_s() - LOOKS_MAX * LOOK_S:

@@ -71,3 +71,22 @@ def test_a_file_can_be_linked_again_that_has_lost_one_of_two_names(shared: bool,
             assert not shared or (other / "mine").exists()
             os.link(work / "mine", work / "lock")
             os.unlink(work / "lock")
+
+
+@pytest.mark.parametrize("flags", [os.O_WRONLY, os.O_RDWR], ids=["written", "read and written"])
+@pytest.mark.parametrize("look", [os.stat, str, lambda path: os.listdir(path.parent)], ids=["stat", "none", "listing"])
+def test_a_file_can_be_linked_again_whose_second_name_another_mount_had_made(
+    flags: int, look: Callable[[Path], object], work: Path, other: Path
+) -> None:
+    """It is open here and grows there, so answers about it are made void: the kernel would count from one to none."""
+    (work / "f").write_bytes(b"x")
+    with open(os.open(work / "f", flags)), open(other / "f", "ab", buffering=0) as there:
+        for _ in range(IN_A_ROW):
+            there.write(b"x")
+            os.link(other / "f", other / "second")
+            look(work / "second")
+            there.write(b"x")
+            os.unlink(work / "second")
+            there.write(b"x")
+            os.link(work / "f", work / "third")
+            os.unlink(work / "third")

@@ -194,4 +194,5 @@ class NameHandlers(Handlers):
         self._creating(new_parent_inode, new_name)
         with self.busy.during(new_parent_inode):
             attr = await self.volume.link(inode, new_parent_inode, new_name)
+            self.kernel.linked(attr)
             return await self._entry(new_parent_inode, new_name, attr, ctx.pid)
