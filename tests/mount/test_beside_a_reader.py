@@ -160,3 +160,22 @@ def test_the_end_is_found_where_another_mount_has_cut_what_was_made_longer_here(
             os.truncate(here, 200)
             os.truncate(there, 10)
             assert reader.seek(0, os.SEEK_END) == 10
+
+
+def test_the_end_is_found_where_another_mount_has_cut_and_set_the_time_back(mounts: tuple[Path, Path]) -> None:
+    """Nobody knows which of the sizes the kernel has taken, so it might find nothing new in the answer."""
+    there, here = (mount / "cut-at-the-same-time" for mount in mounts)
+    here.write_bytes(b"x" * 10)
+    with open(here, "r+b", buffering=0) as file, open(there, "r+b", buffering=0) as theirs:
+        for number in range(1, ROUNDS):
+            file.truncate(10)
+            assert len(os.pread(file.fileno(), MIB, 0)) == 10
+            theirs.truncate(5)
+            os.pwrite(file.fileno(), b"x", 300)
+            os.utime(file.fileno(), (1, 1))
+            theirs.truncate(0)
+            os.pwrite(theirs.fileno(), bytes([number]) * 200, 0)
+            os.utime(theirs.fileno(), (1, 1))
+            assert file.seek(0, os.SEEK_END) == 200
+            assert os.pread(file.fileno(), MIB, 0) == bytes([number]) * 200
+            assert os.fstat(file.fileno()).st_mtime_ns == 10**9

@@ -37,7 +37,7 @@ class AttributeHandlers(Handlers):
         if self.moves is not None and self.moves.expects(ctx.pid, inode):
             await self.moves.follow(ctx.pid, inode)
         cache, acls_told, sizes = self.cache, self.kernel.acls_told, self.kernel.sizes(inode)
-        shown, truncated = sizes.shown, sizes.truncations
+        shown, truncated, marked = sizes.shown, sizes.truncations, None
         for _ in range(ASKED_MAX):
             truncations = self.kernel.sizes(inode).truncations
             attr = await self.volume.getattr(inode)
@@ -45,6 +45,8 @@ class AttributeHandlers(Handlers):
                 self.doubt(inode)
             elif of_reader and (kept := cache.kept(attr)) is not None:
                 return entry_of(kept)
+            elif of_reader and (marked := cache.marked(attr)) is not None:
+                attr = marked
             if self.kernel.counts_down(attr):
                 self.void((inode,))
             sizes = self.kernel.sizes(inode)
@@ -71,6 +73,8 @@ class AttributeHandlers(Handlers):
         if acls_told == self.kernel.acls_told:  # it has forgotten them before it asked
             self.kernel.acls_hold(attr)
         attr_s = 0.0 if cache is None else cache.attr_s(attr, ctx.pid)
+        if marked is not None:
+            attr_s = 0.0
         sizes.lags = not attr_s
         return entry_of(attr, attr_s)
 
