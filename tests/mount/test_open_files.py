@@ -1,5 +1,6 @@
 """A few files that are open and mapped on two mounts, changed and looked at in every way, one call after the other.
-So each look has only one right answer. Pauses let the kernels believe things again."""
+So each look has only one right answer. Pauses let the kernels believe things again. Each round takes only some kinds
+of steps: most kinds put right what a kernel believes, before anybody could see that it was wrong."""
 
 from __future__ import annotations
 
@@ -15,10 +16,10 @@ import pytest
 
 from tests.harness import LONG, MAPS_APPENDED, seed
 
-ROUNDS, STEPS = 100 if LONG else 3, 200
+ROUNDS, STEPS = 600 if LONG else 10, 60
 OPEN_MAX = 6
 ALL_BYTES = 1 << 20
-FLAGS = (os.O_RDONLY, os.O_RDONLY, os.O_RDONLY, os.O_RDWR, os.O_RDWR | os.O_APPEND)
+FLAGS = (os.O_RDONLY, os.O_RDONLY, os.O_RDONLY, os.O_RDWR, os.O_RDWR, os.O_RDWR | os.O_APPEND)
 PAUSES_S = (0.01,) * 6 + ((0.3, 0.3, 0.3, 1.1, 3.2) if LONG else (0.3,))
 
 
@@ -37,17 +38,20 @@ class Files:
         self.rng, self.tops = rng, tops
         self.contents: dict[str, bytearray] = {}
         self.opened: list[Opened] = []
-        for name in "abcd"[: rng.choice((1, 2, 4))]:
+        for name in "abcd"[: rng.choice((1, 1, 2, 4))]:
             self.replace(rng.choice(tops) / name)
+        for top in tops:  # before anything is recalled, so through the pages
+            self.open(top / "a")
+        often = self.read, self.open, self.write, self.append, self.cut, self.cut, self.link, self.set_time
+        of_open = self.map, self.pread, self.size, self.seek, self.seek, self.pwrite, self.store, self.close
+        self.by_name = rng.sample(often, rng.randint(2, 6)) * 3 + rng.sample((self.replace, self.list, self.pause), 1)
+        self.of_open = rng.sample(of_open, rng.randint(2, 6))
 
     def step(self) -> None:
-        by_name = self.read, self.read, self.open, self.write, self.write, self.append, self.cut
-        seldom = self.replace, self.list, self.pause
-        of_open = self.map, self.look, self.look, self.pread, self.pread, self.size, self.pwrite, self.store, self.close
-        if self.opened and self.rng.random() < 0.5:
-            self.rng.choice(of_open)(self.rng.choice(self.opened))
+        if self.opened and self.rng.random() < 0.4:
+            self.rng.choice(self.of_open)(self.rng.choice(self.opened))
         else:
-            self.rng.choice(by_name * 2 + seldom)(self.rng.choice(self.tops) / self.rng.choice(list(self.contents)))
+            self.rng.choice(self.by_name)(self.rng.choice(self.tops) / self.rng.choice(list(self.contents)))
 
     # --- by name --------------------------------------------------------------------------------------------------
 
@@ -82,6 +86,13 @@ class Files:
             os.truncate(path, size)
             content[:] = content[:size].ljust(size, b"\0")
 
+    def link(self, path: Path) -> None:
+        os.link(path, path.with_name("second"))
+        (self.rng.choice(self.tops) / "second").unlink()
+
+    def set_time(self, path: Path) -> None:
+        os.utime(path, (1, 1))
+
     def list(self, path: Path) -> None:
         sizes = {entry.name: entry.stat().st_size for entry in os.scandir(path.parent)}
         assert sizes == {name: len(content) for name, content in self.contents.items()}
@@ -94,9 +105,6 @@ class Files:
     def map(self, one: Opened) -> None:
         if one.mapping is None and (MAPS_APPENDED or not one.flags & os.O_APPEND):
             one.mapping = mmap.mmap(one.fd, 0, access=mmap.ACCESS_WRITE if one.flags else mmap.ACCESS_READ)
-        self.look(one)
-
-    def look(self, one: Opened) -> None:
         if one.mapping is not None:
             assert one.mapping[:] == one.content[: len(one.mapping)]
 
@@ -104,8 +112,10 @@ class Files:
         assert os.pread(one.fd, ALL_BYTES, 0) == one.content
 
     def size(self, one: Opened) -> None:
-        size = os.fstat(one.fd).st_size if self.rng.random() < 0.5 else os.lseek(one.fd, 0, os.SEEK_END)
-        assert size == len(one.content)
+        assert os.fstat(one.fd).st_size == len(one.content)
+
+    def seek(self, one: Opened) -> None:
+        assert os.lseek(one.fd, 0, os.SEEK_END) == len(one.content)
 
     def pwrite(self, one: Opened) -> None:
         if one.flags:
@@ -115,6 +125,7 @@ class Files:
             one.content[at : at + len(data)] = data
 
     def store(self, one: Opened) -> None:
+        self.map(one)
         if one.flags and one.mapping is not None:
             at = self.rng.randrange(len(one.mapping))
             one.mapping[at] = one.content[at] = self.rng.randrange(256)
@@ -136,7 +147,7 @@ def test_each_look_shows_what_was_done_last(work: Path, second_mount: Path) -> N
         try:
             for _ in range(STEPS):
                 files.step()
-        except AssertionError:
+        except (AssertionError, OSError):
             print(f"this round alone: SEED={number}")
             raise
         finally:

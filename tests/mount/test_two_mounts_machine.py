@@ -1,7 +1,7 @@
 """A hypothesis state machine drives two mounts and a tmpfs directory, and compares.
 
 Each operation goes through one of the mounts, by chance, and to the directory; then the tree is looked at through the
-other mount. Files stay open on either while others change, truncate, rename and remove them.
+other mount, in some lives seldom. Files stay open on either while others change, truncate, rename and remove them.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ class TwoMounts(Comparison):
         self.mounts = (self.mount / name, self.other / name)
         self.tops = (self.mounts[0], self.plain / name)
         self.which = 0
+        self.looks = self.rng.choice((1.0, 0.1))  # how often: a look puts right what the next operation would have met
         self.open: list[tuple[int, int]] = []  # on a mount, and in the directory
         for top in self.tops:
             top.mkdir()
@@ -122,7 +123,7 @@ class TwoMounts(Comparison):
 
     @invariant()
     def same_tree(self) -> None:
-        if hasattr(self, "mounts"):
+        if hasattr(self, "mounts") and self.rng.random() < self.looks:
             assert tree(self.mounts[1 - self.which]) == tree(self.tops[1])
 
 
