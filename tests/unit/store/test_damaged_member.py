@@ -221,11 +221,18 @@ async def test_state_and_log_can_be_put_back_where_all_states_were_found_damaged
         assert not list(other.rglob("damaged"))
 
 
+def state_has_everything(made: World, number: int) -> bool:
+    """Also what the leader proposes by itself, at any moment."""
+    node = made[number].node
+    assert node is not None
+    return node.stable.applied == node.core.log.last and not node.stable.statistics()["state_uncommitted"]
+
+
 async def test_a_state_that_has_everything_can_be_put_back_without_its_log(tmp_path: Path) -> None:
     """As where the disks had no room to keep the logs."""
     async with world(tmp_path, 3, trailing=5) as made:
         session = await compacted(made, 1, 2, 3)
-        await made.until(lambda: not any(made[n].statistics()["state_uncommitted"] for n in (1, 2, 3)))
+        await made.until(lambda: all(state_has_everything(made, number) for number in (1, 2, 3)))
         await crash_all(made)
         seals = [change(made, number) for number in (1, 2, 3)]
         await made.start(1, 2, 3)
