@@ -39,7 +39,7 @@ class _Known(Sizes):
     opened: bool = False
     since: int = 0
     kept: int = 0
-    links: int = 0  # it counts so many names once it has taken ``access``
+    links: int = 0  # it counts so many names at least
     unlinked_s: float = 0.0
     listed: int = 0
     listed_s: float = 0.0
@@ -51,6 +51,12 @@ def _access(attr: Attr) -> int:
 
 def _acls(attr: Attr) -> int:
     return attr.version if attr.flags & (ATTR_ACCESS_ACL | ATTR_DEFAULT_ACL) else 0
+
+
+def _counts_few(known: _Known, attr: Attr) -> bool:
+    """Whether the kernel may not have heard of names that others have given a file. It counts down by itself, and at 0
+    refuses link(2)."""
+    return known.links < attr.nlink and not stat.S_ISDIR(attr.mode)
 
 
 def _first(attr: Attr) -> _Known:
@@ -89,16 +95,6 @@ class KernelView:
             self._inodes[ino] = self._inodes.pop(ino)
         return inos
 
-    def _about(self, attr: Attr) -> _Known | None:
-        """The inode of which a reply is to tell. Of names that others have given a file the kernel must hear as of
-        other rights: it counts down by itself, and at 0 refuses link(2) and ends who watches the file."""
-        known = self._inodes.get(attr.ino)
-        if known is not None and known.links != attr.nlink:
-            if known.links < attr.nlink and not stat.S_ISDIR(attr.mode):
-                known.access = known.offered = 0
-            known.links = attr.nlink
-        return known
-
     def linked(self, attr: Attr) -> None:
         """A program here has given a file another name. That answer the kernel takes, whatever has crossed it."""
         known = self._inodes.get(attr.ino)
@@ -107,7 +103,7 @@ class KernelView:
 
     def looked_up(self, attr: Attr) -> bool:
         """A reply hands this inode to the kernel, which now holds one reference more. Returns what ``told`` does."""
-        known = self._about(attr)
+        known = self._inodes.get(attr.ino)
         if known is None:
             self._inodes[attr.ino] = _first(attr)
             return False
@@ -124,7 +120,7 @@ class KernelView:
             and known.least <= known.size == attr.size
             and not (known.stale or known.unlinked_s or known.named)
             and known.access == _access(attr)
-            and known.links == attr.nlink
+            and (known.links == attr.nlink or stat.S_ISDIR(attr.mode))
             and known.acls == _acls(attr)
         )
 
@@ -163,18 +159,21 @@ class KernelView:
         before (somebody set mtime back). In the reply to a setattr it does not even compare mtime (``compared`` false).
         And those that are in ``doubt`` it would drop too late, or not at all.
         """
-        known = self._about(attr)
+        known = self._inodes.get(attr.ino)
         if known is None:
             return False
         known.named = False
         return self._told(known, attr, compared=compared)
 
-    def takes(self, attr: Attr, thread: int, asked_s: float, *, reads: bool, voids: bool = False) -> bool:
+    def takes(
+        self, attr: Attr, thread: int, asked_s: float, *, reads: bool, voids: bool = False, named: bool = False
+    ) -> bool:
         """A thread has asked for attributes, and is to be ``told`` these. Return whether it is left to the kernel to
         drop pages, because the thread acts on what only an answer that is not void can change: who ``reads`` on a
-        smaller size, others on who may do what. ``voids``: else it is made void even where no pages are in doubt."""
-        known = self._about(attr)
-        if known is None or (attr.size >= known.shown if reads else known.access == _access(attr)):
+        smaller size, others on who may do what, or on the number of links. ``voids``: else it is made void even where
+        no pages are in doubt. ``named``: it is a look-up, as in ``name_lags``."""
+        known = self._inodes.get(attr.ino)
+        if known is None or (attr.size >= known.shown if reads else not self.access_lags(attr)):
             return False
         known.disputed |= known.access != _access(attr)
         if known.opened and known.version != attr.data_version and not _notices(known, attr):
@@ -184,10 +183,13 @@ class KernelView:
         if not (reads or voids or known.doubted or known.stale):
             if not self._crossings.crossed(attr.ino, asked_s):
                 known.access = known.offered = _access(attr)
+                known.links = attr.nlink
             return False
         if self._crossings.protects(attr.ino, thread, asked_s):
             known.takes(attr.size, self._crossings.now_s())
             known.access = known.offered = _access(attr)
+            if not named:  # else it may ask again, and that answer must be spared too
+                known.links = attr.nlink
             return True
         # A busy mount cannot tell when it was asked, and most of what seems to be crossed is not. But once is enough:
         # each time the kernel takes a size before pages are gone
@@ -198,21 +200,21 @@ class KernelView:
         return True
 
     def access_lags(self, attr: Attr) -> bool:
-        """Whether the kernel may go by another mode or other owners than these."""
-        known = self._about(attr)
-        return known is not None and known.access != _access(attr)
+        """Whether the kernel may go by another mode, other owners or fewer links than these."""
+        known = self._inodes.get(attr.ino)
+        return known is not None and (known.access != _access(attr) or _counts_few(known, attr))
 
     def name_lags(self, attr: Attr) -> bool:
         """The same for who looks a name up, and is answered now. Where the name has meant another inode the kernel
         throws the answer away and asks again: so no look-up settles that, until attributes are ``told`` by themselves.
         """
-        known = self._about(attr)
+        known = self._inodes.get(attr.ino)
         if known is None:
             return False
         if known.named:
             known.access = known.offered = 0
         known.named = known.access != _access(attr)
-        return known.named
+        return self.access_lags(attr)
 
     def disputed(self, ino: int) -> bool:
         """Whether it may have decided by an old mode or old owners. Once others have changed them that is never ruled
@@ -297,6 +299,7 @@ class KernelView:
             known.disputed |= compared
             known.access = 0 if compared else access
             known.offered = access if access == known.offered else 0
+        known.links = min(known.links, attr.nlink) if compared else attr.nlink
         known.version = attr.data_version
         known.mtime_ns = attr.mtime_ns
         known.told(attr.size)
@@ -369,14 +372,14 @@ class KernelView:
     def counts_down(self, attr: Attr) -> bool:
         """Whether a reply has to be void with these attributes, which are not ``told`` yet, because that thread may not
         have looked at its answer. The kernel takes one from the number of links then, also where it has been told the
-        new one; at 0 it says ENOENT to link(2). Never where it has to hear of other data, or of who may do what."""
-        known = self._about(attr)
+        new one; at 0 it says ENOENT to link(2). Never where it has to hear of other data, rights or more links."""
+        known = self._inodes.get(attr.ino)
         if known is None or not known.unlinked_s or not attr.nlink:
             return False
         if known.unlinked_s < self._crossings.now_s() - LOOKS_MAX * LOOK_S:
             known.unlinked_s = 0.0
             return False
-        same = known.version == attr.data_version and known.access == _access(attr)
+        same = known.version == attr.data_version and not self.access_lags(attr)
         return same and known.shown <= attr.size <= known.least
 
     def acl_told(self, ino: int, *, found: bool) -> None:

@@ -213,12 +213,17 @@ class Handlers(pyfuse3.Operations):
                 self.doubt(ino)
             nursery.cancel_scope.cancel()
 
-    def _takes(self, attr: Attr, thread: int, asked_s: float, *, reads: bool = False, lengthens: bool = False) -> bool:
+    def _takes(
+        self, attr: Attr, thread: int, asked_s: float, *, reads: bool = False, lengthens: bool = False,
+        named: bool = False,
+    ) -> bool:
         """Whether a reply with these attributes must not be made void, as ``KernelView.takes``. ``lengthens``: else a
         notification would give the size."""
         ino = attr.ino
         voids, shown = lengthens or self._resizes(attr), self.kernel.sizes(ino).shown
-        if self.mappable.resizes(ino) or not self.kernel.takes(attr, thread, asked_s, reads=reads, voids=voids):
+        if self.mappable.resizes(ino):
+            return False
+        if not self.kernel.takes(attr, thread, asked_s, reads=reads, voids=voids, named=named):
             return False
         if (voids or attr.size < shown) and self.mappable.written(ino):
             self._clearings.told(ino, attr.size, thread)

@@ -50,7 +50,7 @@ class NameHandlers(Handlers):
         if cache is None:
             self.doubt(attr.ino)
         # The kernel asks for nothing more before it decides what only an owner may do
-        taken = known and self.kernel.name_lags(attr) and self._takes(attr, ctx.pid, asked_s)
+        taken = known and self.kernel.name_lags(attr) and self._takes(attr, ctx.pid, asked_s, named=True)
         drops, shown = self.kernel.looked_up(attr), self.kernel.sizes(attr.ino).shown
         if taken:
             self.kernel.sends(attr)

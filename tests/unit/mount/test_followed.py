@@ -13,6 +13,7 @@ from typing import Any
 import pyfuse3
 import pytest
 import trio
+from msgspec.structs import replace
 from trio.testing import wait_all_tasks_blocked
 
 from fusefs.client.space import KEEP_SIZE
@@ -490,6 +491,18 @@ async def test_the_kernel_is_not_told_fewer_links_before_it_has_counted_down(
     now_s += 1
     await file.ask("stat")
     assert file.heard == ["void", ("stat", 100), "void", ("lookup", 100), ("stat", 100)]
+
+
+@pytest.mark.parametrize("who", ["lookup", "stat"])
+async def test_nor_after_a_late_answer_with_the_links_of_before(who: str, file: Followed) -> None:
+    """That one looks as if another mount had given the file a name, of which the kernel has to hear."""
+    file.operations.kernel.unlinked(INO, True, 1)
+    now = file.volume.answers["lookup"]
+    file.volume.answers.update(lookup=(before := replace(now, nlink=2)), getattr=before)
+    await file.ask(who)
+    file.volume.answers.update(lookup=now, getattr=now)
+    await file.ask("lookup")
+    assert file.heard == [(who, 100), "void", ("lookup", 100)]
 
 
 @pytest.mark.parametrize("change", [{"size": 50}, {"size": 100}, {"size": 100, "mode": 0o100600}])
