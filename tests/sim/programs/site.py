@@ -137,9 +137,18 @@ class Machine(ABC):
         try:
             yield handle
             await self.wire.running()
-            await self.volume.flush(handle, owner)
+            await self._flush(handle, owner)
         finally:
             await self.volume.release(handle)  # noqa: ASYNC102  nobody cancels a program here
+
+    async def _flush(self, handle: Handle, owner: int) -> None:
+        """What cannot be stored of a removed file goes with its last handle, and only the close tells (README)."""
+        try:
+            await self.volume.flush(handle, owner)
+        except FsError:
+            if handle.file.removed and handle.file.dirty:
+                self.site.lost(self, handle.ino)
+            raise
 
     async def breathe(self) -> None:
         if self.rng.random() < 0.3:
