@@ -70,6 +70,8 @@ class Recovery:
             backups = Backups(self._disk, self._directory, stable, engine)
             failed.pop_all()
         log.info("recovered", applied=stable.applied, last=store.last_index(), voters=stable.conf.voters)
+        if store.damaged:  # also after a restart, when nothing else says why it never stands for election
+            log.warning("entries are missing: this member does not lead without them", up_to=store.lost[1])
         return stable, backups
 
     # --- the log ---------------------------------------------------------------------------------------------

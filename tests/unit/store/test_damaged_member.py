@@ -247,6 +247,18 @@ async def test_a_state_that_has_everything_can_be_put_back_without_its_log(tmp_p
         await agreed(made)
 
 
+async def test_a_member_says_at_each_start_that_entries_are_missing(tmp_path: Path) -> None:
+    async with world(tmp_path, 3, trailing=5) as made:
+        await compacted(made, 1)
+        await crash_all(made)
+        cut_off(made, 1)
+        for _ in range(2):
+            with mock.patch("metadata.server.recovery.log") as log:
+                await made.start(1)
+            assert "entries are missing" in str(log.warning.call_args_list)
+            await made.running[1].stop()
+
+
 async def test_changes_of_membership_are_not_made_twice_for_a_lost_state(tmp_path: Path) -> None:
     """The leader's log still has all entries; to apply them to the membership of today would make another state."""
     async with world(tmp_path, 3, start=False) as made:
