@@ -40,7 +40,7 @@ class Files:
         self.opened: list[Opened] = []
         for name in "abcd"[: rng.choice((1, 1, 2, 4))]:
             self.replace(rng.choice(tops) / name)
-        for top in tops:  # before anything is recalled, so through the pages
+        for top in tops:  # now, since what is opened after a recall bypasses the pages
             self.open(top / "a")
         often = self.read, self.open, self.write, self.append, self.cut, self.cut, self.link, self.set_time
         of_open = self.map, self.pread, self.size, self.seek, self.seek, self.pwrite, self.store, self.close

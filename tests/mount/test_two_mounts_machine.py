@@ -46,10 +46,14 @@ class TwoMounts(Comparison):
             top.mkdir()
 
     def teardown(self) -> None:
-        for pair in getattr(self, "open", ()):
-            for fd in pair:
-                os.close(fd)
-        super().teardown()
+        try:
+            self.looks = 1.0  # no life ends without one
+            self.same_tree()
+        finally:
+            for pair in getattr(self, "open", ()):
+                for fd in pair:
+                    os.close(fd)
+            super().teardown()
 
     def both(self, call: object) -> None:
         self.which = self.rng.randrange(2)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import random
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -50,7 +50,7 @@ async def test_a_flush_is_not_cut_short_while_data_move(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(daemon._limit, life, nursery.cancel_scope, STOP_S)
             nursery.start_soon(run.prolong, life, volume, receipt)
-            with suppress(FsError):  # where it gives up by itself, the limit is still to be seen
+            with nullcontext() if moves else suppress(FsError):  # it may give up by itself; the limit must still come
                 await run.flush(volume)
                 nursery.cancel_scope.cancel()
         took_s = trio.current_time() - began_s
