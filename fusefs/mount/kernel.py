@@ -214,7 +214,7 @@ class KernelView:
         if known.named:
             known.access = known.offered = 0
         known.named = known.access != _access(attr)
-        return self.access_lags(attr)
+        return known.named or _counts_few(known, attr)
 
     def disputed(self, ino: int) -> bool:
         """Whether it may have decided by an old mode or old owners. Once others have changed them that is never ruled
