@@ -37,7 +37,7 @@ def chosen(only: str) -> tuple[list[str], set[str]]:
     rows = {w for w in words if w not in known}
     prefixes = {
         "seq": "sequential", "rand": "accesses", "small": "small", "par": "parallel", "rss": "memory", "later": "later",
-        "shuffled": "shuffled",
+        "shuffled": "shuffled", "shared": "shared",
         "mkdir": "names", "rename": "names", "create_empty": "names", "lsR": "names", "rmdir": "names",
         "tar": "tools", "cp": "tools", "md5": "tools", "grep": "tools", "rm_rf": "tools", "git": "tools",
     }  # fmt: skip

@@ -10,6 +10,8 @@ import os
 import shutil
 import subprocess
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from tests.bench.systems import Plain, drop_caches
@@ -37,10 +39,10 @@ class MooseFs(Plain):
         self._base.mkdir()
         self._space = f"fxm{os.getpid() % 100_000}"
         self._daemons: list[subprocess.Popen[bytes]] = []
-        self._mount_process: subprocess.Popen[bytes] | None = None
+        self._mounts: dict[Path, subprocess.Popen[bytes]] = {}
         try:
             self._up(copies)
-            self._mount()
+            self._mount(self.top)
             run(*self._inside("mfssetgoal", "-r", str(copies), str(self.top)))
             run(*self._inside("mfssettrashtime", "-r", "0", str(self.top)))
         except BaseException:
@@ -89,28 +91,34 @@ class MooseFs(Plain):
         probe = f"import socket; socket.create_connection(({address!r}, {port}), 1)"
         wait_for(lambda: run(*self._inside("python3", "-c", probe), check=False).returncode == 0, 30, f"port {port}")
 
-    def _mount(self) -> None:
-        self._mount_process = self._start("mfsmount", str(self.top), "-f", "-H", MASTER)
-        wait_for(lambda: os.path.ismount(self.top), 30, "the mount")
+    def _mount(self, path: Path) -> None:
+        self._mounts[path] = self._start("mfsmount", str(path), "-f", "-H", MASTER)
+        wait_for(lambda: os.path.ismount(path), 30, "the mount")
 
-    def _umount(self) -> None:
-        if os.path.ismount(self.top):
-            run("umount", self.top)
-        if self._mount_process is not None:
-            self._mount_process.wait(60)
-            self._mount_process = None
+    def _umount(self, path: Path) -> None:
+        if os.path.ismount(path):
+            run("umount", path)
+        self._mounts.pop(path).wait(60)
 
     def cold(self) -> None:
-        self._umount()
+        self._umount(self.top)
         drop_caches()
-        self._mount()
+        self._mount(self.top)
+
+    @contextmanager
+    def _another(self, path: Path) -> Iterator[Path]:
+        path.mkdir(exist_ok=True)
+        self._mount(path)
+        yield path
+        self._umount(path)
 
     def pids(self) -> list[int]:
-        return [process.pid for process in [*self._daemons, self._mount_process] if process is not None]
+        return [process.pid for process in [*self._daemons, *self._mounts.values()]]
 
     def close(self) -> None:
         try:
-            self._umount()
+            for path in list(self._mounts):
+                self._umount(path)
         finally:
             for process in reversed(self._daemons):
                 process.terminate()

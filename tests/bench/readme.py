@@ -53,6 +53,7 @@ def measure(copies: int, scale: Scale, repeats: int, units: dict[str, str]) -> T
                     if system.pids():
                         table.setdefault(f"CPU, {group}", {}).setdefault(system.name, []).append(meter.cpu_s)
                         units[f"CPU, {group}"] = "s"
+                    if system.pids() and group != "shared":  # the peak is that with one mount
                         peaks[system.name] = max(peaks.get(system.name, 0), meter.rss_bytes)
         table["anonymous memory, peak"] = {name: [peak / (1 << 20)] for name, peak in peaks.items()}
         units["anonymous memory, peak"] = "MiB"

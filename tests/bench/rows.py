@@ -21,6 +21,7 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from node.wire.limits import SESSION_LEASE_S
+from tests.bench import sharing
 from tests.bench.systems import Plain
 
 MIB = 1 << 20
@@ -301,6 +302,13 @@ def shuffled(system: Plain, scale: Scale) -> Iterator[Figure]:
         shutil.rmtree(top)
 
 
+def shared(system: Plain, scale: Scale) -> Iterator[Figure]:
+    """Several mounts work without a pause in one place."""
+    with system.mounts(sharing.MOUNTS) as mounts, sharing.programs() as pool:
+        for name in sharing.WORKLOADS:
+            yield f"shared_{name}", sharing.rate(pool, name, mounts, scale.synced_files), "op/s"
+
+
 GROUPS: dict[str, Callable[[Plain, Scale], Iterator[Figure]]] = {
     "small": small,
     "names": names,
@@ -310,4 +318,5 @@ GROUPS: dict[str, Callable[[Plain, Scale], Iterator[Figure]]] = {
     "parallel": parallel,
     "later": later,
     "shuffled": shuffled,
+    "shared": shared,
 }

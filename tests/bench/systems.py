@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tests.harness import Cluster, children, rss_anon_bytes, run
@@ -26,6 +28,17 @@ class Plain:
 
     def cold(self) -> None:
         drop_caches()
+
+    @contextmanager
+    def mounts(self, count: int) -> Iterator[list[Path]]:
+        """So many mounts, of which ``top`` is the first."""
+        with ExitStack() as stack:
+            yield [self.top, *[stack.enter_context(self._another(Path(f"{self.top}-{n}"))) for n in range(1, count)]]
+
+    @contextmanager
+    def _another(self, path: Path) -> Iterator[Path]:
+        """One more, at this path. A local filesystem has only one."""
+        yield self.top
 
     def pids(self) -> list[int]:
         """Its processes; of the kernel's own work there are none."""
@@ -81,6 +94,11 @@ class Fusefs(Plain):
         self.cluster.umount(self.top)
         drop_caches()
         self.cluster.mount(self.top)
+
+    @contextmanager
+    def _another(self, path: Path) -> Iterator[Path]:
+        yield self.cluster.mount(path)
+        self.cluster.umount(path)
 
     def pids(self) -> list[int]:
         named = self.cluster.pids()
