@@ -298,6 +298,11 @@ class Mappable:
         recall."""
         return self.cutting(ino) or not all(held.fills for held in self._held.get(ino, ()))
 
+    def only_written(self, ino: int) -> bool:
+        """Whether write(2) has pages of it, and nothing else is known that dropping them could wait for: no read, no
+        truncation, and nothing was ever stored to a mapping."""
+        return ino in self._held and not (self.read(ino) or self.cutting(ino) or self.handed_over(ino))
+
     def overtaken(self, ino: int) -> bool:
         """Whether pages are locked still that were waited for in vain before."""
         return any(held.overtaken for held in self._held.get(ino, ()))

@@ -4,7 +4,8 @@ The kernel drops the pages of a file one after the other, and waits for each tha
 or while write(2) has a part of it written. The request that it is locked for may wait for another mount, which may wait
 for this very recall (rule 5). So after a while the recall goes on without what is locked, and drops all around it. That
 shows nobody anything old: what is locked is not shown before it was filled, and who fills it reads anew
-(``Held.overtaken``).
+(``Held.overtaken``). For write(2) alone it does not wait that while: one that is under way mostly waits for the recall,
+and mounts that write to one file would meet that with every other write.
 
 Readers must get on all the same, however often others change the file. So what is being fetched when a recall comes
 is let arrive before any page goes, and is waited for twice as long each time that it had to be read anew.
@@ -15,6 +16,7 @@ back then, and does not say which these are. They come later, with all that lie 
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -36,6 +38,7 @@ LOCKED_S = 0.02  # and where requests are under way that may wait for us
 READERS_S = 0.1  # for the kernel to drop pages that no program can have changed
 UNLOCKED_S = 0.01  # until what still is not dropped of a locked piece is locked for certain
 LOOK_S = 0.001  # how often to see what has come in between
+STUCK_LOOKS = 2  # in a row, at which all threads are seen to wait for pages that are being written to
 DOUBLINGS_MAX = 16  # of the wait for a read: beyond PAGES_S in any case, and far from what a float cannot hold
 TRIES_MAX = 5  # each time other pages may be locked
 THREADS_MAX = 128  # each waits for a page; in them go at once all pieces of a file
@@ -73,6 +76,7 @@ class _Drop:
 
     piece: Piece
     done: bool = False
+    thread: int = 0  # once it has begun
 
 
 @dataclass
@@ -137,9 +141,10 @@ class Pages:
             await self._empty(ino, patience, left)
 
     async def _empty(self, ino: int, patience: Patience, left: Patience) -> None:
-        pieces = self._mapped.overtake(ino) if self._notifier.pieces and self._mapped.overtaken(ino) else [WHOLE]
-        for _ in range(TRIES_MAX):
-            if await self._pieces(ino, pieces, left):
+        in_vain = self._mapped.overtaken(ino) or self._mapped.only_written(ino)
+        pieces = self._mapped.overtake(ino) if self._notifier.pieces and in_vain else [WHOLE]
+        for tries in range(TRIES_MAX):
+            if await self._pieces(ino, pieces, left, first=not tries):
                 self._view.emptied(ino)
                 if len(pieces) > 1:
                     self._mapped.fill(ino)  # with what is locked
@@ -156,10 +161,12 @@ class Pages:
         if patience is CHANGED and left.all_s <= 0:
             log.warning("what programs have stored to mapped pages may come late", ino=ino)
 
-    async def _pieces(self, ino: int, pieces: list[Piece], left: Patience) -> bool:
-        """Drop all pieces at once; return whether what is not locked of them is gone."""
+    async def _pieces(self, ino: int, pieces: list[Piece], left: Patience, *, first: bool) -> bool:
+        """Drop all pieces at once; return whether what is not locked of them is gone. Only the ``first`` try fails
+        before its time: a program that writes on must not use them all up."""
         drops = _Drops([_Drop(piece) for piece in sorted(pieces, key=lambda piece: piece.held)])
-        held = Patience(UNLOCKED_S, UNLOCKED_S, UNLOCKED_S)
+        held_s = UNLOCKED_S + LOCKED_S * self._mapped.only_written(ino)  # unless that is seen, no less time in all
+        held, stuck = Patience(held_s, held_s, held_s), 0
         async with trio.open_nursery() as nursery:
             for one in drops.each:
                 nursery.start_soon(self._in_thread, ino, one, drops)
@@ -172,12 +179,23 @@ class Pages:
                 locked, read = stands and self._mapped.locked(ino), stands and self._mapped.read(ino)
                 if not counted.spend(trio.current_time() - began, locked=locked, read=read):
                     break
+                stuck = stuck + 1 if (first or drops.only_held) and self._stuck(ino, drops) else 0
+                if stuck == STUCK_LOOKS:
+                    break
             nursery.cancel_scope.cancel()  # the threads go on, for nobody
         return drops.only_held
 
+    def _stuck(self, ino: int, drops: _Drops) -> bool:
+        """Whether all that is left waits for a write. One that waits for a mapped page has sent us a request before."""
+        if not (self._notifier.pieces and self._mapped.only_written(ino)):
+            return False
+        crossings = self._notifier.crossings
+        return all([one.done or crossings.waits(one.thread) for one in drops.each]) and crossings.idle()
+
     async def _in_thread(self, ino: int, one: _Drop, drops: _Drops) -> None:
-        piece = one.piece
-        await in_thread(
-            self._notifier.forget_pages, ino, piece.start, piece.end, abandon_on_cancel=True, limiter=self._threads
-        )
+        def forget() -> None:
+            one.thread = threading.get_native_id()
+            self._notifier.forget_pages(ino, one.piece.start, one.piece.end)
+
+        await in_thread(forget, abandon_on_cancel=True, limiter=self._threads)
         drops.ended(one)

@@ -33,6 +33,7 @@ class Kernel(Notifier):
         self.shown = {ino: set(range(PAGES)) for ino in inos}
         self._locked: set[tuple[int, int]] = set()
         self._unlocked = threading.Condition()
+        self.at: dict[int, tuple[int, int]] = {}  # the page that a thread has come to
 
     @property
     def pieces(self) -> bool:
@@ -51,6 +52,7 @@ class Kernel(Notifier):
 
     def forget_pages(self, ino: int, start: int = 0, end: Optional[int] = None) -> None:
         for page in range(start // PAGE, PAGES if end is None else end // PAGE):
+            self.at[threading.get_native_id()] = ino, page
             with self._unlocked:
                 self._unlocked.wait_for(lambda page=page: (ino, page) not in self._locked)
             self.shown[ino].discard(page)
@@ -103,6 +105,29 @@ async def test_what_was_waited_for_in_vain_is_gone_around_at_once() -> None:
         with trio.fail_after(5):
             await pages.drop([5], Patience(60, 60, 60))
         assert kernel.shown[5] == {0}
+
+
+@pytest.mark.parametrize("before", [True, False])
+@pytest.mark.parametrize("besides", ["", "a request", "a mapping", "a read", "a thread that runs"])
+async def test_a_write_alone_is_not_waited_for(besides: str, before: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fusefs.mount.pages.UNLOCKED_S", 60.0)
+    pages, kernel, mapped = made(5)
+    waited_at = None if besides == "a thread that runs" else (5, 3)
+    monkeypatch.setattr(kernel.crossings, "waits", lambda thread: kernel.at.get(thread, ()) == waited_at)
+    kernel.crossings.idle = lambda: besides != "a request"
+    mapped.opened(Opened(ino=5, flags=os.O_RDWR), 0)
+    if besides == "a mapping":
+        mapped.hands_over(5)
+    if besides == "a read":
+        mapped.holds(5, 0, PAGE, fills=True)
+    with kernel.locking(5, 3), trio.move_on_after(0.1 if besides else 20) as patience:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pages.drop, [5], Patience(60, 60, 60))
+            if not before:
+                await trio.sleep(0.01)
+            mapped.holds(5, 2 * PAGE, 3 * PAGE + 1, fills=False)
+        assert kernel.shown[5] == {3} and mapped.keeps(5)
+    assert patience.cancelled_caught == bool(besides)
 
 
 async def test_what_is_held_and_not_locked_goes_too() -> None:
