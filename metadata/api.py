@@ -275,11 +275,13 @@ class Recall(msgspec.Struct, frozen=True, array_like=True):
 
 class Recalled(msgspec.Struct, frozen=True, array_like=True):
     """The session caches nothing of recall ``number`` any more. ``busy``: of its inodes, those that it had changed by
-    itself again and again; where others have only looked, it would like to go on so. Only speed depends on that."""
+    itself again and again; where others have only looked, it would like to go on so. ``changes``: how often, by inode.
+    Only speed depends on both."""
 
     session: int
     number: int
     busy: tuple[int, ...] = ()
+    changes: tuple[tuple[int, int], ...] = ()
 
 
 class RecalledReply(msgspec.Struct, frozen=True, array_like=True):
@@ -308,6 +310,7 @@ class LocksGranted(msgspec.Struct, frozen=True, array_like=True):
 
     session: int
     tickets: tuple[int, ...]
+    turn: tuple[int, ...] = ()  # its time slice of these files begins: if it asks, it may decide about their locks
 
 
 class Elected(msgspec.Struct, frozen=True, array_like=True):

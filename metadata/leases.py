@@ -197,7 +197,7 @@ class LeaseTable:
 
     def own(self, session: int, inos: Iterable[int], now_s: float) -> tuple[int, ...]:
         """Make leases exclusive that were just granted; return those that cannot be."""
-        shared = []
+        shared, sliced = [], bool(self.slices)
         for ino in inos:
             if self._exclusive.get(ino) == session:
                 continue
@@ -206,6 +206,7 @@ class LeaseTable:
                 or (ino in self._pending and any(other != session for other in self._pending[ino]))
                 or self._unsettled.get(ino, (session, 0))[0] != session
                 or (self.cooling.bars(ino, session, now_s) and not self.slices.entitles(ino, session))
+                or (sliced and self.slices.reserved(ino, session, now_s))
                 or (self.precedence and self.precedence.covers((ino,)))
             ):
                 shared.append(ino)
@@ -257,12 +258,7 @@ class LeaseTable:
     ) -> list[Recall]:
         """Request ``sequence`` of session ``by`` changed these inodes. Return the recalls to send to others.
         ``journal``: the session knew that before. Of those that are ``settled`` it shows no old view."""
-        affected = self._others(inos, by)
-        for ino in inos:
-            last = self._unsettled.get(ino)
-            if last is not None and last[0] != by and ino not in affected.get(last[0], ()):
-                affected.setdefault(last[0], []).append(ino)
-        recalls = [self.recall(session, tuple(mine)) for session, mine in affected.items()]
+        recalls = self.vacate(inos, by)
         if by in self._until_s and not journal:  # one that holds nothing serves no old view
             held = self.holdings.of(by)  # nor of a directory that it has no lease on
             inos = tuple([ino for ino in inos if ino in held or not self._turns.known(ino)])
@@ -274,6 +270,17 @@ class LeaseTable:
                 self._unsettled[ino] = (by, sequence)
             self._changes.setdefault(by, deque()).append((sequence, inos))
         return recalls
+
+    def vacate(self, inos: Sequence[int], by: int, *, owners_only: bool = False) -> list[Recall]:
+        """Recall these from all but one who have leases on them, or may be about to get an old view."""
+        if owners_only:
+            inos = [ino for ino in inos if ino in self._exclusive]
+        affected = self._others(inos, by)
+        for ino in inos:
+            last = self._unsettled.get(ino)
+            if last is not None and last[0] != by and ino not in affected.get(last[0], ()):
+                affected.setdefault(last[0], []).append(ino)
+        return [self.recall(session, tuple(mine)) for session, mine in affected.items()]
 
     def contend(self, directories: Iterable[int], by: int, now_s: float) -> None:
         """A session is about to change names in these. Where several do that in turns, none of them gets anything out
@@ -313,6 +320,10 @@ class LeaseTable:
         they may change where turns are long."""
         affected = self._others([ino for ino in dict.fromkeys(inos) if ino not in self._exclusive], asking)
         self.cooling.claim(inos, asking)
+        if self.slices.in_slice(asking, now_s):  # the jobs of a spool go round with it
+            for ino in inos:
+                self.cooling.end(ino)
+            return self.vacate([ino for ino in inos if not self.slices.reserved(ino, asking, now_s)], asking)
         long = self.seize([ino for ino in inos if self._turns.long(ino, now_s, again=True)], asking, now_s)
         return long + [self.recall(session, tuple(mine)) for session, mine in affected.items()]
 

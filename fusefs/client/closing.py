@@ -85,10 +85,10 @@ class Closing:
         if self._session.leases.attr(ino, self._session.now_s()) is None:
             await self._session.read(GetAttr(ino), own=True)
 
-    def written(self, file: File, count: int) -> None:
+    def written(self, file: File, count: int, writes: int) -> None:
         """So many bytes come that are not in the journal: what was done before, and no more, is before them. When they
         become too many, those of before go there first, or what was done in between would arrive without them."""
-        self._session.leases.facts.worked((file.ino,))
+        self._session.leases.facts.worked((file.ino,), writes)
         unsealed = file.unsealed
         if unsealed + count > GROUP_BYTES_MAX and file.since < self._journal.newest and self._sealable(file):
             self.seal(file)

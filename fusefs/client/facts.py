@@ -177,16 +177,21 @@ class Facts:
             self.bytes -= record.weight
         return record
 
-    def worked(self, inos: Iterable[int]) -> None:
-        """One change of these is made here, which would else have been an entry of the log."""
+    def worked(self, inos: Iterable[int], times: int = 1) -> None:
+        """These are changed here, which would else have taken an entry of the log each time."""
         for ino in inos:
             record = self.peek(ino)
             if record is not None:
-                record.changes += 1
+                record.changes += times
 
     def busy(self, inos: Iterable[int]) -> tuple[int, ...]:
         """Those that are ``Record.busy``."""
         return tuple([ino for ino in inos if (record := self.peek(ino)) is not None and record.busy])
+
+    def changes(self, inos: Iterable[int]) -> tuple[tuple[int, int], ...]:
+        """Those that were changed here under the exclusive lease that they have, each with how often."""
+        records = [(ino, self.peek(ino)) for ino in inos]
+        return tuple([(ino, one.changes) for ino, one in records if one and one.exclusive and one.changes])
 
     def recall(self, ino: int) -> None:
         """Forget an inode that others want to see; but for its ctime, which what is still to be brought must keep."""

@@ -71,7 +71,7 @@ class Locking:
         self._tables = LockTables()
         self._asked: dict[int, float] = {}  # inode -> when it was last asked whether we are alone with it
         self._written: dict[int, bool] = {}  # inodes that were locked exclusively since then, and may be again
-        self._refused: OrderedDict[int, float] = OrderedDict()  # inode -> when somebody was refused a lock last
+        self._refused: OrderedDict[tuple[int, bool], float] = OrderedDict()  # (inode, exclusive) -> when, if last
         self._waiting: dict[int, tuple[int, bool]] = {}  # ticket -> (inode, flock)
         self._writeback = writeback
         self._owners: dict[int, dict[_Key, _Owner]] = {}
@@ -127,8 +127,7 @@ class Locking:
             return False
         if exclusive:
             self._writes(ino)
-        self._asks(handle, key, pid).holds, turns = self._tables.request(ino, want, 0)
-        self._here(turns)
+        self._asks(handle, key, pid).holds = self._request(ino, want, 0)
         return True
 
     async def lock(
@@ -153,9 +152,10 @@ class Locking:
             self._writes(handle.ino)
         else:
             await self._commit(handle, (flock, owner))  # it may be weakened
+        wish = handle.ino, exclusive
         if not self._decides(handle.ino):
             await self._ask(handle.ino)
-            if wait is None:
+            if wait is None and not self._decides(handle.ino):
                 await self._refuse(api.GetLock(self._session.id, handle.ino, owner, flock, low, high, exclusive))
             self._check(handle)
         known = self._asks(handle, (flock, owner), pid)
@@ -170,8 +170,9 @@ class Locking:
                 granted = await self._submit(handle, op, known, deadline)
                 self._check(handle)  # a repetition is answered also to a session that was fenced since
             if not granted and wait is None:
-                keep_newest(self._refused, handle.ino, trio.current_time(), ASKED_MAX)
+                keep_newest(self._refused, wish, trio.current_time(), ASKED_MAX)
                 raise FsError(Code.LOCKED, "somebody else holds a lock")
+            self._refused.pop(wish, None)
             known.holds = True  # or will, until the wait has ended
             if not granted:
                 assert wait is not None
@@ -186,6 +187,8 @@ class Locking:
         """Give up what the owner holds in a range; data written here before is committed first, or the error of that
         is raised and the lock kept."""
         self._check(handle)
+        if (flock, owner) not in self._owners.get(handle.ino, {}):
+            return  # as after each try that was refused, in Python's mailbox
         deadline = self._session.deadline()
         await self._commit(handle, (flock, owner))
         await self._unlock(handle, (flock, owner), low, high, deadline)
@@ -264,6 +267,8 @@ class Locking:
     def pushed(self, message: api.LocksGranted) -> None:
         """The turn of some has come."""
         if message.session == self._session.id:
+            for ino in message.turn:
+                self._asked.pop(ino, None)
             for ticket in message.tickets:
                 if ticket in self._turns:
                     self._turns[ticket].set()
@@ -326,14 +331,15 @@ class Locking:
             self._asked.pop(ino, None)  # when that has ended it is worth another question
 
     async def _refuse(self, query: api.GetLock) -> None:
-        """Raises LOCKED where somebody was refused a lock a moment ago, and this one is not to be had. Who tries again
-        and again, as SQLite does, costs no entry of the log each time."""
-        if self._refused.get(query.ino, -math.inf) + REFUSED_S < trio.current_time():
+        """Raises LOCKED where somebody was refused such a lock a moment ago, and this one is not to be had. Who tries
+        again and again, as SQLite does, costs no entry of the log each time."""
+        wish = query.ino, query.exclusive
+        if self._refused.get(wish, -math.inf) + REFUSED_S < trio.current_time():
             return
         if query.flock and (True, query.owner) in self._owners.get(query.ino, {}):
             return  # a conversion gives up the old lock, also where the new one is refused
         if (await self._session.query(query, api.LockState)).taken:
-            keep_newest(self._refused, query.ino, trio.current_time(), ASKED_MAX)
+            keep_newest(self._refused, wish, trio.current_time(), ASKED_MAX)
             raise FsError(Code.LOCKED, "somebody else holds a lock")
 
     def _decide(self, op: api.Lock) -> Optional[bool]:
@@ -342,8 +348,7 @@ class Locking:
         ranged = op.ticket != 0 and not op.flock
         if self._decides(ino):
             if not self._tables.full(ino) and not (ranged and self._waits_there() and self._tables.blocked(ino, want)):
-                granted, turns = self._tables.request(ino, want, op.ticket)
-                self._here(turns)
+                granted = self._request(ino, want, op.ticket)
                 self._waiting[op.ticket] = ino, op.flock
                 return granted
             self.hand_over((ino,))
@@ -351,6 +356,13 @@ class Locking:
         if ranged:
             self.hand_over(self._tables.ranged_waits())
         return None
+
+    def _request(self, ino: int, want: Held, ticket: int) -> bool:
+        granted, turns = self._tables.request(ino, want, ticket)
+        self._here(turns)
+        if want.exclusive:
+            self._session.leases.facts.worked((ino,))
+        return granted
 
     def _unlock_here(self, ino: int, want: Held) -> bool:
         """Sync. Unlock here; False: the service has to be asked."""

@@ -118,7 +118,8 @@ class Recalls:
         """A member pushed a message."""
         if isinstance(message, api.Recall) and (message.session, message.number) not in self._serving:
             self._serving.add((message.session, message.number))
-            answer = api.Recalled(message.session, message.number, self._leases.facts.busy(message.inos))
+            facts, inos = self._leases.facts, message.inos
+            answer = api.Recalled(message.session, message.number, facts.busy(inos), facts.changes(inos))
             self._leases.recall(message.inos, self._now_s())
             number = self._begin(message.inos, message.number >> RECALLS_BITS)
             self._nursery.start_soon(self._recalled, member, message, answer, number)

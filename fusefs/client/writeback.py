@@ -142,18 +142,18 @@ class WriteBack:
         waits = file.late or file.recalls or self._unwritten.full or self._closing.ahead(file) or not file.placed
         return file.dead is None and not waits and not file.barriers
 
-    def take(self, file: File, pieces: Sequence[tuple[int, bytes]]) -> None:
+    def take(self, file: File, pieces: Sequence[tuple[int, bytes]], writes: int = 1) -> None:
         """Sync: the same as a ``write`` that ``follows``, or that it ``takes``."""
         if file.append_base is not None:
             pieces = ((file.dirty.end or file.append_base, b"".join([data for _, data in pieces])),)
-        self._buffer(file, pieces, False)
+        self._buffer(file, pieces, False, writes)
         for offset, data in pieces:
             self._stream(file, offset, offset + len(data))
 
-    def _buffer(self, file: File, pieces: Sequence[tuple[int, bytes]], paged: bool) -> None:
+    def _buffer(self, file: File, pieces: Sequence[tuple[int, bytes]], paged: bool, writes: int = 1) -> None:
         if not file.dirty:
             self._unwritten.begin(file)
-        self._closing.written(file, sum([len(data) for _, data in pieces]))
+        self._closing.written(file, sum([len(data) for _, data in pieces]), writes)
         for offset, data in pieces:
             file.dirty.write(offset, data)
             file.behind = file.behind or offset < file.position

@@ -15,6 +15,7 @@ import trio
 
 from metadata import api
 from metadata.leases import LeaseTable
+from metadata.server.handover import Handover
 from metadata.server.node import Node
 from metadata.sharing.awaited import MOVED, Awaited
 from metadata.sharing.followed import Followed
@@ -47,6 +48,7 @@ class Leasing:
 
     def __init__(self, node: Node, machine: Machine, notify: Notify) -> None:
         self.table = LeaseTable(SESSION_LEASE_S, LEASE_MARGIN_S, LEASES_PER_SESSION_MAX)
+        self.table.slices.handover = Handover(machine, self.table, self._send, self.push)
         self._fence: Callable[[int], None] = lambda session: None
         self.expires: Callable[[int], bool] = lambda session: False  # it may end before a lease of now would
         self._awaited = Awaited()
@@ -140,7 +142,8 @@ class Leasing:
         """Handle Recalled."""
         request: api.Recalled = call.request
         self.table.cooling.spare(request.busy, request.session)
-        self.table.slices.busy(request.busy, request.session)
+        self.table.slices.worked(request.changes, request.busy, request.session)
+        self.table.slices.stir()
         self.table.debts.acknowledge(request.session, request.number)
         call.reply(api.RecalledReply())
 
@@ -161,6 +164,7 @@ class Leasing:
         table = self.table
         if not table.term:
             return
+        table.slices.stir()
         if outcome.touched:
             self._awaited.changed(outcome.touched)
             self._followed.changed(outcome.touched, outcome.session, self._node.running_s)
@@ -306,7 +310,8 @@ class Leasing:
 
     def submitting(self, concerned: Concerned, session: int) -> None:
         """A mutation has come that is of no journal."""
-        if self._timed:
+        if self._timed and not self.table.in_grace:
+            self.table.slices.changed(concerned.locked, session, self._node.running_s, locks=True)
             self.table.slices.changed((*concerned.named, *concerned.written), session, self._node.running_s)
 
     def withholds(self, call: Call, concerned: Concerned, session: int, then: Callable[..., None]) -> bool:
@@ -420,12 +425,14 @@ class Leasing:
 
 class Concerned(NamedTuple):
     """What a mutation is about. ``guessed``: directories in which it depends on what a name means now. ``written``:
-    files whose bytes it changes, or copies, or their size or time. ``named``: directories in which it changes names."""
+    files whose bytes it changes, or copies, or their size or time. ``named``: directories in which it changes names.
+    ``locked``: files on which it wants an exclusive lock."""
 
     inos: tuple[int, ...]
     guessed: tuple[int, ...]
     written: tuple[int, ...] = ()
     named: tuple[int, ...] = ()
+    locked: tuple[int, ...] = ()
 
 
 def concerned(ops: Sequence[api.Op], child: Callable[[int, bytes], int]) -> Concerned:
@@ -469,7 +476,8 @@ def concerned(ops: Sequence[api.Op], child: Callable[[int, bytes], int]) -> Conc
                 isinstance(op, api.SetAttr) and (op.size is not None or op.mtime_ns is not None)
             ):
                 written[op.ino] = None
-    return Concerned(tuple(inos), tuple(guessed), tuple(written), tuple(named))
+    locked = [op.ino for op in ops if isinstance(op, api.Lock) and op.exclusive]
+    return Concerned(tuple(inos), tuple(guessed), tuple(written), tuple(named), tuple(locked))
 
 
 def _made(outcome: Outcome) -> list[int]:

@@ -112,6 +112,10 @@ class Locks:
             return ()
         return tuple([ino for ino in inos if ino in rows and without(rows[ino], but) != LockRow()])
 
+    def any_of(self, inos: Iterable[int], session: int) -> bool:
+        """Whether a session holds or wants a lock on one of these inodes."""
+        return any([ino in self._of_session.get(session, ()) for ino in inos])
+
     # --- what others cause ------------------------------------------------------------------------------------
 
     def end(self, session: int, turn: Turn) -> None:

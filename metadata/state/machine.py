@@ -262,6 +262,10 @@ class Machine:
         """Those of these inodes on which anybody holds or wants a lock, who is not session ``but``."""
         return self._shard.locks.among(inos, but)
 
+    def has_locks(self, inos: Iterable[int], session: int) -> bool:
+        """Whether a session holds or wants a lock on one of these inodes."""
+        return self._shard.locks.any_of(inos, session)
+
     def group_of(self, ino: int) -> int:
         """The group that owns an inode number, by the slot table."""
         return self._root.group_of_slot(slot_of(ino))

@@ -86,7 +86,7 @@ class Troubled(Truth):
 @contextmanager
 def _time_sliced() -> Iterator[None]:
     """Slices begin at once, and suit the slow lines of a simulation."""
-    eager = {"CHANGES": 1, "QUIET_S": 2.0, "SLICE_S": 0.1, "HANDOVER_S": 0.4, "PAUSE_S_MAX": 1.0}
+    eager = {"CHANGES": 1, "QUIET_S": 2.0, "SLICE_S": 0.1, "HANDOVER_S": 0.4, "LINGER_S": 0.04, "PAUSE_S_MAX": 1.0}
     with mock.patch.object(Truth, "TIME_SLICES", True), mock.patch.multiple("metadata.sharing.timeslices", **eager):
         yield
 

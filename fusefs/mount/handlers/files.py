@@ -346,7 +346,7 @@ class FileHandlers(Handlers):
     def take(self, fh: int, pieces: Sequence[tuple[int, bytes]], count: int) -> None:
         """Apply ``count`` writes that the extension has gathered and acknowledged, as (offset, data) ``pieces``."""
         handle = self.files[fh]
-        self.volume.take(handle, pieces)
+        self.volume.take(handle, pieces, count)
         if not handle.direct:
             self.mappable.fill(handle.ino)  # somebody may have opened it since the handled one began
         elif handle.flags & os.O_DIRECT:

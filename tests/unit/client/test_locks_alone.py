@@ -38,6 +38,7 @@ from tests.harness import LONG
 from tests.noticing import search
 from tests.seeded import run_seeded
 
+from .test_changing_shared import served
 from .test_leases import Truth
 from .world import contents, own_directory
 
@@ -615,6 +616,26 @@ def test_who_tries_again_and_again_is_refused_without_an_entry_of_the_log() -> N
         assert applied[-1] <= applied[0] + 2  # which others have made
         await first.locking.unlock(one, 1, flock=True, low=0, high=END)
         await flock(second, two)
+
+    scene(play)
+
+
+def test_after_a_refusal_nothing_is_asked_that_is_known(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await one_file(first, second)
+        truth.leasing.table._cool_s = 1000.0
+        await second.read(two, 0, 5)
+        await flock(first, one)
+        with pytest.raises(FsError):
+            await flock(second, two)
+        seen = served(truth)
+        await second.locking.unlock(two, 1, flock=True, low=0, high=END)
+        assert not any(isinstance(op, api.Unlock) for op in seen), "he has nothing to give up"
+        await first.locking.unlock(one, 1, flock=True, low=0, high=END)
+        for _ in range(3):
+            await flock(second, two)
+            await second.locking.unlock(two, 1, flock=True, low=0, high=END)
+        assert sum(isinstance(query, api.GetLock) for query in seen) == 1, "until he has got it"
 
     scene(play)
 
