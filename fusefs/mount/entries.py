@@ -29,7 +29,7 @@ from typing import Any, Protocol
 import trio
 
 from fusefs.mount.kernel import MARGIN_S
-from fusefs.mount.names import Arriving, Busy, Cooling, ToldNames
+from fusefs.mount.names import Arriving, Busy, Cooling, Names, ToldNames, Voided
 from fusefs.mount.notify import Notifier
 from fusefs.mount.pages import LOOK_S
 from metadata.api import Attr
@@ -74,13 +74,14 @@ class KernelNames:
         self._busy = busy
         self._wanted = wanted
         self._told = ToldNames()
+        self.voided = Voided(clock_s)
         self._bytes_max = bytes_max  # beyond it only the rest of a page is told, and what renames carry over
         self._short_s = 0.0  # until when names are told for a short time, however few they are
         self._asked: OrderedDict[tuple[int, bytes], int] = OrderedDict()  # missing names -> how often
         self._cooling = Cooling()
         self._arriving = Arriving(PROOF_S, rests)
         self._listed: dict[int, float] = {}  # directories of which a page was told, when last
-        self._renamed: dict[int, dict[bytes, None]] = {}  # names carried over without a lease
+        self._renamed: Names = {}  # names carried over without a lease
         self._forgetting: dict[trio.Event, set[int]] = {}  # who takes names back that may be believed, and where
         self._long_s = 0.0  # until when it may believe what it was not told briefly
         self._contended = 0
@@ -191,26 +192,25 @@ class KernelNames:
         """A rename is over. Queue each name that has no lease for ``forget_renamed``: it would never be recalled."""
         for directory, changed in ((parent, name), (new_parent, new_name)):
             if not self._leased.name_known(directory, changed):
-                self._renamed.setdefault(directory, {})[changed] = None
+                self._renamed.setdefault(directory, {})[changed] = 0
                 self.on_renamed()
 
     async def forget_renamed(self) -> None:
         """Return when the kernel believes none of the names that were carried over without a lease."""
         names, self._renamed = self._renamed, {}
         if self._notifier.names_too:
-            renamed = {parent: list(children) for parent, children in names.items()}
-            await self._forget(renamed, lambda: self._told.take(renamed, self._clock_s()))
+            await self._forget(names, lambda: self._told.take(names, self._clock_s()))
 
     # --- forgetting ---------------------------------------------------------------------------------------------
 
     async def forget(self, inos: Collection[int]) -> None:
         """Return when no name in these directories, and none of these inodes, is believed any more."""
 
-        def take() -> dict[int, list[bytes]]:
+        def take() -> Names:
             now_s = self._clock_s()
             names = self._told.take(inos, now_s)
             for parent, children in self._told.take_of(inos, now_s).items():
-                names.setdefault(parent, []).extend(children)
+                names.setdefault(parent, {}).update(children)
             return names
 
         places = {*inos, *self._told.parents_of(inos)} if self._forgetting else set()
@@ -224,28 +224,25 @@ class KernelNames:
         names = self._told.take_all(self._clock_s())
         await self._forget(names, lambda: self._told.take(names, self._clock_s()))
 
-    async def _forget(
-        self, names: dict[int, list[bytes]], again: Callable[[], dict[int, list[bytes]]], most: int = NAMES_MAX
-    ) -> None:
+    async def _forget(self, names: Names, again: Callable[[], Names], most: int = NAMES_MAX) -> None:
         """``again``: takes those that a rename has carried over meanwhile. ``most``: of them, to go one by one."""
         done = trio.Event()
         parents = self._forgetting[done] = set()
         try:
             while names:
                 parents.update(names)
-                if self._busy.any_of(names) or sum(map(len, names.values())) > most:
-                    if await self._void(names):
-                        return
-                await self._arrived(names)
-                if await self._forget_one_by_one(names):
+                at_once = self._busy.any_of(names) or sum(map(len, names.values())) > most
+                if (at_once and await self._void(names)) or await self._forget_one_by_one(names):
+                    self.voided.add(names)
                     return
                 names = again()
         finally:
             del self._forgetting[done]
             done.set()
 
-    async def _forget_one_by_one(self, names: dict[int, list[bytes]]) -> bool:
+    async def _forget_one_by_one(self, names: Names) -> bool:
         """Returns True when the thread met a lock, and they are void instead."""
+        await self._arrived(names)
         void = False
         async with trio.open_nursery() as nursery:
             done = trio.Event()
@@ -264,7 +261,7 @@ class KernelNames:
             nursery.cancel_scope.cancel()  # the thread goes on, for nobody
         return void
 
-    async def _arrived(self, names: dict[int, list[bytes]]) -> None:
+    async def _arrived(self, names: Names) -> None:
         """Wait until what was sent about these directories has arrived."""
         while True:
             left_s = self._arriving.left_s(names, self._clock_s())
@@ -282,7 +279,7 @@ class KernelNames:
             return await self._outlive(parents)
         # A page on its way takes the epoch in which it arrives: those of other directories are still to be recalled
         late = {parent: at_s for parent, at_s in self._listed.items() if at_s + PROOF_S > now_s}
-        self._told.take_all(now_s, but=late.keys() - parents)
+        self.voided.add(self._told.take_all(now_s, but=late.keys() - parents))
         if listed := [late[parent] for parent in parents if parent in late]:
             await trio.sleep(max(listed) + PROOF_S - now_s)
             return await self._raise_epoch()

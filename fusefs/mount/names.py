@@ -5,14 +5,17 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 NAME_BYTES = 190  # of memory for one name, beside its own length
 DIRECTORY_BYTES = 240  # and for a directory that has any
 COOL_S_MIN = 2.0
 COOL_S_MAX = 60.0
 COOL_MAX = 1024
+IN_HAND_S = 0.5  # from when a call has used a name until its next request is read, at most
 
 Place = tuple[int, bytes]
+Names = dict[int, dict[bytes, int]]  # directory -> name -> what it means; 0: nothing, or not known
 
 
 class _Generation:
@@ -22,7 +25,7 @@ class _Generation:
 
     def __init__(self, now_s: float) -> None:
         self.began_s = self.ends_s = now_s
-        self.names: dict[int, dict[bytes, int]] = {}  # directory -> name -> what it means; 0: nothing, or not known
+        self.names: Names = {}
         self.places: dict[int, Place] = {}  # inode -> the first name that meant it when it was told
         self.further: dict[int, set[Place]] = {}  # and the others: few have any
         self.weight = 0
@@ -93,36 +96,36 @@ class ToldNames:
             for parent, _ in (one.places[ino], *one.further.get(ino, ()))
         }
 
-    def take_of(self, inos: Collection[int], now_s: float) -> dict[int, list[bytes]]:
+    def take_of(self, inos: Collection[int], now_s: float) -> Names:
         """The names of these inodes that may be believed, by directory: they are forgotten here."""
         self._expire(now_s)
-        taken: dict[int, list[bytes]] = {}
+        taken: Names = {}
         for one in self._generations:
             for ino in filter(one.places.__contains__, inos):
                 for parent, name in (one.places.pop(ino), *one.further.pop(ino, ())):
-                    if self._drop(parent, name):
-                        taken.setdefault(parent, []).append(name)
+                    if meant := self._drop(parent, name):
+                        taken.setdefault(parent, {})[name] = meant[0]
         return taken
 
-    def _drop(self, parent: int, name: bytes) -> bool:
+    def _drop(self, parent: int, name: bytes) -> list[int]:
+        """Return what it was told to mean, the last first."""
         holding = [one for one in self._generations if name in one.names.get(parent, ())]
         for one in holding:
-            del one.names[parent][name]
             self._lighten(one, NAME_BYTES + len(name))
-        return bool(holding)
+        return [one.names[parent].pop(name) for one in holding]
 
-    def take(self, parents: Collection[int], now_s: float) -> dict[int, list[bytes]]:
+    def take(self, parents: Collection[int], now_s: float) -> Names:
         """The names in these directories that may be believed: they are forgotten here."""
         self._expire(now_s)
-        taken: dict[int, dict[bytes, int]] = {}
-        for one in self._generations:
+        taken: Names = {}
+        for one in reversed(self._generations):
             for parent in filter(one.names.__contains__, parents):
                 names = one.names.pop(parent)
                 self._lighten(one, DIRECTORY_BYTES + NAME_BYTES * len(names) + sum(map(len, names)))
                 taken.setdefault(parent, {}).update(names)
-        return {parent: list(names) for parent, names in taken.items()}
+        return taken
 
-    def take_all(self, now_s: float, but: Collection[int] = ()) -> dict[int, list[bytes]]:
+    def take_all(self, now_s: float, but: Collection[int] = ()) -> Names:
         """All names that may be believed, ``but`` those in some directories."""
         taken = self.take([parent for one in self._generations for parent in one.names if parent not in but], now_s)
         self._generations = [one for one in self._generations if one.names]
@@ -140,6 +143,58 @@ class ToldNames:
 
     def __len__(self) -> int:
         return sum([len(names) for one in self._generations for names in one.names.values()])
+
+
+class Void(NamedTuple):
+    """Names that were taken back without the locks of their directories."""
+
+    names: Names
+    at_s: float
+
+    def other_name(self, ino: int, place: Place) -> Place | None:
+        """One of them that meant this inode, unless this one did."""
+        if place[0] in self.names and self.names[place[0]].get(place[1]) == ino:
+            return None
+        for parent, names in self.names.items():
+            if ino in names.values():
+                return parent, next(name for name, meant in names.items() if meant == ino)
+        return None
+
+
+class Voided:
+    """Each ``Void`` for as long as a call that holds such a lock may go by what it has found there (``sources``)."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._lately: list[Void] = []
+        self._watching: dict[int, list[Void]] = {}
+
+    def add(self, names: Names) -> None:
+        void = Void(names, self._now_s())
+        for voids in (self.lately(), *self._watching.values()):
+            voids.append(void)
+
+    def lately(self) -> list[Void]:
+        """Those that matter to a request that is read now."""
+        while self._lately and self._lately[0].at_s + IN_HAND_S < self._now_s():
+            del self._lately[0]
+        return self._lately
+
+    @contextmanager
+    def watching(self) -> Iterator[list[Void]]:
+        """The same, and those that come while it waits."""
+        voids = list(self.lately())
+        self._watching[id(voids)] = voids
+        try:
+            yield voids
+        finally:
+            del self._watching[id(voids)]
+
+    def unnamed(self, parent: int, name: bytes) -> None:
+        """As ``Sources.unnamed``."""
+        for void in self.lately():
+            if name in void.names.get(parent, ()):
+                void.names[parent][name] = 0  # a thread may be going through them
 
 
 class Cooling:

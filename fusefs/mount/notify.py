@@ -103,7 +103,7 @@ class Notifier:
         finally:
             self._calls.end()
 
-    def forget_names(self, names: Mapping[int, Sequence[bytes]]) -> None:
+    def forget_names(self, names: Mapping[int, Iterable[bytes]]) -> None:
         """Have names looked up again. Waits for the locks of their directories."""
         for parent, children in names.items():
             for name in children:

@@ -55,7 +55,7 @@ def hosts(tmp_path: Path, rng: random.Random) -> Iterator[Hosts]:
             made.clean()
 
 
-SPLIT = {"link": directory.split_link, "rename": directory.split_rename}
+SPLIT = {"link": directory.split_link}
 
 
 def _whole(operation: Operation, _number: int) -> list[Operation]:

@@ -35,6 +35,7 @@ from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
 from fusefs.mount.rights import in_group
 from fusefs.mount.rollback import Rollbacks
+from fusefs.mount.sources import Sources
 from fusefs.mount.whereabouts import Whereabouts
 from metadata.api import Attr, Settled
 from node.host.identity import is_killed
@@ -107,6 +108,11 @@ class Handlers(pyfuse3.Operations):
         self._rollbacks = Rollbacks(volume)
         self.whereabouts = Whereabouts()
         self.reopening = Reopening(volume, self._crossings.now_s)
+        self.sources = Sources(lambda *name: volume.lookup(*name), self._ask_again, self._crossings.now_s)
+
+    async def _ask_again(self, directory: int) -> None:
+        if self.cache is not None:
+            await self.cache.ask_again(directory)
 
     async def _entry(self, parent: int, name: bytes, attr: Attr, thread: int) -> pyfuse3.EntryAttributes:
         """Reply to a change with a name's inode: the kernel holds one reference more.
@@ -281,6 +287,7 @@ class Handlers(pyfuse3.Operations):
     def _changes(self, ctx: pyfuse3.RequestContext, ino: int) -> None:
         """``_heard`` for a change of an inode or of a name in it. IO: the caller's locks or last change were lost."""
         self._heard(ctx)
+        self.sources.done(ctx.pid)
         self.misled.changes(ctx.pid)
         self.complaints.gaps.changes(ctx.pid, ino)
 

@@ -76,6 +76,7 @@ class FileHandlers(Handlers):
             self._changes(ctx, inode)
         else:
             self._heard(ctx)
+            self.sources.done(ctx.pid)
         truncates = bool(flags & os.O_TRUNC)
         with self.mappable.truncating(inode, truncates):
             try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
 from functools import partial
 
 import pyfuse3
@@ -12,7 +13,8 @@ from fusefs.mount.attributes import entry_of, missing_entry
 from fusefs.mount.errors import handler, locked
 from fusefs.mount.groups import may_override
 from fusefs.mount.handlers.base import Handlers
-from metadata.api import RENAME_EXCHANGE, RENAME_NOREPLACE
+from fusefs.mount.sources import Refused
+from metadata.api import RENAME_EXCHANGE, RENAME_NOREPLACE, Attr
 from node.wire.errors import Code, FsError
 from node.wire.limits import NAME_BYTES_MAX
 
@@ -31,21 +33,31 @@ class NameHandlers(Handlers):
         if len(name) > NAME_BYTES_MAX:
             raise FsError(Code.NAME_TOO_LONG, f"a name of {len(name)} bytes")
         try:
-            attr = await self.volume.lookup(parent_inode, name)
-            while self.reopening and not await self.reopening.keeps(ctx.pid, attr):
-                attr = await self.volume.lookup(parent_inode, name)
+            attr = await self._find(parent_inode, name, ctx.pid)
             if cache is not None and self.moves is not None and self.moves.strayed(ctx.pid, parent_inode, attr.ino):
                 self.moves.expect(ctx.pid, (parent_inode, name))
                 await cache.ask_again(parent_inode)
         except FsError as error:
             missing_s = 0.0
             self.whereabouts.told(parent_inode, name, None)
+            if isinstance(error, Refused):
+                raise
+            self.sources.found(ctx.pid, (parent_inode, name), 0)
             if error.code is Code.NOT_FOUND and cache is not None:
                 missing_s = cache.names.missing_s(parent_inode, name)
             if not missing_s:
                 raise
             return missing_entry(missing_s)
         self.whereabouts.told(parent_inode, name, attr)
+        entry = await self._found(parent_inode, name, attr, ctx, asked_s)
+        self.sources.found(ctx.pid, (parent_inode, name), attr.ino, kept=entry.entry_timeout > 0)
+        return entry
+
+    async def _found(
+        self, parent_inode: int, name: bytes, attr: Attr, ctx: pyfuse3.RequestContext, asked_s: float
+    ) -> pyfuse3.EntryAttributes:
+        """The reply to a look-up that has found an inode."""
+        cache = self.cache
         known, counted = self.kernel.knows(attr.ino), self.kernel.counts_down(attr)
         if cache is None:
             self.doubt(attr.ino)
@@ -69,6 +81,17 @@ class NameHandlers(Handlers):
         if self.statahead is not None:
             self.statahead.looked_up(parent_inode, name_s)
         return entry_of(attr, attr_s, name_s)
+
+    async def _find(self, parent: int, name: bytes, thread: int) -> Attr:
+        """What a name means, where the thread can go on with that."""
+        self.sources.repeat(thread, (parent, name))
+        with nullcontext(()) if self.cache is None else self.cache.names.voided.watching() as voids:
+            while True:
+                attr = await self.volume.lookup(parent, name)
+                if self.kernel.knows(attr.ino) and (old := self.sources.in_hand(thread, (parent, name), attr, voids)):
+                    attr = await self.sources.checked(thread, old, (parent, name), attr)
+                if not self.reopening or await self.reopening.keeps(thread, attr):
+                    return attr
 
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
         # Not wrapped, because nobody waits for an answer; it neither waits nor raises.
@@ -119,6 +142,10 @@ class NameHandlers(Handlers):
     ) -> None:
         """Take names away, which in a sticky directory not everybody may. The kernel goes by what they meant when it
         looked, and another mount may have put somebody else's file there since."""
+        for place in names:
+            self.sources.unnamed(place)
+            if self.cache is not None:
+                self.cache.names.voided.unnamed(*place)
         if not ctx.uid:
             return await change()
         try:

@@ -22,13 +22,17 @@ class PlainAnswers(Handlers):
     def plain_lookup(self, parent: int, name: bytes, thread: int) -> tuple[Attr | None, float, float] | None:
         """What a name means, None: nothing; and for how long the kernel may believe attributes and name."""
         cache, kernel = self.cache, self.kernel
-        if cache is None or self.reopening or len(name) > NAME_BYTES_MAX:
+        if cache is None or self.reopening or self.sources.repeats(thread) or len(name) > NAME_BYTES_MAX:
             return None
         leased_s, attr = self.volume.leased.entry(parent, name)
         if not leased_s or (attr is not None and (not kernel.plain(attr) or self.mappable.written(attr.ino))):
             return None
         if attr is not None and self.moves is not None and self.moves.strayed(thread, parent, attr.ino):
             return None
+        place = parent, name
+        if attr is not None and kernel.knows(attr.ino):
+            if self.sources.in_hand(thread, place, attr, cache.names.voided.lately()):
+                return None
         if not self.complaints.queues.lets_in(parent):
             return None
         row, names = self.profile.operations["lookup"], cache.names
@@ -37,10 +41,12 @@ class PlainAnswers(Handlers):
         self.volume.found(parent, name, attr)
         self.whereabouts.told(parent, name, attr)
         if attr is None:
+            self.sources.found(thread, place, 0)
             missing_s = names.missing_s(parent, name)
             row.errors += not missing_s
             return None, 0.0, missing_s
         attr_s, name_s = cache.plain_entry_s(parent, name, attr, thread, leased_s)
+        self.sources.found(thread, place, attr.ino, kept=name_s > 0)
         if self.statahead is not None:
             self.statahead.looked_up(parent, name_s)
         return attr, attr_s, name_s
@@ -58,6 +64,7 @@ class PlainAnswers(Handlers):
             return None
         self.profile.operations["getattr"].add_quick(1)
         cache.names.proven(thread)
+        self.sources.walks(thread)
         self.kernel.told(attr)
         attr_s = cache.attr_s(attr, thread)
         sizes.lags = not attr_s

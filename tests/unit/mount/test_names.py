@@ -66,7 +66,7 @@ def test_all_names_of_an_inode_are_taken() -> None:
     told = ToldNames()
     for parent in (1, 2):
         told.tell(parent, [(b"a", 5), (b"b", 6)], 0.0, 10.0)
-    assert told.take_of([5], 1.0) == {1: [b"a"], 2: [b"a"]}
+    assert told.take_of([5], 1.0) == {1: {b"a": 5}, 2: {b"a": 5}}
 
 
 def test_names_end_by_themselves_and_short_lived_ones_first() -> None:

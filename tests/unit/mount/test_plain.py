@@ -55,8 +55,9 @@ class Twin:
         self.plain, self.dropper, self.table = plain, FakeDropper(), Table()
         self.notified: list[object] = []
         self.operations = one = Operations(volume, self.dropper, Crossings(trio.current_time))
+        notifier = mock.Mock(forget_attributes=lambda inos: [])
         self.cache = one.cache = KernelCache(
-            volume.leased, one.kernel, mock.Mock(), trio.current_time, one.busy, mapped=one.mappable
+            volume.leased, one.kernel, notifier, trio.current_time, one.busy, mapped=one.mappable
         )
         one.void, one.of_reader, one.extend = self.notified.append, bool, mock.Mock()
         one.incapable = Incapable(self.table, volume.leased.lacks_s)
