@@ -73,8 +73,8 @@ class KernelNames:
         self._clock_s = clock_s
         self._busy = busy
         self._wanted = wanted
-        self._told = ToldNames()
         self.voided = Voided(clock_s)
+        self._told = ToldNames(self.voided.over)
         self._bytes_max = bytes_max  # beyond it only the rest of a page is told, and what renames carry over
         self._short_s = 0.0  # until when names are told for a short time, however few they are
         self._asked: OrderedDict[tuple[int, bytes], int] = OrderedDict()  # missing names -> how often
@@ -222,6 +222,7 @@ class KernelNames:
     async def forget_all(self) -> None:
         """Return when no name is."""
         names = self._told.take_all(self._clock_s())
+        self.voided.resumed()
         await self._forget(names, lambda: self._told.take(names, self._clock_s()))
 
     async def _forget(self, names: Names, again: Callable[[], Names], most: int = NAMES_MAX) -> None:

@@ -35,10 +35,11 @@ class ToldNames:
     """Names that the kernel was told and may still believe.
 
     They are kept in generations, each of which goes as a whole when its last name is over. That bounds the memory by
-    what was told lately.
+    what was told lately. ``on_over`` is given each that goes so.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_over: Callable[[Names], None] = lambda names: None) -> None:
+        self._on_over = on_over
         self._generations: list[_Generation] = []  # the youngest first
         self._ends_s = math.inf  # none does sooner
         self._weight = 0
@@ -137,6 +138,9 @@ class ToldNames:
 
     def _expire(self, now_s: float) -> None:
         if now_s >= self._ends_s:
+            for one in self._generations:
+                if now_s >= one.ends_s:
+                    self._on_over(one.names)
             self._generations = [one for one in self._generations if now_s < one.ends_s]
             self._ends_s = min([one.ends_s for one in self._generations], default=math.inf)
             self._weight = sum([one.weight for one in self._generations])
@@ -146,10 +150,16 @@ class ToldNames:
 
 
 class Void(NamedTuple):
-    """Names that were taken back without the locks of their directories."""
+    """Names that were taken back without the locks of their directories. ``passed``: threads that have none in hand."""
 
     names: Names
     at_s: float
+    passed: set[int]
+
+    def unnamed(self, parent: int, name: bytes) -> None:
+        """Nobody has this one in hand any more."""
+        if name in self.names.get(parent, ()):
+            self.names[parent][name] = 0  # a thread may be going through them
 
     def other_name(self, ino: int, place: Place) -> Place | None:
         """One of them that meant this inode, unless this one did."""
@@ -167,34 +177,47 @@ class Voided:
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self._lately: list[Void] = []
-        self._watching: dict[int, list[Void]] = {}
+        self._over: list[Void] = []  # lately, too
+        self._watching: dict[int, tuple[float, list[Void]]] = {}  # since when
 
     def add(self, names: Names) -> None:
-        void = Void(names, self._now_s())
-        for voids in (self.lately(), *self._watching.values()):
+        void = Void(names, self._now_s(), set())
+        self.lately().append(void)
+        for _, voids in self._watching.values():
             voids.append(void)
 
+    def over(self, names: Names) -> None:
+        """These have timed out a while ago, and no recall will know of them: only who waits for long may have one."""
+        void = Void(names, self._now_s(), set())
+        self.lately()
+        self._over.append(void)
+        for since_s, voids in self._watching.values():
+            if since_s + IN_HAND_S < void.at_s:
+                voids.append(void)
+
+    def resumed(self) -> None:
+        """The mount may have been stopped, so any request may have waited for long before it was read."""
+        self.lately()
+        over, self._over = self._over, []
+        for void in over:
+            self.add(void.names)
+
     def lately(self) -> list[Void]:
-        """Those that matter to a request that is read now."""
-        while self._lately and self._lately[0].at_s + IN_HAND_S < self._now_s():
-            del self._lately[0]
+        """Those that matter to a request that is read now. Lets go of older ones."""
+        for voids in (self._lately, self._over):
+            while voids and voids[0].at_s + IN_HAND_S < self._now_s():
+                del voids[0]
         return self._lately
 
     @contextmanager
     def watching(self) -> Iterator[list[Void]]:
         """The same, and those that come while it waits."""
         voids = list(self.lately())
-        self._watching[id(voids)] = voids
+        self._watching[id(voids)] = self._now_s(), voids
         try:
             yield voids
         finally:
             del self._watching[id(voids)]
-
-    def unnamed(self, parent: int, name: bytes) -> None:
-        """As ``Sources.unnamed``."""
-        for void in self.lately():
-            if name in void.names.get(parent, ()):
-                void.names[parent][name] = 0  # a thread may be going through them
 
 
 class Cooling:

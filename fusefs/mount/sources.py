@@ -5,9 +5,9 @@ nothing, as POSIX wants for two links. But its locks keep no other mount from ma
 two workers that claim a job so, both would have it.
 
 No look-up tells what it is for. So one is refused that finds an inode which its thread may have in hand under a name
-that is gone: ESTALE has the kernel begin any call once more, and a rename then misses its source. The thread has that
+that is gone: ESTALE has the kernel begin the call once more, and a rename then misses its source. The thread has that
 name from its last look-up, or from the kernel's cache; which no recall can empty under those locks, but for making all
-names void (``Voided``).
+names void (``Voided``). Calls that make a name would not begin anew, so they are spared where they can be seen.
 
 There is no third try. But who comes for both names again is no stat(2) or open(2). Where the source is gone once more
 he is told that the target is missing, so that the kernel sends the rename, and the service decides.
@@ -25,6 +25,7 @@ from dataclasses import dataclass
 
 from fusefs.client.leases import DOTS
 from fusefs.client.newest import keep_newest
+from fusefs.mount.making import makes_name
 from fusefs.mount.names import Place, Void
 from fusefs.mount.wanted import WANTED_S
 from metadata.api import Attr
@@ -59,14 +60,15 @@ class _Refusal:
 
 
 class Sources:
-    """Of one mount. ``ask_again`` is that of ``KernelCache``."""
+    """Of one mount. ``ask_again`` is that of ``KernelCache``, ``lately`` that of ``Voided``."""
 
     def __init__(
         self, lookup: Callable[[int, bytes], Awaitable[Attr]], ask_again: Callable[[int], Awaitable[None]],
-        now_s: Callable[[], float],
+        lately: Callable[[], Sequence[Void]], now_s: Callable[[], float],
     ) -> None:
         self._lookup = lookup
         self._ask_again = ask_again
+        self._lately = lately
         self._now_s = now_s
         self._found: OrderedDict[int, list[_Source]] = OrderedDict()  # by thread, in its last two look-ups
         self._names: OrderedDict[Place, None] = OrderedDict()  # those of them that were not taken away here since
@@ -93,21 +95,29 @@ class Sources:
 
     def done(self, thread: int) -> None:
         """A thread opens or changes something: it has no source in hand."""
-        self._found.pop(thread, None)
+        if thread:
+            self._let_go(thread)
         self._refused.pop(thread, None)
 
     def walks(self, thread: int) -> None:
         """A thread asks for attributes, as on its way along a path. A rename does not between its two look-ups."""
         if thread:
-            self._found.pop(thread, None)
+            self._let_go(thread)
         if (refusal := self._refused.get(thread)) is not None:
             refusal.repeats = False
             if refusal.final or refusal.answered:
                 del self._refused[thread]
 
+    def _let_go(self, thread: int) -> None:
+        self._found.pop(thread, None)
+        for void in self._lately():
+            void.passed.add(thread)
+
     def unnamed(self, name: Place) -> None:
         """It is taken away or replaced here, under the lock that a rename of it would hold."""
         self._names.pop(name, None)
+        for void in self._lately():
+            void.unnamed(*name)
 
     # --- look-ups -----------------------------------------------------------------------------------------------
 
@@ -118,7 +128,7 @@ class Sources:
             if one.ino == attr.ino and one.target in (None, target) and one.name in self._names:
                 source = one.name
         for void in voids:
-            if thread not in self._refused or self._refused[thread].at_s < void.at_s:  # a second try asks for all
+            if thread not in void.passed:
                 source = source or void.other_name(attr.ino, target)
         if source is None or source == target or target[1] in DOTS:
             return None
@@ -149,10 +159,12 @@ class Sources:
             both = now.ino == ino and _linked(attr) and (now.version == attr.version or not left)
             if attr.ino != ino or both:
                 return attr
+        if await makes_name(thread):
+            return await self._lookup(*target)
         code = Code.NOT_FOUND if second and now is None else Code.STALE
         refusal = _Refusal(source, target, code, self._now_s(), second)
         await self._ask_again(target[0])
-        self._found.pop(thread, None)
+        self._let_go(thread)
         keep_newest(self._refused, thread, refusal, THREADS_MAX)
         raise Refused(code)
 

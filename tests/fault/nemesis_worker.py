@@ -62,11 +62,7 @@ class Recorder:
 
 
 def names(record: Recorder, top: Path, rng: random.Random, until: float, process: int) -> None:
-    """Creates, renames or links, unlinks, reads and listings in small directories that both mounts work in.
-
-    No directory sees both link(2) and rename(2): the kernel itself answers a rename between two names of one file,
-    from two look-ups that another mount's rename may fall between.
-    """
+    """Creates, renames, links, unlinks, reads and listings in small directories that both mounts work in."""
     serial = process * 1_000_000
     step = 0
     while time.monotonic() < until:
@@ -79,8 +75,7 @@ def names(record: Recorder, top: Path, rng: random.Random, until: float, process
             time.sleep(0.05)
             continue
         one, other = rng.choice(NAMES), rng.choice(NAMES)
-        change = ("rename", "link")[number % 2]
-        kind = rng.choice(("create", "create", "unlink", change, change, "read", "read", "list"))
+        kind = rng.choice(("create", "create", "unlink", "rename", "link", "read", "read", "list"))
         obj = f"names/{number}"
         if kind == "create":
             serial += 1

@@ -88,8 +88,8 @@ def test_no_exchange_is_lost(work: Path, other: Path) -> None:
             assert os.readlink(work / "a") == "A"
 
 
-@pytest.mark.parametrize("by_path", [True, False])
-def test_who_follows_a_file_to_its_new_name_finds_it(work: Path, other: Path, by_path: bool) -> None:
+@pytest.mark.parametrize(("by_path", "makes"), [(True, False), (False, False), (False, True)])
+def test_who_follows_a_file_to_its_new_name_finds_it(work: Path, other: Path, by_path: bool, makes: bool) -> None:
     """His look-ups are those of a rename that has lost. In later rounds the kernel has old entries of both names."""
     os.mknod(work / "a")
     top, prefix = os.open(other, os.O_PATH), f"{other}/" * by_path
@@ -101,6 +101,9 @@ def test_who_follows_a_file_to_its_new_name_finds_it(work: Path, other: Path, by
             time.sleep(WANTED_S)
             with ThreadPoolExecutor(1) as another:  # so he need not ask for the directory
                 another.submit(os.stat, other).result()
+            if makes:  # Linux would pass an ESTALE on to him
+                with pytest.raises(FileExistsError):
+                    os.mkdir(new, dir_fd=top)
             os.close(os.open(prefix + new, os.O_RDONLY, dir_fd=top))
     finally:
         os.close(top)

@@ -34,7 +34,6 @@ class AttributeHandlers(Handlers):
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         of_reader, asked_s = self.of_reader(), self._crossings.asked_s()  # before anything is awaited
         self._heard(ctx)
-        self.sources.walks(ctx.pid)
         if self.moves is not None and self.moves.expects(ctx.pid, inode):
             await self.moves.follow(ctx.pid, inode)
         cache, acls_told, sizes = self.cache, self.kernel.acls_told, self.kernel.sizes(inode)
@@ -42,6 +41,7 @@ class AttributeHandlers(Handlers):
         for _ in range(ASKED_MAX):
             truncations = self.kernel.sizes(inode).truncations
             attr = await self.volume.getattr(inode)
+            self.sources.walks(ctx.pid)
             if cache is None:
                 self.doubt(inode)
             elif of_reader and (kept := cache.kept(attr)) is not None:

@@ -6,7 +6,7 @@ import math
 import mmap
 import stat
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
@@ -30,7 +30,7 @@ from fusefs.mount.lengthening import Extend, ForgetPages, Lengthening
 from fusefs.mount.mapped import Dropper, Held, Mappable
 from fusefs.mount.misled import Misled
 from fusefs.mount.moves import Moves
-from fusefs.mount.names import Busy
+from fusefs.mount.names import Busy, Void
 from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
 from fusefs.mount.rights import in_group
@@ -108,7 +108,10 @@ class Handlers(pyfuse3.Operations):
         self._rollbacks = Rollbacks(volume)
         self.whereabouts = Whereabouts()
         self.reopening = Reopening(volume, self._crossings.now_s)
-        self.sources = Sources(lambda *name: volume.lookup(*name), self._ask_again, self._crossings.now_s)
+        self.sources = Sources(lambda *name: volume.lookup(*name), self._ask_again, self._voids, self._crossings.now_s)
+
+    def _voids(self) -> Sequence[Void]:
+        return () if self.cache is None else self.cache.names.voided.lately()
 
     async def _ask_again(self, directory: int) -> None:
         if self.cache is not None:

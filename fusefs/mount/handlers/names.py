@@ -126,28 +126,37 @@ class NameHandlers(Handlers):
     @locked
     async def unlink(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         self._changes(ctx, parent_inode)
-        await self._as_user(ctx, partial(self.volume.unlink, parent_inode, name), (parent_inode, name))
+        await self._take_away(ctx, partial(self.volume.unlink, parent_inode, name), (parent_inode, name))
         self._show(ctx.pid, parent_inode)
 
     @locked
     async def rmdir(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         self._changes(ctx, parent_inode)
         with self.whereabouts.removing((parent_inode, name), ctx.pid) as meant:
-            await self._as_user(ctx, partial(self.volume.rmdir, parent_inode, name, meant=meant), (parent_inode, name))
+            change = partial(self.volume.rmdir, parent_inode, name, meant=meant)
+            await self._take_away(ctx, change, (parent_inode, name))
         self.whereabouts.told(parent_inode, name, None)
         self._show(ctx.pid, parent_inode)
+
+    async def _take_away(
+        self, ctx: pyfuse3.RequestContext, change: Callable[..., Awaitable[None]], *names: tuple[int, bytes]
+    ) -> None:
+        """Make a change that removes or replaces these names."""
+        for place in names:
+            self.sources.unnamed(place)
+        try:
+            await (self._as_user(ctx, change, *names) if ctx.uid else change())
+        except FsError as error:
+            if error.code is Code.STALE:  # its last try must not be refused for names that are just being made void
+                await self.volume.getattr(names[-1][0])  # noqa: ASYNC120  cancelled, the mount ends
+                self.sources.done(ctx.pid)
+            raise
 
     async def _as_user(
         self, ctx: pyfuse3.RequestContext, change: Callable[..., Awaitable[None]], *names: tuple[int, bytes]
     ) -> None:
         """Take names away, which in a sticky directory not everybody may. The kernel goes by what they meant when it
         looked, and another mount may have put somebody else's file there since."""
-        for place in names:
-            self.sources.unnamed(place)
-            if self.cache is not None:
-                self.cache.names.voided.unnamed(*place)
-        if not ctx.uid:
-            return await change()
         try:
             return await change(owners=(ctx.uid,))
         except FsError as error:
@@ -200,7 +209,7 @@ class NameHandlers(Handlers):
         try:
             with self.whereabouts.removing(new, ctx.pid) as meant:  # with flags nothing is to be replaced
                 change = partial(self.volume.rename, *old, *new, wanted, whiteout, meant=0 if wanted else meant)
-                await self._as_user(ctx, change, old, new)
+                await self._take_away(ctx, change, old, new)
             self.whereabouts.renamed(old, new, exchanged=bool(wanted & RENAME_EXCHANGE))
             self._show(ctx.pid, *{parent_inode_old, parent_inode_new})
             self.overtake(ctx.pid, *moved)

@@ -30,9 +30,8 @@ class PlainAnswers(Handlers):
         if attr is not None and self.moves is not None and self.moves.strayed(thread, parent, attr.ino):
             return None
         place = parent, name
-        if attr is not None and kernel.knows(attr.ino):
-            if self.sources.in_hand(thread, place, attr, cache.names.voided.lately()):
-                return None
+        if attr is not None and kernel.knows(attr.ino) and self.sources.in_hand(thread, place, attr, self._voids()):
+            return None
         if not self.complaints.queues.lets_in(parent):
             return None
         row, names = self.profile.operations["lookup"], cache.names

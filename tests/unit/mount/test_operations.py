@@ -8,7 +8,7 @@ import stat
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import ANY, Mock
+from unittest.mock import ANY, MagicMock
 
 import pyfuse3
 import pytest
@@ -22,6 +22,7 @@ from fusefs.mount.errors import COMPLAINTS_MAX, REPEAT_S, Complaints
 from fusefs.mount.handles import HandleTable
 from fusefs.mount.handlers.directories import END
 from fusefs.mount.handlers.names import RENAME_WHITEOUT
+from fusefs.mount.names import Voided
 from fusefs.mount.operations import Operations
 from metadata.api import RENAME_EXCHANGE, RENAME_NOREPLACE, TIME_NOW, Attr, VolumeStat
 from node.wire.errors import Code, FsError
@@ -330,7 +331,7 @@ async def test_rename_flags() -> None:
 @pytest.mark.parametrize("error", [FsError(Code.TIMEOUT), Killed()])
 async def test_a_rename_that_is_given_up_carries_no_names_over(error: Exception) -> None:
     operations, _ = mounted(rename=error)
-    operations.cache = cache = Mock()
+    operations.cache = cache = MagicMock()
     cache.names.renaming.return_value = 5, 6
     with pytest.raises(pyfuse3.FUSEError):
         await operations.rename(1, b"a", 2, b"b", 0, CTX)
@@ -644,7 +645,7 @@ async def test_only_of_new_inodes_a_change_may_tell_attributes() -> None:
     shown: list[int] = []
     operations = Operations(FakeVolume(mkdir=attr(5), link=attr(5)), FakeDropper())
     operations.cache = SimpleNamespace(
-        names=SimpleNamespace(creating=lambda *_: None, proven=proven.append),
+        names=SimpleNamespace(creating=lambda *_: None, proven=proven.append, voided=Voided(float)),
         made_s=lambda *_, new: (5.0 if new else 0.0, 4.0), show=lambda ino, thread: shown.append(ino),
     )  # fmt: skip
     entry = await operations.mkdir(1, b"d", 0o755, CTX)

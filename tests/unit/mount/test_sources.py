@@ -16,6 +16,7 @@ from fusefs.mount.caching import KernelCache
 from fusefs.mount.crossing import Crossings
 from fusefs.mount.names import IN_HAND_S, Voided
 from fusefs.mount.operations import Operations
+from node.wire.limits import SESSION_LEASE_S
 from node.wire.types import ROOT_INO
 from tests.unit.client.world import World, own_directory
 
@@ -62,7 +63,8 @@ async def kernel(request: pytest.FixtureRequest, autojump_clock: object) -> Asyn
         one = Operations(volume, FakeDropper(), Crossings(trio.current_time))
         notifier = mock.Mock(names_too=False, forget_attributes=lambda inos: [])
         one.cache = KernelCache(volume.leased, one.kernel, notifier, trio.current_time, one.busy)
-        yield Kernel(one, one.cache, top, request.param)
+        with mock.patch("fusefs.mount.sources.makes_name", return_value=False):
+            yield Kernel(one, one.cache, top, request.param)
 
 
 @pytest.mark.parametrize("old_entry", [False, True])
@@ -131,8 +133,23 @@ async def test_a_source_may_come_from_the_kernels_cache(kernel: Kernel, elsewher
         await kernel.cache.names.forget([recalled])
     await kernel.moved()
     assert await kernel.look(b"b") == ESTALE
-    await kernel.begin_anew()
-    assert not await kernel.look(b"b")
+    for kernel.ctx.pid in (7, 9):  # his second try, and a call that has begun later
+        await kernel.begin_anew()
+        assert not await kernel.look(b"b")
+
+
+@pytest.mark.parametrize("stopped", [False, True])
+async def test_a_source_may_time_out_while_the_target_is_waited_for(kernel: Kernel, stopped: bool) -> None:
+    kernel.cache._notifier.names_too = True
+    ino = (await kernel.operations.lookup(kernel.top, b"a", kernel.ctx)).st_ino
+    names = kernel.cache.names
+    with names.voided.watching() as voids:
+        await trio.sleep(2 * SESSION_LEASE_S)
+        await names.forget([kernel.top])
+        if stopped:  # the recall has waited, and may come first
+            await names.forget_all()
+    assert voids[0].other_name(ino, (kernel.top, b"b")) == (kernel.top, b"a")
+    assert bool(names.voided.lately()) == stopped
 
 
 async def test_void_names_are_kept_for_who_waits_only(autojump_clock: object) -> None:
