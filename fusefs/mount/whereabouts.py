@@ -38,6 +38,10 @@ class Whereabouts:
         elif (parent, name) in self._inos:
             self._take((parent, name))
 
+    def has(self, name: Name, ino: int) -> bool:
+        """Whether the kernel has this as a directory under this name, and so under no other."""
+        return self._inos.get(name) == ino
+
     def elsewhere(self, ino: int, parent: int) -> bool:
         """Whether the kernel may have this as a directory under another parent: it cannot always move one."""
         return self._parents.get(ino, parent) != parent

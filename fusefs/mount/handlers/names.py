@@ -88,7 +88,7 @@ class NameHandlers(Handlers):
         with nullcontext(()) if self.cache is None else self.cache.names.voided.watching() as voids:
             while True:
                 attr = await self.volume.lookup(parent, name)
-                if self.kernel.knows(attr.ino) and (old := self.sources.in_hand(thread, (parent, name), attr, voids)):
+                if self.kernel.knows(attr.ino) and (old := self._in_hand(thread, (parent, name), attr, voids)):
                     attr = await self.sources.checked(thread, old, (parent, name), attr)
                 if not self.reopening or await self.reopening.keeps(thread, attr):
                     return attr

@@ -116,6 +116,14 @@ async def test_two_links_are_no_move(kernel: Kernel) -> None:
     assert await kernel.loses() == ESTALE
 
 
+async def test_a_directory_is_not_refused_where_the_kernel_has_it(kernel: Kernel) -> None:
+    await kernel.volume.mkdir(kernel.top, b"d", 0o755, 0, 0)
+    assert not await kernel.look(b"d")
+    await kernel.moved(b"d")
+    await kernel.operations.lookup(kernel.top, b"b", mock.Mock(pid=8))
+    assert not await kernel.look(b"b")
+
+
 async def test_a_rename_here_has_nobody_refused(kernel: Kernel) -> None:
     assert not await kernel.look(b"a")
     await kernel.operations.rename(kernel.top, b"a", kernel.top, b"b", 0, mock.Mock(pid=8, uid=0))
