@@ -190,7 +190,8 @@ class Sharing(Program):
                 raise Wrong(f"{new.name} has {count} names")
             os.unlink(old)
             if (count := os.stat(new).st_nlink) != 1:
-                raise Wrong(f"{new.name} has {count} names, and one was left")
+                error = Missed if count == 2 else Wrong  # the removal is not synced: a fenced mount loses it
+                raise error(f"{new.name} has {count} names, and one was left")
         if f"links-{self.other}" in self.said("done", "links"):
             self._seek(f"links-{self.other}")
 
