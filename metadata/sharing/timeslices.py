@@ -26,6 +26,7 @@ from typing import Protocol
 
 SLICE_S = 0.01  # from when he has the first inode; for each inode and each table of locks that has to be handed over
 SLICES_MAX = 3  # of that length in one
+LONGER = 2  # times, where more than two take part: handovers would take most of the time. Two are to wait briefly
 HANDOVER_S = 0.04  # for that to come about, at most; and as long again for locks to be given up
 LINGER_S = 0.004  # for what follows an unlock, as removing a lock file does
 CHANGES = 4  # through the log, by each of two sessions: then slices begin
@@ -105,6 +106,11 @@ class _Rota:
     @property
     def locked(self) -> list[int]:
         return [ino for ino, inode in self.inodes.items() if inode.locked]
+
+    @property
+    def slice_s(self) -> float:
+        parts = min(len(self.inodes) + len(self.locked), SLICES_MAX)
+        return SLICE_S * parts * (LONGER if len(self.changers) > 2 else 1)
 
     def changed_by(self, session: int) -> list[int]:
         return [ino for ino, inode in self.inodes.items() if session in inode.changers]
@@ -221,7 +227,7 @@ class TimeSlices:
     def owned(self, ino: int, session: int, now_s: float) -> None:
         """A session has an inode exclusively from now on."""
         if self.entitles(ino, session) and not (rota := self._sliced[ino]).owned and not rota.barred:
-            rota.owned, rota.until_s = True, now_s + SLICE_S * min(len(rota.inodes) + len(rota.locked), SLICES_MAX)
+            rota.owned, rota.until_s = True, now_s + rota.slice_s
             self.on_sooner()
 
     @property

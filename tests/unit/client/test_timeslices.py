@@ -14,8 +14,8 @@ import trio
 from fusefs.client.volume import Volume
 from metadata import api
 from metadata.sharing.timeslices import (
-    CHANGERS_MAX, CHANGES, HANDOVER_S, INODES_MAX, LINGER_S, LOCKED, PAUSE_S_MIN, QUIET_S, ROTA_INODES_MAX, SLICE_S,
-    SLICES_MAX, TRIAL, UNUSED, TimeSlices,
+    CHANGERS_MAX, CHANGES, HANDOVER_S, INODES_MAX, LINGER_S, LOCKED, LONGER, PAUSE_S_MIN, QUIET_S, ROTA_INODES_MAX,
+    SLICE_S, SLICES_MAX, TRIAL, UNUSED, TimeSlices,
 )
 from node.wire.errors import FsError
 from node.wire.types import ROOT_INO
@@ -182,9 +182,9 @@ def test_turns_go_round_in_order_and_who_only_looks_passes() -> None:
     assert slices.next_s == HANDOVER_S, "also where he never gets it"
     slices.owned(INO, A, 0.002)
     slices.owned(INO, A, 0.009)
-    assert slices.next_s == 0.002 + SLICE_S, "to get it back after a look gives him no more time"
+    assert slices.next_s == 0.002 + LONGER * SLICE_S, "to get it back after a look gives him no more time"
     slices.due(slices.next_s)
-    come(slices, A, 0.02, through)
+    come(slices, A, 0.03, through)
     slices.due(slices.next_s)
     slices.due(slices.next_s)
     assert through[3:] == [C, B, A]
