@@ -366,6 +366,16 @@ def alive(pid: int) -> bool:
 
 
 @contextlib.contextmanager
+def stopped(pid: int) -> Iterator[None]:
+    """A process stands still meanwhile."""
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+@contextlib.contextmanager
 def cluster(
     directory: Path, settings: Mapping[str, Mapping[str, str]] | None = None, **flags: str | int
 ) -> Iterator[Cluster]:

@@ -5,9 +5,7 @@ is wrong, nobody hangs, and nothing fails but on a mount that was itself hit."""
 from __future__ import annotations
 
 import contextlib
-import os
 import random
-import signal
 import subprocess
 import sys
 import time
@@ -19,7 +17,7 @@ import pytest
 from node.wire.limits import SESSION_LEASE_S
 from tests.fault.chaos_worker import HUNG_S, NAME, verify
 from tests.fault.wired import Wired, wired
-from tests.harness import LONG, children, need_fuse, run, seed
+from tests.harness import LONG, children, need_fuse, run, seed, stopped
 
 KINDS = (
     "files", "database", "records", "replaced", "mapped", "counter", "sqlite", "copies", "commits", "queue", "tail",
@@ -55,11 +53,8 @@ class Faults:
         self.made.start(name)
 
     def stop(self, pid: int, seconds: float) -> None:
-        os.kill(pid, signal.SIGSTOP)
-        try:
+        with stopped(pid):
             time.sleep(seconds)
-        finally:
-            os.kill(pid, signal.SIGCONT)
 
     def kill_member(self) -> None:
         self.kill(self.name("metadata"))

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-import signal
 import time
 from pathlib import Path
 
 import pytest
 
 from fusefs.client.leader import TRY_TIMEOUT_S
-from tests.harness import cluster, need_fuse
+from tests.harness import cluster, need_fuse, stopped
 
 pytestmark = pytest.mark.root
 
@@ -22,14 +21,11 @@ def test_a_mount_does_not_wait_for_a_stopped_leader(tmp_path: Path) -> None:
         (idle / "before").mkdir()  # a new leader waits until it has heard from this one, too
         leader = next(member["name"] for member in made.status()["members"] if member["role"] == "leader")
         pid = made.server_pids()[leader]
-        os.kill(pid, signal.SIGSTOP)
-        try:
+        with stopped(pid):
             began_s = time.monotonic()
             (busy / "d").mkdir()
             directory = os.open(busy, os.O_RDONLY)
             os.fsync(directory)
             os.close(directory)
             assert time.monotonic() - began_s < TRY_TIMEOUT_S - 1
-        finally:
-            os.kill(pid, signal.SIGCONT)
         assert (idle / "d").is_dir()

@@ -3,9 +3,7 @@ ticket may be drawn twice under it, and nobody be left out, while leaders die an
 
 from __future__ import annotations
 
-import os
 import random
-import signal
 import subprocess
 import sys
 import time
@@ -16,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.fault.test_locks import leader
-from tests.harness import LONG, Cluster, cluster, need_fuse, profile, seed, wait_for
+from tests.harness import LONG, Cluster, cluster, need_fuse, profile, seed, stopped, wait_for
 
 ROUNDS = 10 if LONG else 1
 TICKETS = 50  # for each program, between two faults
@@ -71,15 +69,6 @@ class Drawing:
     def errors(self) -> set[tuple[str, str]]:
         """Which the program on which mount has met."""
         return {(one.name, line) for one in self._journals for line in one.read_text().split() if line.isalpha()}
-
-
-@contextmanager
-def stopped(pid: int) -> Iterator[None]:
-    os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
 
 
 @pytest.fixture

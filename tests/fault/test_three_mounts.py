@@ -3,9 +3,7 @@ are linearizable, while the leader is killed, a mount is stopped and goes on, an
 
 from __future__ import annotations
 
-import os
 import random
-import signal
 import subprocess
 import sys
 import time
@@ -17,7 +15,7 @@ import pytest
 from node.wire.limits import SESSION_LEASE_S
 from tests.fault.hosts import Hosts
 from tests.fault.test_three_members import check, histories
-from tests.harness import LONG, need_fuse, seed, wait_for
+from tests.harness import LONG, need_fuse, seed, stopped, wait_for
 from tests.linear.checker import NEVER
 from tests.netns import network
 
@@ -60,11 +58,8 @@ class Faults:
 
     def stop_mount(self) -> None:
         pid = self.hosts.mount_pid(self.rng.choice(self.mounts))
-        os.kill(pid, signal.SIGSTOP)
-        try:
+        with stopped(pid):
             time.sleep(self.rng.uniform(0.1, SESSION_LEASE_S + 2))
-        finally:
-            os.kill(pid, signal.SIGCONT)
 
     def cut_mount_off(self) -> None:
         self.hosts.net.isolate(self.rng.choice(("c1", "c2", "c3")))
