@@ -182,6 +182,9 @@ class Read(msgspec.Struct, frozen=True, array_like=True):
     holds no lease of any other term and will take none of an earlier one, however late the answer comes. So a session
     drops everything before it adopts a term, which it learns from RenewSessionReply or from LEASES_GONE, the answer to
     a term that has passed (the error's ``hint``). A grant of another term than the adopted one is not taken.
+
+    ``covered``: the session holds leases of that term as it asks, so no later leader has answered anybody yet, and no
+    quorum need be asked (``metadata.cover``).
     """
 
     session: int
@@ -191,6 +194,7 @@ class Read(msgspec.Struct, frozen=True, array_like=True):
     fence: Optional[int] = None  # the session's; FENCED where it was raised since, UNKNOWN_SESSION where that has ended
     journal: bool = False  # to bring what it changed of inodes that it has exclusively: answered in grace too, no lease
     own: bool = False  # the session is about to change these inodes: others are asked for their leases on them before
+    covered: bool = False
 
 
 class ReadReply(msgspec.Struct, frozen=True, array_like=True):
@@ -203,12 +207,16 @@ class ReadReply(msgspec.Struct, frozen=True, array_like=True):
 
     ``locked``: of the inodes that were leased, those on which anybody holds or wants a lock. About the locks of another
     exclusive one the session decides by itself, and brings them before it acknowledges a recall (PutLocks).
+
+    ``confirmed`` False, only to a Read that is ``covered``: no quorum was asked whether this member still leads. What
+    it grants ends with the leases that the session has, and does not prolong them.
     """
 
     results: tuple[Result, ...]
     lease_term: int = 0
     shared: Optional[tuple[int, ...]] = None
     locked: tuple[int, ...] = ()
+    confirmed: bool = True
 
 
 class OpenSession(msgspec.Struct, frozen=True, array_like=True):
@@ -276,12 +284,14 @@ class Recall(msgspec.Struct, frozen=True, array_like=True):
 class Recalled(msgspec.Struct, frozen=True, array_like=True):
     """The session caches nothing of recall ``number`` any more. ``busy``: of its inodes, those that it had changed by
     itself again and again; where others have only looked, it would like to go on so. ``changes``: how often, by inode.
-    Only speed depends on both."""
+    Only speed depends on both. ``covered``: it holds leases of the recall's term now, so it has brought nothing to a
+    later leader."""
 
     session: int
     number: int
     busy: tuple[int, ...] = ()
     changes: tuple[tuple[int, int], ...] = ()
+    covered: bool = False
 
 
 class RecalledReply(msgspec.Struct, frozen=True, array_like=True):

@@ -30,12 +30,13 @@ class Leader:
         assert members, "a cluster without members"
         self._members = members
         self._current = min(members)
+        self._answered = 0  # who has last
         self.calls = 0
         self.retries = 0
         self.known = b""  # RenewSessionReply.standing
         self.parted = ""  # why the service is not to be asked ever again
         self._term = 0  # of the newest leader that has told us of its election
-        self.on_lost: Callable[[], None] = lambda: None  # whom we asked does not lead, or is gone
+        self.on_lost: Callable[[], None] = lambda: None  # whom we asked does not lead, or is gone; or another answers
         self.on_elected: Callable[[], None] = lambda: None
 
     async def call(
@@ -58,7 +59,7 @@ class Leader:
             if timeout_s <= 0:
                 raise FsError(Code.TIMEOUT, "no metadata member answered in time")
             try:
-                return await self._members[asked].call(request, timeout_s=timeout_s)
+                return self._heard(asked, await self._members[asked].call(request, timeout_s=timeout_s))
             except FsError as error:
                 if error.code is Code.STATE_DIFFERS:  # it will catch up, and not be what it was
                     self.parted = error.detail
@@ -84,6 +85,14 @@ class Leader:
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
             tried.clear()
             refusals.clear()
+
+    def _heard(self, member: int, answer: Answer) -> Answer:
+        """Who has answered before does not know what another one has executed, and is believed no more without a
+        quorum (``metadata.cover``)."""
+        before, self._answered = self._answered, member
+        if before not in (0, member):
+            self.on_lost()
+        return answer
 
     def _is_shut_out(self, refusing: Container[int]) -> bool:
         """Whether all members refuse this client's key, or all that answer where none has ever served it."""

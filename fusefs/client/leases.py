@@ -130,6 +130,14 @@ class Leases:
         self.until_s = max(self.until_s, until_s) if held else until_s
         return True
 
+    def covers(self, now_s: float) -> bool:
+        """Whether a question needs no quorum (``metadata.cover``). Where renewals are late it has to stand in."""
+        return self.until_s > 0 and self.until_s - now_s > self._lease_s / 2
+
+    def unconfirmed(self, ticket: Ticket) -> Ticket:
+        """The ticket for an answer that was given without one: what it grants ends with the leases that there are."""
+        return Ticket(ticket.at, min(ticket.sent_s, self.until_s - self._lease_s))
+
     def prolonged(self, ticket: Ticket, term: int, now_s: float) -> None:
         """A renewal was answered with ``term``."""
         if self.held(now_s) and term == self.term and ticket.at >= self._floor:

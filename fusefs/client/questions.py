@@ -76,7 +76,8 @@ class Questions(Registration):
                 continue
             reply: api.ReadReply = answer.body if merge is None else merge.known(answer.body)
             results = self._whole(reply, queries)
-            ticket, about = tickets[-1], resolved(queries, results)
+            ticket = tickets[-1] if reply.confirmed else self.leases.unconfirmed(tickets[-1])
+            about = resolved(queries, results)
             late = merge.older(ticket, results) if merge else older(self.leases, self.journal, ticket, about, results)
             if late and not drained:
                 deadline, drained = await self.behind_journal(deadline), True
@@ -105,7 +106,8 @@ class Questions(Registration):
         return self.leases.attr(attr.ino, self.now_s()) or self._brought.committed(attr)
 
     def _reading(self, queries: tuple[api.Query, ...], own: bool) -> api.Read:
-        return api.Read(self.id, queries, self.leases.on, self.leases.term, self._fence, own=own)
+        covered = self.leases.covers(self.now_s())
+        return api.Read(self.id, queries, self.leases.on, self.leases.term, self._fence, own=own, covered=covered)
 
     def _whole(self, reply: api.ReadReply, queries: tuple[api.Query, ...]) -> tuple[api.Result, ...]:
         """The results of a Read; bytes that came along are handed on."""

@@ -20,6 +20,7 @@ from contextlib import contextmanager
 from typing import Any, Optional, Protocol
 
 import trio
+from msgspec.structs import replace
 
 from fusefs.client.askers import killable
 from fusefs.client.caller import Caller
@@ -273,7 +274,8 @@ class Recalls:
                     del self._passed[ino]
             caller = self._members.get(member)
             if caller is not None:  # else it is a member no more, and cannot lead
-                await self._acknowledge(caller, answer)
+                covered = self._leases.held(self._now_s()) and self._leases.term == task.term
+                await self._acknowledge(caller, replace(answer, covered=covered))
         finally:
             self._serving.discard((message.session, message.number))
             self._end(number)

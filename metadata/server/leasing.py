@@ -14,6 +14,7 @@ from typing import NamedTuple, Optional
 import trio
 
 from metadata import api
+from metadata.cover import Cover
 from metadata.leases import LeaseTable
 from metadata.server.handover import Handover
 from metadata.server.node import Node
@@ -49,6 +50,7 @@ class Leasing:
     def __init__(self, node: Node, machine: Machine, notify: Notify) -> None:
         self.table = LeaseTable(SESSION_LEASE_S, LEASE_MARGIN_S, LEASES_PER_SESSION_MAX)
         self.table.slices.handover = Handover(machine, self.table, self._send, self.push)
+        self.cover = Cover()
         self._fence: Callable[[int], None] = lambda session: None
         self.expires: Callable[[int], bool] = lambda session: False  # it may end before a lease of now would
         self._awaited = Awaited()
@@ -141,6 +143,8 @@ class Leasing:
     def recalled(self, call: Call) -> None:
         """Handle Recalled."""
         request: api.Recalled = call.request
+        if not request.covered:
+            self.cover.doubt()
         self.table.cooling.spare(request.busy, request.session)
         self.table.slices.worked(request.changes, request.busy, request.session)
         self.table.slices.stir()
@@ -387,12 +391,18 @@ class Leasing:
             return True
         return False
 
-    def answer(self, call: Call, results: tuple[api.Result, ...], inos: Sequence[int]) -> None:
+    def covers(self, request: api.Read) -> bool:
+        """Whether a question may be answered without asking a quorum."""
+        ours = request.covered and request.lease_term == self.table.term != 0
+        return ours and bool(self.cover) and leasable(request.queries)
+
+    def answer(self, call: Call, results: tuple[api.Result, ...], inos: Sequence[int], *, confirmed: bool) -> None:
         """Answer a Read that ``waits`` no longer, with leases where it can have them."""
         request: api.Read = call.request
         behind = self.table.precedence.end(call)
         leased = request.lease and leasable(request.queries) and not api.no_inode(results)
-        call.reply(api.ReadReply(results, *(self.grant(request.session, inos) if leased else NOTHING)))
+        grant = self.grant(request.session, inos) if leased else NOTHING
+        call.reply(api.ReadReply(results, *grant, confirmed=confirmed))
         for fire in behind:
             fire()
 

@@ -33,10 +33,10 @@ PROGRAM = "fusefs-meta"
 SWITCH_INTERVAL_S = 1e-3  # the loop gets the interpreter back soon from the thread that loads a snapshot
 COUNTERS = (
     "envelopes_sent envelopes_dropped envelopes_received strangers turns elections read_rounds ticks stalls lost_s"
-    " state_commits log_records log_syncs submits reads queries overloaded released time_slices precedences grants"
-    " recalls recalled_again broken seized fenced reclaimed given expired registered tables reclaims gc_rounds"
-    " gc_listed gc_adopted gc_deleted gc_kept gc_advanced moved_blocks moved_bytes moved_requests heal_substitutes"
-    " heal_moves heal_pulled audits_compared audits_disputed"
+    " state_commits log_records log_syncs submits reads reads_covered queries overloaded released time_slices"
+    " precedences grants recalls recalled_again broken seized fenced reclaimed given expired registered tables reclaims"
+    " gc_rounds gc_listed gc_adopted gc_deleted gc_kept gc_advanced moved_blocks moved_bytes moved_requests"
+    " heal_substitutes heal_moves heal_pulled audits_compared audits_disputed"
 ).split()  # of a member's statistics, those that never fall
 log = get_logger(__name__)
 

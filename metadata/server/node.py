@@ -168,6 +168,11 @@ class Node:
         return self.settled and len(conf.voters) == 1 and not conf.outgoing
 
     @property
+    def has_time(self) -> bool:
+        """Whether this leader may answer a read outside its loop: no other waits there, and no tick is overdue."""
+        return self.settled and not self._reading and self._clock() < self.ticker.next_s + READING_S
+
+    @property
     def full(self) -> bool:
         """Whether the disk ran full, so that only what frees space may go into the log."""
         return self._stuck is not None or self.stable.full or self.stable.store.full

@@ -63,7 +63,7 @@ class Service:
         self.reporter = reporter
         self.leasing = leasing
         self._wall_ns = wall_ns
-        self._counts = {"submits": 0, "reads": 0, "queries": 0, "overloaded": 0}
+        self._counts = {"submits": 0, "reads": 0, "reads_covered": 0, "queries": 0, "overloaded": 0}
 
         self._handlers: dict[type[msgspec.Struct], Callable[[Call], None]] = {
             api.Submit: self.submit,
@@ -216,7 +216,15 @@ class Service:
         self._counts["queries"] += len(request.queries)
         if self.node.role is Role.LEADER:
             self.leasing.hear(call, request.session, request.lease_term)
-        self._read(call, partial(self._answer_read, new=True))
+        self._question(call, new=True)
+
+    def _question(self, call: Call, *, new: bool = False, again: bool = False) -> None:
+        """Look at the state for a Read: at once where leases cover it, else when a quorum has confirmed."""
+        if not self.node.readable_now and self.node.has_time and self.leasing.covers(call.request):
+            self._counts["reads_covered"] += new
+            self._answer_read(call, new=new, again=again, confirmed=False)
+        else:
+            self._read(call, partial(self._answer_read, new=new, again=again))
 
     def _check_fence(self, session: int, fence: int) -> None:
         """Whoever was fenced hears of it before it is shown what others did since: it may believe in locks of its."""
@@ -244,11 +252,17 @@ class Service:
             then(call)
             return
         self._check()
-        self.node.read(partial(self._when_readable, call, then))
+        self.node.read(partial(self._when_readable, call, then, self.leasing.cover.doubts))
 
-    def _when_readable(self, call: Call, then: Callable[[Call], None], error: Optional[FsError]) -> None:
-        if error is None and call.expired and type(call.request) is api.Read:
-            error = FsError(Code.TIMEOUT, "waited behind other reads for too long")  # and is being asked again
+    def _when_readable(self, call: Call, then: Callable[[Call], None], doubts: int, error: Optional[FsError]) -> None:
+        cover = self.leasing.cover
+        if error is None:
+            cover.confirmed(doubts)
+        if error is None and type(call.request) is api.Read:
+            if call.expired:
+                error = FsError(Code.TIMEOUT, "waited behind other reads for too long")  # and is being asked again
+            elif cover.outdates(doubts):
+                then = partial(self._read, then=then)
         if error is None:
             try:
                 then(call)
@@ -257,7 +271,7 @@ class Service:
         if error is not None:
             call.fail(error)
 
-    def _answer_read(self, call: Call, *, new: bool = False, again: bool = False) -> None:
+    def _answer_read(self, call: Call, *, new: bool, again: bool, confirmed: bool = True) -> None:
         request: api.Read = call.request
         if request.fence is not None:
             if self.machine.session(request.session) is None:
@@ -270,19 +284,12 @@ class Service:
         if request.journal:  # grace waits for what it is asked for; and nobody else can have changed that
             call.reply(api.ReadReply(results))
             return
-        if new and self.leasing.queues(call, inos, request.session, self._read_in_turn):
+        if new and self.leasing.queues(call, inos, request.session, self._question):
             return
         if not again:  # once: who is faster than this one keeps what he gets
             self.leasing.asked(inos, request.session, own=request.own)
-        if not self.leasing.waits(call, inos, request.session, self._read_again, again=again):
-            self.leasing.answer(call, results, inos)
-
-    def _read_in_turn(self, call: Call) -> None:
-        self._read(call, self._answer_read)
-
-    def _read_again(self, call: Call) -> None:
-        """A read that waited for acknowledgements looks at the state as it is now."""
-        self._read(call, partial(self._answer_read, again=True))
+        if not self.leasing.waits(call, inos, request.session, partial(self._question, again=True), again=again):
+            self.leasing.answer(call, results, inos, confirmed=confirmed)
 
     def _answer_renew(self, call: Call) -> None:
         request: api.RenewSession = call.request

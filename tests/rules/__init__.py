@@ -7,7 +7,7 @@ point.
 
  1  a mount that was cut off does not write over others          service and mounts in memory
  2  a new leader waits for what the old one let others change    service and mounts in memory
- 3  an isolated leader grants nothing                            two services and mounts in memory
+ 3  an isolated leader prolongs nothing                          two services and mounts in memory
  4  an answer that a recall overtook is not remembered           service and mounts in memory
  5  no recall waits for a handler that waits for the leader      real mounts
  6  a stopped mount shows no old pages                           real mounts; the state machine

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
@@ -10,22 +9,21 @@ from typing import Any
 import pytest
 import trio
 
+from fusefs.client.leader import Leader
 from fusefs.client.leases import Leases
 from fusefs.client.session import Session
 from fusefs.client.volume import Volume
 from metadata import api
+from metadata.cover import Cover
 from metadata.leases import LeaseTable
-from metadata.server.leasing import Leasing
 from metadata.server.service import Service
 from metadata.state.records import Session as SessionRecord
 from metadata.state.sessions import Sessions
-from node.rpc.server import Call
 from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 from tests.rules import violated
-from tests.unit.client.test_leases import (
-    Duties, Link, Node, Reply, Truth, change_here, names_of, with_two_mounts
-)  # fmt: skip
+from tests.sim.deposed import Split, Steady
+from tests.unit.client.test_leases import Link, Node, Reply, Truth, change_here, names_of, with_two_mounts
 
 FILE = 0o100644
 
@@ -152,81 +150,95 @@ def test_rule_02_a_new_leader_fences_who_does_not_come() -> None:
 # --- rule 3 ---------------------------------------------------------------------------------------------------------
 
 
-class Isolated(Link):
-    """Reaches a leader that reaches nobody else, and is replaced without knowing it."""
-
-    def __init__(self, link: Link, service: Service, leasing: Leasing) -> None:
-        super().__init__(link.truth, int(link.peer))
-        self.volume = link.volume
-        self.service, self.leasing = service, leasing
-
-    async def call(self, request: Any, data: Any = (), *, timeout_s: float) -> Reply:
-        there = copy.copy(self.truth)
-        there.service, there.leasing = self.service, self.leasing
-        self.truth, here = there, self.truth
-        try:
-            return await super().call(request, data, timeout_s=timeout_s)
-        finally:
-            self.truth = here
+async def isolate(truth: Split, first: Volume, second: Volume) -> None:
+    """A has made "a" by itself. B holds leases, and reaches only the leader, who is about to be deposed unawares."""
+    top = (await second.mkdir(ROOT_INO, b"top", 0o755, 0, 0)).ino
+    await change_here(first, b"a")
+    await second.getattr(top)
+    for member in (2, 3):
+        truth.lines[1, member].connected = False
 
 
-class Lonely(Node):
-    """A leader that has lost the others: no quorum round of its will ever end."""
-
-    def __init__(self, truth: Truth) -> None:
-        super().__init__(truth)
-        self.readable_now = False
-
-    def read(self, done: Callable[[FsError | None], None]) -> None:
-        """Nobody answers."""
-
-    def propose(self, data: bytes, done: Any) -> None:
-        """Nobody takes it."""
+async def ask_on(volume: Volume) -> None:
+    """Ask the leader again and again."""
+    while True:
+        with trio.move_on_after(0.5):
+            await volume._session.read(api.GetAttr(ROOT_INO))
+            await trio.sleep_forever()
 
 
-async def isolated(truth: Truth, first: Volume, second: Volume) -> None:
+async def isolated(truth: Split, first: Volume, second: Volume) -> None:
     """B goes on asking the old leader, which is alone; A changes at the new one what B believes."""
-    await first.syncfs()
-    assert not await is_there(second, b"n") and not await is_there(second, b"n")
-    old = truth.node
-    lonely = Lonely(truth)
-    truth.leasing._node = lonely
-    truth.service.node = lonely
-    link = Isolated(truth.links[1], truth.service, truth.leasing)
-    second._session._leader._members[1] = link
-    second._session.recalls._members[1] = link
-    truth.links[1].connected = False
-    truth.node = node = Node(truth)
-    node.term = old.term + 1
-    truth.leasing = Leasing(node, truth.world.machine, truth._notify)
-    truth.leasing.begin()
-    truth.leasing.fences(truth.fence)
-    truth.service = Service(
-        node,
-        truth.world.machine,
-        Duties(truth.world),
-        None,
-        truth.leasing,
-        wall_ns=truth.world.clock,
-        change_members=lambda call: None,
-    )
-    begin = trio.current_time()
+    await isolate(truth, first, second)
+    assert await is_there(second, b"a") and not await is_there(second, b"n") and not await is_there(second, b"n")
+    old, begin = truth.depose(), trio.current_time()
+    truth.lines[0, 1].connected = False
+    covered = old.statistics()["reads_covered"]
+    truth.nursery.start_soon(ask_on, second)
     await first.mknod(ROOT_INO, b"n", FILE, 0, 0, 0)
     assert trio.current_time() - begin > 9.0, "it must have waited for the end of B's lease"
+    assert old.statistics()["reads_covered"] > covered, "B is answered as long as its leases cover that"
     for _ in range(5):
         assert await is_there_now(second, b"n") is not False, "an old leader has prolonged what is not true any more"
         await trio.sleep(0.7)
 
 
-def test_rule_03_an_isolated_leader_grants_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A renewal, like any grant, needs a quorum round that was begun after its request."""
-    with_two_mounts(isolated)
+async def is_not_missed(volume: Volume, name: bytes, within_s: float = 1.0) -> None:
+    with trio.move_on_after(within_s):
+        assert await is_there(volume, name), "the old leader has shown what was before a change that it never heard of"
 
-    def read(self: Service, call: Call, then: Callable[[Call], None]) -> None:
-        then(call)
 
-    monkeypatch.setattr(Service, "_read", read)
-    assert violated(partial(with_two_mounts, isolated))
+async def brought_elsewhere(truth: Split, first: Volume, second: Volume) -> None:
+    """A hears of the new leader and brings its journal there. B asks the old one, who has that recalled."""
+    await isolate(truth, first, second)
+    truth.depose()
+    truth.tell(0)
+    await trio.sleep(1.0)
+    assert b"a" in truth.names_now()
+    await is_not_missed(second, b"a")
+
+
+async def strayed(truth: Split, first: Volume, second: Volume) -> None:
+    """The same where A does not know that there is a new one: it has tried the next member, as after a time-out."""
+    await isolate(truth, first, second)
+    await first._session.renew()
+    truth.depose()
+    first._session._leader._current = truth.leader
+    await first._session.journal.drain(first._session.deadline())
+    await is_not_missed(second, b"a")
+
+
+async def confirmed_late(truth: Split, first: Volume, second: Volume) -> None:
+    """The others confirm B's question and elect a new leader; their word arrives after A's acknowledgement."""
+    await isolate(truth, first, second)
+    second._session.leases.drop_all()
+    truth.node.silent_until_s = trio.current_time() + 2.0
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(is_not_missed, second, b"a", 3.0)
+        await trio.sleep(0.5)
+        old = truth.depose()
+        truth.tell(0)
+        await trio.sleep(0.5)
+        old.leasing._recall_for(0, (ROOT_INO,))  # for somebody else
+
+
+ISOLATED = {
+    "a quorum for renewals": (isolated, Service, "_read", lambda self, call, then: then(call)),
+    "no prolonging without one": (isolated, Leases, "unconfirmed", lambda self, ticket: ticket),
+    "a quorum after who has gone on": (brought_elsewhere, Cover, "doubt", lambda self: None),
+    "no leases after another has answered": (strayed, Leader, "_heard", lambda self, member, answer: answer),
+    "a round that is new enough": (confirmed_late, Cover, "outdates", lambda self, doubts: False),
+}
+
+
+@pytest.mark.parametrize("without", ISOLATED)
+def test_rule_03_an_isolated_leader_prolongs_nothing(monkeypatch: pytest.MonkeyPatch, without: str) -> None:
+    """What makes leases last needs a quorum round that was begun after its request. Other answers do not, where leases
+    cover them (``metadata.cover``)."""
+    scene, *weakening = ISOLATED[without]
+    with_two_mounts(scene, Steady)
+    monkeypatch.setattr(*weakening)
+    assert violated(partial(with_two_mounts, scene, Steady))
 
 
 # --- rule 4 ---------------------------------------------------------------------------------------------------------

@@ -17,8 +17,8 @@ SILENT_S = 0.5  # now and then the others are late: by more than a round's patie
 
 
 class Quorum(Node):
-    """Queries and renewals wait for a round, while entries are applied and leaders change. A new leader takes requests
-    before it knows what the last one has acknowledged. Some requests find too many others waiting."""
+    """Renewals and some queries wait for a round, while entries are applied and leaders change. A new leader takes
+    requests before it knows what the last one has acknowledged. Some requests find too many others waiting."""
 
     def __init__(self, truth: Truth) -> None:
         super().__init__(truth)
@@ -26,20 +26,29 @@ class Quorum(Node):
         self._rng = truth.rng
         self._reads = Reads(READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX)
         self._refusing = self._rng.choice((0.0, 0.02, 0.1))
+        self._busy = self._rng.choice((0.0, 0.2, 1.0))
         self._silences = self._rng.choice((0.0, 0.0, 0.01))
-        self._silent_until_s = 0.0
+        self.silent_until_s = 0.0
         self._settled = trio.Event()
         self._settled.set()
+
+    def steady(self) -> None:
+        """Neither busy nor kept waiting from now on."""
+        self._refusing = self._busy = self._silences = 0.0
 
     @property
     def waiting(self) -> int:
         return METADATA_WAITING_MAX if self._rng.random() < self._refusing else 0
 
+    @property
+    def has_time(self) -> bool:
+        return self._rng.random() >= self._busy
+
     async def _heard(self) -> None:
         """Return when a majority has answered."""
         if self._rng.random() < self._silences:
-            self._silent_until_s = trio.current_time() + SILENT_S * self._rng.random()
-        await trio.sleep_until(self._silent_until_s)
+            self.silent_until_s = trio.current_time() + SILENT_S * self._rng.random()
+        await trio.sleep_until(self.silent_until_s)
         await trio.sleep(self._rng.choice(SHORT_S) * self._rng.random())
 
     def read(self, done: Callable[[Optional[FsError]], None]) -> None:

@@ -54,12 +54,14 @@ NAMES = [b"a", b"b", b"c"]
 TASKS = 2  # of each mount
 STEPS = 25
 SHORT_S = (0.0, 0.001, 0.01, 0.1)
+OF_SESSIONS = api.Recalled, api.Read, api.Submit, api.RenewSession, api.OpenSession  # the real service answers these
 
 
 class Node:
     """What the service asks of a node. What is proposed is applied in order, a little later."""
 
     waiting = 0
+    has_time = True
 
     def __init__(self, truth: Truth) -> None:
         self.truth = truth
@@ -152,6 +154,8 @@ class Link:
     """One mount's connection to the leader: what the leader sends arrives in order, and is looked at some time later,
     but for recalls, which are looked at on arrival."""
 
+    member = 1
+
     def __init__(self, truth: Truth, number: int) -> None:
         self.truth = truth
         self.peer = b"%d" % number
@@ -159,18 +163,20 @@ class Link:
         self.arrives_s = 0.0
         self.connected = True
 
-    async def mount(self, options: ClientOptions) -> Volume:
-        """Begin the mount."""
+    async def mount(self, options: ClientOptions, others: Sequence[Link] = ()) -> Volume:
+        """Begin the mount. ``others``: its connections to other members."""
         world = self.truth.world
         self.volume = Volume(
             self.truth.nursery,
-            {1: self},
+            {link.member: link for link in (self, *others)},
             world.dial,
             mount="/m",
             options=options,
             now_ns=world.clock,
             random_bytes=world.random_bytes,
         )
+        for link in others:
+            link.volume = self.volume
         await self.volume.start()
         return self.volume
 
@@ -223,7 +229,7 @@ class Link:
         if not self.connected:
             return
         assert self.volume is not None
-        self.volume.pushed(1, recall)
+        self.volume.pushed(self.member, recall)
 
 
 class Truth:
@@ -236,23 +242,7 @@ class Truth:
         self.rng, self.nursery, self.loss = rng, nursery, loss
         self.world = World(servers=replicas, replicas=replicas, log_data=rng.random() < 0.5)
         nursery.start_soon(self.world.mover.run)
-        self.node = self.NODE(self)
-        self.leasing = Leasing(self.node, self.world.machine, self._notify)
-        self.leasing.table._cool_s = rng.choice((0.0, 0.0, 0.1, 1.0))
-        self.leasing.table._contend_s = rng.choice((0.0, 0.0, 0.05, 0.5))
-        self.leasing.begin()
-        self.leasing.fences(self.fence)
-        if self.TIME_SLICES:
-            nursery.start_soon(self.leasing.run)
-        self.service = Service(
-            self.node,
-            self.world.machine,
-            Duties(self.world),
-            None,
-            self.leasing,
-            wall_ns=self.world.clock,
-            change_members=lambda call: None,
-        )
+        self.lead(self.NODE(self))
         self.links = [Link(self, number) for number in (0, 1)]
         self.names: list[dict[bytes, int]] = [{}]  # of the root, after each change of them
         self.times: dict[int, list[int]] = {}  # inode -> its atimes, each one once
@@ -263,6 +253,36 @@ class Truth:
         self.lose_recall: Callable[[], bool] = lambda: False  # then answers overtake it, and what is shown may be old
         self.recalls_lost = 0
         self.late_s: dict[int, float] = {}  # inode -> when the last change of it arrives that the network holds back
+
+    def lead(self, node: Node) -> None:
+        """This one serves from now on."""
+        self.node = node
+        self.leasing = Leasing(node, self.world.machine, self._notify)
+        self.leasing.table._cool_s = self.rng.choice((0.0, 0.0, 0.1, 1.0))
+        self.leasing.table._contend_s = self.rng.choice((0.0, 0.0, 0.05, 0.5))
+        self.leasing.begin()
+        self.leasing.fences(self.fence)
+        if self.TIME_SLICES:
+            self.nursery.start_soon(self.leasing.run)
+        self.service = Service(
+            node,
+            self.world.machine,
+            Duties(self.world),
+            None,
+            self.leasing,
+            wall_ns=self.world.clock,
+            change_members=lambda call: None,
+        )
+
+    async def mount_all(self, options: ClientOptions) -> list[Volume]:
+        """Begin the mounts, and hear what they change by themselves."""
+        volumes = [await self.mount(link, options) for link in self.links]
+        for volume in volumes:
+            watch(volume, self)
+        return volumes
+
+    async def mount(self, link: Link, options: ClientOptions) -> Volume:
+        return await link.mount(options)
 
     def troubled(self) -> AbstractContextManager[None]:
         """Within this, programs work; a schedule may add troubles of its own (``tests/sim/outages.py``)."""
@@ -294,7 +314,7 @@ class Truth:
 
     def _serve(self, call: Any) -> None:
         self.leasing.look_after()
-        if isinstance(call.request, (api.Recalled, api.Read, api.Submit, api.RenewSession, api.OpenSession)):
+        if isinstance(call.request, OF_SESSIONS):
             self.service.handle(call)
         else:
             call.reply(self.world.serve(call.request))
@@ -303,11 +323,14 @@ class Truth:
         machine = self.world.machine
         outcome = machine.apply(machine.applied + 1, 1, data)
         self.leasing.applied(outcome)
+        self.judge(outcome)
+        return outcome
+
+    def judge(self, outcome: Outcome) -> None:
         if outcome.journal:
             self.check_journal(outcome)
         else:
             self._note(outcome.touched)
-        return outcome
 
     def check_journal(self, outcome: Outcome) -> None:
         """What was foretold happened: no operation fails, and the names are as they were at some time."""
@@ -449,19 +472,18 @@ def watch(volume: Volume, truth: Truth) -> None:
         setattr(local, name, partial(told, execute=getattr(local, name)))
 
 
-async def play(seed: int, *, elections: int = 0, loss: float = 0.0, local: bool = True) -> dict[str, int]:
+async def play(
+    seed: int, *, elections: int = 0, loss: float = 0.0, local: bool = True, kind: type[Truth] = Truth
+) -> dict[str, int]:
     """Play one schedule; return what the caches did."""
     rng = random.Random(seed)
     counts = {"hits": 0, "recalls": 0, "drops": 0}
     async with trio.open_nursery() as nursery:
-        truth = Truth(rng, nursery, loss)
-        volumes = []
-        for link in truth.links:
-            volume = await link.mount(ClientOptions(local_names=local))
-            watch(volume, truth)
+        truth = kind(rng, nursery, loss)
+        volumes = await truth.mount_all(ClientOptions(local_names=local))
+        for volume in volumes:
             volume._session.journal.delay_s = rng.choice((0.001, 0.01, 0.5, 5.0))
             volume._session.exclusive.reclaim_after_s = rng.choice((0.0, 0.0, RECLAIM_AFTER_S))
-            volumes.append(volume)
         async with trio.open_nursery() as workers:
             for volume in volumes * TASKS:
                 workers.start_soon(truth.work, volume)
@@ -537,13 +559,10 @@ def test_a_new_leader_has_to_hear_what_is_kept(monkeypatch: pytest.MonkeyPatch) 
 # --- mounts that are cut off ----------------------------------------------------------------------------------------
 
 
-async def two_mounts(nursery: trio.Nursery) -> tuple[Truth, Volume, Volume]:
-    truth = Truth(random.Random(1), nursery, 0.0)
+async def two_mounts(nursery: trio.Nursery, kind: type[Truth] = Truth) -> tuple[Truth, Volume, Volume]:
+    truth = kind(random.Random(1), nursery, 0.0)
     truth.leasing.table._cool_s = 0.0
-    for link in truth.links:
-        watch(await link.mount(ClientOptions(request_timeout_s=25.0)), truth)
-    first, second = (link.volume for link in truth.links)
-    assert first is not None and second is not None
+    first, second = await truth.mount_all(ClientOptions(request_timeout_s=25.0))
     return truth, first, second
 
 
@@ -567,14 +586,22 @@ async def names_of(volume: Volume) -> list[bytes]:
     return [name for name, _, _ in await volume.readdir(handle, 0)]
 
 
-def with_two_mounts(scene: Callable[[Truth, Volume, Volume], Awaitable[None]]) -> None:
+def with_two_mounts(scene: Callable[[Any, Volume, Volume], Awaitable[None]], kind: type[Truth] = Truth) -> None:
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            await scene(*await two_mounts(nursery))
+            await scene(*await two_mounts(nursery, kind))
             nursery.cancel_scope.cancel()
 
     with mock.patch.object(codec, "THREAD_BYTES_MIN", 1 << 30):  # the clock would jump ahead of a thread
         trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_questions_prolong_leases_where_renewals_are_late() -> None:
+    leases = Leases(on=True, lease_s=10.0, bytes_max=1 << 20)
+    leases.adopt(1)
+    assert not leases.covers(-100.0) and leases.granted(leases.ask(0.0), 1, 0.0)
+    assert leases.covers(4.0) and leases.granted(leases.unconfirmed(leases.ask(4.0)), 1, 4.0)
+    assert leases.until_s == 10.0 and not leases.covers(5.0)
 
 
 def test_a_change_made_here_is_seen_there_at_once() -> None:

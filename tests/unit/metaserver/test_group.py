@@ -316,6 +316,28 @@ async def test_reads_share_rounds(tmp_path: Path) -> None:
         assert node.statistics()["read_rounds"] - before <= 20
 
 
+async def test_questions_that_leases_cover_need_no_round(tmp_path: Path) -> None:
+    async with world(tmp_path, 3) as made:
+        session = await Session.open(made)
+        await session.do(make(b"a"))
+        leader = await made.leader()
+        node = node_of(made, leader)
+
+        async def confirmed(query: api.Query, *, covered: bool = True) -> bool:
+            rounds = node.statistics()["read_rounds"]
+            reply = await made.call(leader, api.Read(session.ident, (query,), True, node.core.term, covered=covered))
+            assert reply.confirmed == (node.statistics()["read_rounds"] > rounds)
+            return reply.confirmed
+
+        lookup = api.Lookup(1, b"a")
+        assert not await confirmed(lookup)
+        assert await confirmed(lookup, covered=False) and await confirmed(api.StatVolume())
+        await made.call(leader, api.Recalled(session.ident, 1, covered=True))
+        assert not await confirmed(lookup)
+        await made.call(leader, api.Recalled(session.ident, 1))
+        assert await confirmed(lookup) and not await confirmed(lookup)
+
+
 async def test_a_leader_whose_log_is_illegible_ends(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A follower asks for entries that the disk does not hold any more: somebody else has to lead."""
     with pytest.raises(ExceptionGroup) as ended:

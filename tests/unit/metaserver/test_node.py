@@ -24,6 +24,7 @@ from metadata.store.disk import RealDisk
 from metadata.store.engine_memory import MemoryEngine
 from metadata.store.log import LogStore
 from node.wire.errors import Code, FsError
+from node.wire.limits import READING_S
 
 CLUSTER = b"c" * 16
 ADD = ConfChange((ConfChangeItem(ConfChangeKind.ADD_LEARNER, 4),))
@@ -94,6 +95,15 @@ def test_a_leader_serves_only_when_it_has_applied_what_earlier_ones_left(start: 
     one.node.core.campaign()
     one.node.turn(0.0)
     assert led_at == [3] and one.node.readable_now
+
+
+def test_a_leader_whose_tick_is_overdue_leaves_reads_to_its_loop(start: Callable[..., One]) -> None:
+    one = start()
+    assert not one.node.has_time
+    one.lead()
+    assert one.node.has_time
+    one.node._clock = lambda: one.node.ticker.next_s + READING_S
+    assert not one.node.has_time
 
 
 def test_who_waits_for_a_leader_that_steps_down_is_told_at_once(start: Callable[..., One]) -> None:
