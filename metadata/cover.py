@@ -9,7 +9,8 @@ about clocks than they rest on anyway, and elections need not wait for a lease o
 * In grace a later leader does take journals, of which the earlier one hears nothing. So a session drops its leases as
   soon as another member answers it (``fusefs.client.leader``).
 * What such a session gives back to the earlier leader is newer than that one knows. So after an acknowledgement that is
-  not covered itself, nothing is answered before a quorum was asked anew. That is counted here.
+  not covered itself, or a word that shortens grace, nothing is answered before a quorum was asked anew. That is counted
+  here.
 """
 
 from __future__ import annotations

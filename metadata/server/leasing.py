@@ -121,6 +121,8 @@ class Leasing:
             return
         if lease_term != term:
             raise FsError(Code.LEASES_GONE, f"leases of term {lease_term} ended with it, this is {term}", hint=term)
+        if self.table.in_grace:
+            self.cover.doubt()  # it says that it has brought all, but not to whom
         self.table.clear(session)
 
     def reclaimed(self, session: int, lease_term: int, inos: Sequence[int]) -> None:

@@ -23,7 +23,7 @@ from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 from tests.rules import violated
 from tests.sim.deposed import Split, Steady
-from tests.unit.client.test_leases import Link, Node, Reply, Truth, change_here, names_of, with_two_mounts
+from tests.unit.client.test_leases import Call, Link, Node, Reply, Truth, change_here, names_of, with_two_mounts
 
 FILE = 0o100644
 
@@ -222,11 +222,30 @@ async def confirmed_late(truth: Split, first: Volume, second: Volume) -> None:
         old.leasing._recall_for(0, (ROOT_INO,))  # for somebody else
 
 
+async def deposed_in_grace(truth: Split, first: Volume, second: Volume) -> None:
+    """The same with a leader who waits for A's journal. That goes to the next one; then A names the former's term."""
+    await change_here(first, b"a")
+    truth.depose()
+    for member in (1, 2, 3):
+        truth.lines[0, member].connected = False
+    truth.tell(1)
+    await trio.sleep(1.0)
+    truth.node.silent_until_s = trio.current_time() + 3.0
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(is_not_missed, second, b"a", 4.0)
+        await trio.sleep(0.5)
+        old = truth.depose()
+        truth.lines[0, 3].connected = True
+        await first._session.journal.drain(first._session.deadline())
+        old.leasing.hear(Call(None, truth.lines[0, 2].peer), first._session.id, old.node.term)
+
+
 ISOLATED = {
     "a quorum for renewals": (isolated, Service, "_read", lambda self, call, then: then(call)),
     "no prolonging without one": (isolated, Leases, "unconfirmed", lambda self, ticket: ticket),
     "a quorum after who has gone on": (brought_elsewhere, Cover, "doubt", lambda self: None),
     "no leases after another has answered": (strayed, Leader, "_heard", lambda self, member, answer: answer),
+    "a quorum after grace": (deposed_in_grace, Cover, "doubt", lambda self: None),
     "a round that is new enough": (confirmed_late, Cover, "outdates", lambda self, doubts: False),
 }
 
