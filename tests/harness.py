@@ -212,6 +212,15 @@ class Cluster:
         result: dict[str, Any] = json.loads(done.stdout)
         return result
 
+    def leader(self) -> str | None:
+        """The name of the member that leads now."""
+        return next((str(member["name"]) for member in self.status()["members"] if member["role"] == "leader"), None)
+
+    def elected(self) -> str:
+        """The same, once there is one."""
+        name: str = wait_for(self.leader, 60, "a leader")
+        return name
+
     def stored_bytes(self) -> int:
         """What is stored on all servers, as they have told."""
         return int(self.status()["volume"]["stored_bytes"] or 0)

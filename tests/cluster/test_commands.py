@@ -831,7 +831,7 @@ def test_a_minority_of_members_may_be_down(tmp_path: Path) -> None:
     made = Cluster(tmp_path / "d", members=3)
     try:
         made.up()
-        leader = next(m["name"] for m in made.status()["members"] if m["role"] == "leader")
+        leader = made.elected()
         made.kill(made.server_pids()[leader])
         wait_for(lambda: made.status()["health"] == "degraded", 60, "another leader")
         roles = {member["name"]: member["role"] for member in made.status()["members"]}

@@ -83,16 +83,8 @@ def rows(cluster: Cluster) -> dict[str, dict[str, Any]]:
     return {row["name"]: row for row in json.loads(done.stdout)["members"]}
 
 
-def leader(cluster: Cluster) -> str:
-    def found() -> str | None:
-        return next((name for name, row in rows(cluster).items() if row["role"] == "leader"), None)
-
-    name: str = wait_for(found, 60, "a leader")
-    return name
-
-
 def follower(cluster: Cluster) -> str:
-    leading = leader(cluster)
+    leading = cluster.elected()
     return next(name for name, row in rows(cluster).items() if name != leading and row["role"] == "follower")
 
 
@@ -125,7 +117,7 @@ def test_the_membership_changes_under_a_writer(three: Cluster, tmp_path: Path) -
     writer.progress()
     assert join(three, "metadata-4") == 4
     member(three, "transfer-leader", "metadata-4")
-    wait_for(lambda: leader(three) == "metadata-4", 60, "the new leader to be known")
+    wait_for(lambda: three.elected() == "metadata-4", 60, "the new leader to be known")
     writer.progress()
     assert member(three, "remove", "metadata-1") == {"name": "metadata-1", "removed": True, "stopped": True}
     writer.progress()
@@ -192,7 +184,7 @@ def test_one_member_grows_over_tcp_and_its_founder_goes(cluster: Cluster, tmp_pa
     run(FUSEFS, "mount", elsewhere, tmp_path / "there")
     run(FUSEFS, "umount", tmp_path / "there")
     member(cluster, "remove", "metadata-1")
-    assert leader(cluster) == "metadata-2"
+    assert cluster.elected() == "metadata-2"
     (top / "after").write_text("y")
     assert (top / "before").read_text() == "x"
     wait_for(lambda: cluster.status()["health"] == "healthy", 60, "the chunk server to find the new leader")

@@ -19,9 +19,7 @@ def test_a_mount_does_not_wait_for_a_stopped_leader(tmp_path: Path) -> None:
     with cluster(tmp_path / "data", members=3) as made:
         busy, idle = made.mount(tmp_path / "a"), made.mount(tmp_path / "b")
         (idle / "before").mkdir()  # a new leader waits until it has heard from this one, too
-        leader = next(member["name"] for member in made.status()["members"] if member["role"] == "leader")
-        pid = made.server_pids()[leader]
-        with stopped(pid):
+        with stopped(made.server_pids()[made.elected()]):
             began_s = time.monotonic()
             (busy / "d").mkdir()
             directory = os.open(busy, os.O_RDONLY)

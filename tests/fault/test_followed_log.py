@@ -49,7 +49,7 @@ def test_what_is_followed_is_never_behind_when_the_leader_dies(tmp_path: Path) -
         with processes(*busy), processes(*work) as programs:
             for _ in range(KILLS):
                 time.sleep(rng.uniform(*WORK_S))
-                (leader,) = [member["name"] for member in made.status()["members"] if member["role"] == "leader"]
+                leader = made.elected()
                 made.kill(made.server_pids()[leader])
                 time.sleep(rng.uniform(*WORK_S))
                 run(FUSEFS, "up", made.directory, "--only", leader, "--detach")

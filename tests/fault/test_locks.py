@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import FUSEFS, Cluster, cluster, need_fuse, run, wait_for
+from tests.harness import FUSEFS, cluster, need_fuse, run, wait_for
 
 PROGRAM = """
 import fcntl, sys
@@ -33,15 +33,6 @@ def program(path: Path, how: str, said: Path) -> Iterator[subprocess.Popen[bytes
     finally:
         process.kill()
         process.communicate()
-
-
-def leader(made: Cluster) -> str:
-    def found() -> str | None:
-        names = [member["name"] for member in made.status()["members"] if member["role"] == "leader"]
-        return names[0] if names else None
-
-    name: str = wait_for(found, 60, "a leader")
-    return name
 
 
 def taken(path: Path, how: str) -> bool:
@@ -72,7 +63,7 @@ def test_locks_outlive_leaders_and_end_with_their_mount(tmp_path: Path) -> None:
                 program(b / "lockf", "lockf", said["lockf", "waiter"]),
             ):
                 wait_for(lambda: taken(b / "flock", "flock") and taken(b / "lockf", "lockf"), 60, "locks to be seen")
-                name = leader(made)
+                name = made.elected()
                 made.kill(made.server_pids()[name])
                 assert taken(b / "flock", "flock") and taken(b / "lockf", "lockf"), "the next leader knows them"
                 assert not said["flock", "waiter"].exists() and not said["lockf", "waiter"].exists()

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.fault.test_locks import leader
 from tests.harness import LONG, Cluster, cluster, need_fuse, profile, seed, stopped, wait_for
 
 ROUNDS = 10 if LONG else 1
@@ -88,7 +87,7 @@ def test_nothing_is_lost_while_no_lease_runs_out(made: Cluster, tmp_path: Path) 
     for number in range(ROUNDS):
         drawing = Drawing(made, tmp_path / f"round{number}")
         with drawing.going_on(rng.choice(("flock", "lockf")), "unsynced"):
-            name = leader(made)
+            name = made.elected()
             made.kill(made.server_pids()[name])
             made.start(name)
             drawing.all_draw()

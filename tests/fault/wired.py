@@ -70,10 +70,6 @@ class Wired(Cluster):
         done = self.command_from(host, "status", self.config, "--json")
         return json.loads(done.stdout) if done.stdout.strip() else {"health": "down", "members": []}
 
-    def leader(self) -> str | None:
-        leaders = [str(member["name"]) for member in self.status()["members"] if member["role"] == "leader"]
-        return leaders[0] if leaders else None
-
     def command(self, *words: str | Path) -> subprocess.CompletedProcess[str]:
         return self.command_from(self.operator, *words)
 
