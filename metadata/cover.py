@@ -9,33 +9,38 @@ about clocks than they rest on anyway, and elections need not wait for a lease o
 * In grace a later leader does take journals, of which the earlier one hears nothing. So a session drops its leases as
   soon as another member answers it (``fusefs.client.leader``).
 * What such a session gives back to the earlier leader is newer than that one knows. So after an acknowledgement that is
-  not covered itself, or a word that shortens grace, nothing is answered before a quorum was asked anew. That is counted
-  here.
+  not covered itself its inodes are in *doubt*, and after a word that shortens grace all are: nothing is said of them
+  before a quorum has confirmed a round that began later. One that was under way will not do, for another leader may
+  have been elected while its confirmations travelled.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
+from collections.abc import Iterable
 
-class Cover:
-    """Of one member; a round of a later leadership also ends the doubts of an earlier one."""
+ALL = 0  # is no inode
+
+
+class Doubts:
+    """Of one member. ``count``: how many there have been; a round of a later leadership also ends the earlier ones."""
 
     def __init__(self) -> None:
-        self.doubts = 0
-        self._ended = 0
+        self.count = 0
+        self._inos: OrderedDict[int, int] = OrderedDict()  # inode -> the count at its last doubt, the oldest first
 
-    def __bool__(self) -> bool:
-        """Whether leases cover questions now."""
-        return self._ended == self.doubts
+    def add(self, inos: Iterable[int]) -> None:
+        """A session may have brought changes of these to a later leader."""
+        self.count += 1
+        for ino in inos:
+            self._inos[ino] = self.count
+            self._inos.move_to_end(ino)
 
-    def doubt(self) -> None:
-        """A session has given something back that it may have brought to a later leader."""
-        self.doubts += 1
+    def end(self, count: int) -> None:
+        """A quorum has confirmed a round that began when there had been so many."""
+        while self._inos and next(iter(self._inos.values())) <= count:
+            self._inos.popitem(last=False)
 
-    def outdates(self, doubts: int) -> bool:
-        """Whether a round that began when there had been so many ``doubts`` says nothing of the latest: another leader
-        may have been elected while its confirmations were on their way."""
-        return doubts < self.doubts
-
-    def confirmed(self, doubts: int) -> None:
-        """A quorum has confirmed a round that began when there had been so many ``doubts``."""
-        self._ended = max(self._ended, doubts)
+    def about(self, inos: Iterable[int]) -> bool:
+        """Whether one of these is in doubt."""
+        return bool(self._inos) and (ALL in self._inos or not self._inos.keys().isdisjoint(inos))

@@ -166,6 +166,10 @@ class LeaseTable:
         """Whether an earlier leader's lease may still be in force."""
         return bool(self._doubtful)
 
+    def awaits(self, session: int) -> bool:
+        """Whether grace lasts for this session's sake."""
+        return session in self._doubtful
+
     def wait_grace(self, fire: Fire) -> None:
         """Call ``fire`` when grace has ended."""
         self._graced.append(fire)

@@ -59,7 +59,9 @@ class Leader:
             if timeout_s <= 0:
                 raise FsError(Code.TIMEOUT, "no metadata member answered in time")
             try:
-                return self._heard(asked, await self._members[asked].call(request, timeout_s=timeout_s))
+                answer = await self._members[asked].call(request, timeout_s=timeout_s)
+                self._heard(asked)
+                return answer
             except FsError as error:
                 if error.code is Code.STATE_DIFFERS:  # it will catch up, and not be what it was
                     self.parted = error.detail
@@ -67,6 +69,7 @@ class Leader:
                 if error.code is Code.UNAUTHORIZED and not self._stands(asked):  # another may have its address by now
                     refusals[asked], error = error, FsError(Code.UNREACHABLE, error.detail)
                 if error.code not in _AGAIN:
+                    self._heard(asked)
                     raise
                 self.retries += 1
                 if error.code in _LEADER_LOST:
@@ -86,13 +89,12 @@ class Leader:
             tried.clear()
             refusals.clear()
 
-    def _heard(self, member: int, answer: Answer) -> Answer:
+    def _heard(self, member: int) -> None:
         """Who has answered before does not know what another one has executed, and is believed no more without a
         quorum (``metadata.cover``)."""
         before, self._answered = self._answered, member
         if before not in (0, member):
             self.on_lost()
-        return answer
 
     def _is_shut_out(self, refusing: Container[int]) -> bool:
         """Whether all members refuse this client's key, or all that answer where none has ever served it."""

@@ -14,7 +14,7 @@ from typing import NamedTuple, Optional
 import trio
 
 from metadata import api
-from metadata.cover import Cover
+from metadata.cover import ALL, Doubts
 from metadata.leases import LeaseTable
 from metadata.server.handover import Handover
 from metadata.server.node import Node
@@ -50,7 +50,7 @@ class Leasing:
     def __init__(self, node: Node, machine: Machine, notify: Notify) -> None:
         self.table = LeaseTable(SESSION_LEASE_S, LEASE_MARGIN_S, LEASES_PER_SESSION_MAX)
         self.table.slices.handover = Handover(machine, self.table, self._send, self.push)
-        self.cover = Cover()
+        self.doubts = Doubts()
         self._fence: Callable[[int], None] = lambda session: None
         self.expires: Callable[[int], bool] = lambda session: False  # it may end before a lease of now would
         self._awaited = Awaited()
@@ -121,8 +121,8 @@ class Leasing:
             return
         if lease_term != term:
             raise FsError(Code.LEASES_GONE, f"leases of term {lease_term} ended with it, this is {term}", hint=term)
-        if self.table.in_grace:
-            self.cover.doubt()  # it says that it has brought all, but not to whom
+        if self.table.awaits(session):
+            self.doubts.add((ALL,))  # it says that it has brought all, but not to whom
         self.table.clear(session)
 
     def reclaimed(self, session: int, lease_term: int, inos: Sequence[int]) -> None:
@@ -146,7 +146,7 @@ class Leasing:
         """Handle Recalled."""
         request: api.Recalled = call.request
         if not request.covered:
-            self.cover.doubt()
+            self.doubts.add(self.table.debts.recalls.get((request.session, request.number), ()))
         self.table.cooling.spare(request.busy, request.session)
         self.table.slices.worked(request.changes, request.busy, request.session)
         self.table.slices.stir()
@@ -394,9 +394,8 @@ class Leasing:
         return False
 
     def covers(self, request: api.Read) -> bool:
-        """Whether a question may be answered without asking a quorum."""
-        ours = request.covered and request.lease_term == self.table.term != 0
-        return ours and bool(self.cover) and leasable(request.queries)
+        """Whether a question may be answered without asking a quorum, where nothing is in doubt."""
+        return request.covered and request.lease_term == self.table.term != 0 and leasable(request.queries)
 
     def answer(self, call: Call, results: tuple[api.Result, ...], inos: Sequence[int], *, confirmed: bool) -> None:
         """Answer a Read that ``waits`` no longer, with leases where it can have them."""

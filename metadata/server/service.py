@@ -221,7 +221,6 @@ class Service:
     def _question(self, call: Call, *, new: bool = False, again: bool = False) -> None:
         """Look at the state for a Read: at once where leases cover it, else when a quorum has confirmed."""
         if not self.node.readable_now and self.node.has_time and self.leasing.covers(call.request):
-            self._counts["reads_covered"] += new
             self._answer_read(call, new=new, again=again, confirmed=False)
         else:
             self._read(call, partial(self._answer_read, new=new, again=again))
@@ -248,22 +247,19 @@ class Service:
         self._read(call, self._answer_map)
 
     def _read(self, call: Call, then: Callable[[Call], None]) -> None:
+        doubts = self.leasing.doubts
         if self.node.readable_now and self.machine.formatted:
+            doubts.end(doubts.count)
             then(call)
             return
         self._check()
-        self.node.read(partial(self._when_readable, call, then, self.leasing.cover.doubts))
+        self.node.read(partial(self._when_readable, call, then, doubts.count))
 
     def _when_readable(self, call: Call, then: Callable[[Call], None], doubts: int, error: Optional[FsError]) -> None:
-        cover = self.leasing.cover
+        if error is None and call.expired and type(call.request) is api.Read:
+            error = FsError(Code.TIMEOUT, "waited behind other reads for too long")  # and is being asked again
         if error is None:
-            cover.confirmed(doubts)
-        if error is None and type(call.request) is api.Read:
-            if call.expired:
-                error = FsError(Code.TIMEOUT, "waited behind other reads for too long")  # and is being asked again
-            elif cover.outdates(doubts):
-                then = partial(self._read, then=then)
-        if error is None:
+            self.leasing.doubts.end(doubts)
             try:
                 then(call)
             except FsError as raised:
@@ -284,11 +280,16 @@ class Service:
         if request.journal:  # grace waits for what it is asked for; and nobody else can have changed that
             call.reply(api.ReadReply(results))
             return
+        # No lease says that a number is no inode's: a later leader may have been brought one
+        if self.leasing.doubts.about(inos) or (not confirmed and api.no_inode(results)):
+            self._read(call, partial(self._answer_read, new=new, again=again))
+            return
         if new and self.leasing.queues(call, inos, request.session, self._question):
             return
         if not again:  # once: who is faster than this one keeps what he gets
             self.leasing.asked(inos, request.session, own=request.own)
         if not self.leasing.waits(call, inos, request.session, partial(self._question, again=True), again=again):
+            self._counts["reads_covered"] += not confirmed
             self.leasing.answer(call, results, inos, confirmed=confirmed)
 
     def _answer_renew(self, call: Call) -> None:

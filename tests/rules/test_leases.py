@@ -14,7 +14,7 @@ from fusefs.client.leases import Leases
 from fusefs.client.session import Session
 from fusefs.client.volume import Volume
 from metadata import api
-from metadata.cover import Cover
+from metadata.cover import Doubts
 from metadata.leases import LeaseTable
 from metadata.server.service import Service
 from metadata.state.records import Session as SessionRecord
@@ -240,13 +240,24 @@ async def deposed_in_grace(truth: Split, first: Volume, second: Volume) -> None:
         old.leasing.hear(Call(None, truth.lines[0, 2].peer), first._session.id, old.node.term)
 
 
+async def unknown_number(truth: Split, first: Volume, second: Volume) -> None:
+    """B asks the old leader for A's file by its number, as open_by_handle_at(2) does, after A has synced it."""
+    await isolate(truth, first, second)
+    ino = (await first.lookup(ROOT_INO, b"a")).ino
+    truth.depose()
+    truth.tell(0)
+    await trio.sleep(1.0)
+    with trio.move_on_after(1.0):
+        assert not api.no_inode(await second._session.read(api.GetAttr(ino))), "the old leader denies that it exists"
+
+
 ISOLATED = {
     "a quorum for renewals": (isolated, Service, "_read", lambda self, call, then: then(call)),
     "no prolonging without one": (isolated, Leases, "unconfirmed", lambda self, ticket: ticket),
-    "a quorum after who has gone on": (brought_elsewhere, Cover, "doubt", lambda self: None),
-    "no leases after another has answered": (strayed, Leader, "_heard", lambda self, member, answer: answer),
-    "a quorum after grace": (deposed_in_grace, Cover, "doubt", lambda self: None),
-    "a round that is new enough": (confirmed_late, Cover, "outdates", lambda self, doubts: False),
+    "a quorum after who has gone on": (brought_elsewhere, Doubts, "add", lambda self, inos: None),
+    "no leases after another has answered": (strayed, Leader, "_heard", lambda self, member: None),
+    "a quorum after grace": (deposed_in_grace, LeaseTable, "awaits", lambda self, session: False),
+    "a round that is new enough": (confirmed_late, Doubts, "end", lambda self, count: self._inos.clear()),
 }
 
 
@@ -258,6 +269,10 @@ def test_rule_03_an_isolated_leader_prolongs_nothing(monkeypatch: pytest.MonkeyP
     with_two_mounts(scene, Steady)
     monkeypatch.setattr(*weakening)
     assert violated(partial(with_two_mounts, scene, Steady))
+
+
+def test_rule_03_an_isolated_leader_denies_no_inode() -> None:
+    with_two_mounts(unknown_number, Steady)
 
 
 # --- rule 4 ---------------------------------------------------------------------------------------------------------

@@ -19,7 +19,7 @@ from tests.sim.quorum import Quorum
 from tests.unit.client.test_leases import OF_SESSIONS, Call, Link, Reply, Truth
 
 MEMBERS = (1, 2, 3)
-UNAWARE_S = (0.0, 0.5, 2.0, 4.0)  # so that no mount is fenced, which ``Truth`` has no account of
+UNAWARE_S = (0.0, 2.0, 4.0, 4.0)  # so that no mount is fenced, which ``Truth`` has no account of
 
 
 class Deposable(Quorum):
@@ -102,14 +102,22 @@ class Split(Truth):
         self.nursery.start_soon(line.push, api.Elected(self.node.term), line.arrival_s())
 
     def elect(self) -> None:
-        member, old = self.leader, self.depose()
-        for mount in self.rng.sample((0, 1), self.rng.randint(0, 2)):
-            self.tell(mount)
-        self.nursery.start_soon(self._find_out, member, old)
+        self.nursery.start_soon(self._elect)
 
-    async def _find_out(self, member: int, service: Service) -> None:
+    async def _elect(self) -> None:
+        """At the worst moment, if that comes soon: a mount has a journal, and mostly only that one is told."""
+        with trio.move_on_after(1.0):
+            while not any(self._journals()):
+                await trio.sleep(0.01)
+        member, old = self.leader, self.depose()
+        for mount, journal in enumerate(self._journals()):
+            if self.rng.random() < (0.8 if journal else 0.2):
+                self.tell(mount)
         await trio.sleep(self.rng.choice(UNAWARE_S) * self.rng.random())
-        self._step_down(member, service)
+        self._step_down(member, old)
+
+    def _journals(self) -> list[bool]:
+        return [bool(link.volume and link.volume._session.journal) for link in self.links]
 
     def _step_down(self, member: int, service: Service | None) -> None:
         if service is not None and self.unaware.get(member) is service:

@@ -330,12 +330,8 @@ async def test_questions_that_leases_cover_need_no_round(tmp_path: Path) -> None
             return reply.confirmed
 
         lookup = api.Lookup(1, b"a")
-        assert not await confirmed(lookup)
-        assert await confirmed(lookup, covered=False) and await confirmed(api.StatVolume())
-        await made.call(leader, api.Recalled(session.ident, 1, covered=True))
-        assert not await confirmed(lookup)
-        await made.call(leader, api.Recalled(session.ident, 1))
-        assert await confirmed(lookup) and not await confirmed(lookup)
+        assert not await confirmed(lookup) and await confirmed(lookup, covered=False)
+        assert await confirmed(api.StatVolume()) and await confirmed(api.GetAttr(1 << 30))
 
 
 async def test_a_leader_whose_log_is_illegible_ends(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
