@@ -356,7 +356,7 @@ class Registration(ABC):
                     tickets.append(ticket)
                 return await self._leader.call(request(), deadline, misses)
             except FsError as error:
-                if error.code is not Code.LEASES_GONE or error.hint == named:
+                if error.code is not Code.LEASES_GONE or error.hint == named == self.leases.term:
                     raise
                 self.leases.adopt(error.hint)
                 if error.hint < self.leases.term:  # from a leader that does not know yet that it is none any more

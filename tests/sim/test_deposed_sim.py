@@ -31,6 +31,11 @@ def test_a_deposed_leader_shows_nothing_old() -> None:
             play(number)
 
 
+def test_a_deposed_leader_fails_no_call_by_its_old_term() -> None:
+    """A mount learns of a later term while it renounces an earlier one, and names that to a leader who is behind."""
+    play(526)
+
+
 def test_doubt_of_an_acknowledgement_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Doubts, "add", lambda self, inos: None)
     search(play, 1000, STALE)
