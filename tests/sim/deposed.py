@@ -12,7 +12,6 @@ import trio
 from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
 from metadata import api
-from metadata.raft.core import Role
 from metadata.server.service import Service
 from node.wire.errors import Code, FsError
 from tests.sim.quorum import Quorum
@@ -35,11 +34,6 @@ class Deposable(Quorum):
     def _apply_oldest(self) -> None:
         if not self.deposed:
             super()._apply_oldest()
-
-    def step_down(self) -> None:
-        self.role = Role.FOLLOWER
-        self.fail_proposals()
-        self._reads.fail(self.not_leader())
 
 
 class Line(Link):

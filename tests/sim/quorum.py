@@ -74,11 +74,16 @@ class Quorum(Node):
         data, done = self.proposals.popleft()
         done(self.truth.apply(data), None)
 
-    def elect(self) -> None:
-        """Who waits is told while the leases still stand."""
+    def step_down(self) -> list[bytes]:
+        """Tell all who wait. Returns as ``fail_proposals``."""
         self.role = Role.FOLLOWER
         kept = self.fail_proposals()
         self._reads.fail(self.not_leader())
+        return kept
+
+    def elect(self) -> None:
+        """Who waits is told while the leases still stand."""
+        kept = self.step_down()
         self.truth.leasing.end()
         for data in kept:
             self.truth.apply(data)
