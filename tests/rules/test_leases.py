@@ -22,7 +22,7 @@ from metadata.state.sessions import Sessions
 from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 from tests.rules import violated
-from tests.sim.deposed import Split, Steady
+from tests.sim.deposed import Steady
 from tests.unit.client.test_leases import Call, Link, Node, Reply, Truth, change_here, names_of, with_two_mounts
 
 FILE = 0o100644
@@ -150,13 +150,13 @@ def test_rule_02_a_new_leader_fences_who_does_not_come() -> None:
 # --- rule 3 ---------------------------------------------------------------------------------------------------------
 
 
-async def isolate(truth: Split, first: Volume, second: Volume) -> None:
+async def isolate(truth: Steady, first: Volume, second: Volume) -> None:
     """A has made "a" by itself. B holds leases, and reaches only the leader, who is about to be deposed unawares."""
     top = (await second.mkdir(ROOT_INO, b"top", 0o755, 0, 0)).ino
     await change_here(first, b"a")
     await second.getattr(top)
     for member in (2, 3):
-        truth.lines[1, member].connected = False
+        truth.members.line(1, member).cuts += 1
 
 
 async def ask_on(volume: Volume) -> None:
@@ -167,12 +167,12 @@ async def ask_on(volume: Volume) -> None:
             await trio.sleep_forever()
 
 
-async def isolated(truth: Split, first: Volume, second: Volume) -> None:
+async def isolated(truth: Steady, first: Volume, second: Volume) -> None:
     """B goes on asking the old leader, which is alone; A changes at the new one what B believes."""
     await isolate(truth, first, second)
     assert await is_there(second, b"a") and not await is_there(second, b"n") and not await is_there(second, b"n")
-    old, begin = truth.depose(), trio.current_time()
-    truth.lines[0, 1].connected = False
+    old, begin = truth.members.depose(), trio.current_time()
+    truth.members.line(0, 1).cuts += 1
     covered = old.statistics()["reads_covered"]
     truth.nursery.start_soon(ask_on, second)
     await first.mknod(ROOT_INO, b"n", FILE, 0, 0, 0)
@@ -188,27 +188,27 @@ async def is_not_missed(volume: Volume, name: bytes, within_s: float = 1.0) -> N
         assert await is_there(volume, name), "the old leader has shown what was before a change that it never heard of"
 
 
-async def brought_elsewhere(truth: Split, first: Volume, second: Volume) -> None:
+async def brought_elsewhere(truth: Steady, first: Volume, second: Volume) -> None:
     """A hears of the new leader and brings its journal there. B asks the old one, who has that recalled."""
     await isolate(truth, first, second)
-    truth.depose()
-    truth.tell(0)
+    truth.members.depose()
+    truth.members.tell(0)
     await trio.sleep(1.0)
     assert b"a" in truth.names_now()
     await is_not_missed(second, b"a")
 
 
-async def strayed(truth: Split, first: Volume, second: Volume) -> None:
+async def strayed(truth: Steady, first: Volume, second: Volume) -> None:
     """The same where A does not know that there is a new one: it has tried the next member, as after a time-out."""
     await isolate(truth, first, second)
     await first._session.renew()
-    truth.depose()
-    first._session._leader._current = truth.leader
+    truth.members.depose()
+    first._session._leader._current = truth.members.leader
     await first._session.journal.drain(first._session.deadline())
     await is_not_missed(second, b"a")
 
 
-async def confirmed_late(truth: Split, first: Volume, second: Volume) -> None:
+async def confirmed_late(truth: Steady, first: Volume, second: Volume) -> None:
     """The others confirm B's question and elect a new leader; their word arrives after A's acknowledgement."""
     await isolate(truth, first, second)
     second._session.leases.drop_all()
@@ -216,36 +216,36 @@ async def confirmed_late(truth: Split, first: Volume, second: Volume) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(is_not_missed, second, b"a", 3.0)
         await trio.sleep(0.5)
-        old = truth.depose()
-        truth.tell(0)
+        old = truth.members.depose()
+        truth.members.tell(0)
         await trio.sleep(0.5)
         old.leasing._recall_for(0, (ROOT_INO,))  # for somebody else
 
 
-async def deposed_in_grace(truth: Split, first: Volume, second: Volume) -> None:
+async def deposed_in_grace(truth: Steady, first: Volume, second: Volume) -> None:
     """The same with a leader who waits for A's journal. That goes to the next one; then A names the former's term."""
     await change_here(first, b"a")
-    truth.depose()
+    truth.members.depose()
     for member in (1, 2, 3):
-        truth.lines[0, member].connected = False
-    truth.tell(1)
+        truth.members.line(0, member).cuts += 1
+    truth.members.tell(1)
     await trio.sleep(1.0)
     truth.node.silent_until_s = trio.current_time() + 3.0
     async with trio.open_nursery() as nursery:
         nursery.start_soon(is_not_missed, second, b"a", 4.0)
         await trio.sleep(0.5)
-        old = truth.depose()
-        truth.lines[0, 3].connected = True
+        old = truth.members.depose()
+        truth.members.line(0, 3).cuts -= 1
         await first._session.journal.drain(first._session.deadline())
-        old.leasing.hear(Call(None, truth.lines[0, 2].peer), first._session.id, old.node.term)
+        old.leasing.hear(Call(None, truth.links[0].peer), first._session.id, old.node.term)
 
 
-async def unknown_number(truth: Split, first: Volume, second: Volume) -> None:
+async def unknown_number(truth: Steady, first: Volume, second: Volume) -> None:
     """B asks the old leader for A's file by its number, as open_by_handle_at(2) does, after A has synced it."""
     await isolate(truth, first, second)
     ino = (await first.lookup(ROOT_INO, b"a")).ino
-    truth.depose()
-    truth.tell(0)
+    truth.members.depose()
+    truth.members.tell(0)
     await trio.sleep(1.0)
     with trio.move_on_after(1.0):
         assert not api.no_inode(await second._session.read(api.GetAttr(ino))), "the old leader denies that it exists"

@@ -139,7 +139,7 @@ class _Watch(trio.abc.Instrument):
         if self._found:
             return
         table, machine = self._truth.leasing.table, self._truth.world.machine
-        volumes = [link.volume for link in getattr(self._truth, "wires", self._truth.links) if link.volume]
+        volumes = [link.volume for link in self._truth.links if link.volume]
         mounts = [(one._count, one.until_s, one.facts.bytes) for one in (each._session.leases for each in volumes)]
         state = machine.applied, len(table.debts.recalls), len(table._doubtful), len(table._until_s), mounts
         if state != self._last:  # most steps change nothing of this

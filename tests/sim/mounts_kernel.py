@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Optional
 import trio
 
 from fusefs.client.handles import Handle
+from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
 from fusefs.mount.pages import LOOK_S, PAGES_S, READ_S
 from metadata import api
@@ -22,10 +23,33 @@ if TYPE_CHECKING:
 
 FORGET_S = (0.0, 0.001, 0.01, 0.2)  # how long a kernel may take to forget something
 
+Sent = tuple[float, int, object]  # when it arrives, how often the connection had broken, and what
+
+
+class Calls:
+    """Those that wait for answers by one connection."""
+
+    def __init__(self) -> None:
+        self._scopes: list[trio.CancelScope] = []
+
+    @contextmanager
+    def one(self) -> Iterator[None]:
+        """What is awaited within this ends, without an error, at ``cancel``."""
+        with trio.CancelScope() as scope:
+            self._scopes.append(scope)
+            try:
+                yield
+            finally:
+                self._scopes.remove(scope)
+
+    def cancel(self) -> None:
+        for scope in self._scopes:
+            scope.cancel()
+
 
 class Wire(Link):
-    """One mount's connection. What the leader sends is delivered in the order in which it was sent. Recalls are looked
-    at on arrival and answers some time later; by a mount that is stopped, when it goes on."""
+    """One mount's way to the service. What a member sends is delivered in the order in which it was sent. Recalls are
+    looked at on arrival and answers some time later; by a mount that is stopped, when it goes on."""
 
     def __init__(self, truth: Troubled, number: int) -> None:
         super().__init__(truth, number)
@@ -33,11 +57,17 @@ class Wire(Link):
         self.away_until_s = 0.0  # chunk servers are, for this mount: its journal has to wait
         self.silent_until_s = 0.0  # the mount runs, and nothing passes
         self._breaks = 0  # of the connection
-        self._calls: list[trio.CancelScope] = []
-        self._send, self._coming = trio.open_memory_channel[tuple[float, int, trio.Event | api.Recall]](1_000_000)
+        self._calls = Calls()
+        self._channels: dict[int, trio.MemorySendChannel[Sent]] = {}  # by member
 
-    async def deliver(self) -> None:
-        async for at_s, breaks, what in self._coming:
+    def make_volume(self, options: ClientOptions) -> Volume:
+        for member in self.truth.members.callers(self):
+            self._channels[member], coming = trio.open_memory_channel[Sent](1_000_000)
+            self.truth.nursery.start_soon(self._deliver, member, coming)
+        return super().make_volume(options)
+
+    async def _deliver(self, member: int, coming: trio.MemoryReceiveChannel[Sent]) -> None:
+        async for at_s, breaks, what in coming:
             await trio.sleep_until(at_s)
             await self._passing()
             if breaks != self._breaks:
@@ -46,19 +76,18 @@ class Wire(Link):
                 what.set()
             else:
                 assert self.volume is not None
-                self.volume.pushed(1, what)
+                self.volume.pushed(member, what)
 
-    def sent(self, what: trio.Event | api.Recall) -> None:
-        """The leader sends something."""
+    def sent(self, message: Any, member: int) -> None:
+        """A member sends something: an Event stands for an answer."""
         if self.connected:
-            self._send.send_nowait((self.arrival_s(), self._breaks, what))
+            self._channels[member].send_nowait((self.arrival_s(member), self._breaks, message))
 
     def cut(self) -> None:
         """The connection breaks, with all that is on its way, until it is ``connected`` again."""
         self.connected = False
         self._breaks += 1
-        for call in self._calls:
-            call.cancel()
+        self._calls.cancel()
 
     async def _passing(self) -> None:
         while not self.runs or trio.current_time() < self.silent_until_s:
@@ -74,25 +103,21 @@ class Wire(Link):
     def runs(self) -> bool:
         return trio.current_time() >= self.stopped_until_s
 
-    async def call(self, request: Any, data: Any = (), *, timeout_s: float) -> Reply:
-        with trio.CancelScope() as scope:
-            self._calls.append(scope)
-            try:
-                if self.connected:
-                    return await self._call(_roundtrip(META, request), timeout_s)
-            finally:
-                self._calls.remove(scope)
+    async def call(self, request: Any, data: Any = (), *, timeout_s: float, member: int = 1) -> Reply:
+        if self.connected:
+            with self._calls.one():
+                return await self._call(_roundtrip(META, request), timeout_s, member)
         await trio.sleep(min(timeout_s, 0.05))
         await self.running()
         raise FsError(Code.UNREACHABLE, "cut off")
 
-    async def _call(self, request: Any, timeout_s: float) -> Reply:
+    async def _call(self, request: Any, timeout_s: float, member: int) -> Reply:
         with trio.move_on_after(timeout_s):
             await trio.sleep(self.lag_s())
             if isinstance(request, api.Submit) and request.journal:
                 await trio.sleep_until(self.away_until_s)
             await self._passing()
-            call = Request(request, self.peer, self, trio.current_effective_deadline())
+            call = Request(request, self, member, trio.current_effective_deadline())
             self.truth.serve(call)
             await call.arrived.wait()
             await trio.sleep(self.lag_s())
@@ -104,8 +129,8 @@ class Wire(Link):
 class Request(Call):
     """One request at the leader; its answer has its place among all that is sent to the mount."""
 
-    def __init__(self, request: Any, peer: bytes, wire: Wire, deadline: float) -> None:
-        super().__init__(request, peer)
+    def __init__(self, request: Any, wire: Wire, member: int, deadline: float) -> None:
+        super().__init__(request, wire.peer, member)
         self._deadline = deadline
         self.arrived = trio.Event()
         self._wire = wire
@@ -116,11 +141,11 @@ class Request(Call):
 
     def reply(self, body: Any) -> None:
         super().reply(body)
-        self._wire.sent(self.arrived)
+        self._wire.sent(self.arrived, self.member)
 
     def fail(self, error: FsError) -> None:
         super().fail(error)
-        self._wire.sent(self.arrived)
+        self._wire.sent(self.arrived, self.member)
 
 
 class Kernel:

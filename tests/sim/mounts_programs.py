@@ -15,7 +15,6 @@ import trio
 from fusefs.client.files import File
 from fusefs.client.handles import Handle
 from fusefs.client.options import ClientOptions
-from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
 from node.wire.limits import LEASE_CACHE_BYTES, RECLAIM_AFTER_S
@@ -47,26 +46,18 @@ MAY_HAPPEN = frozenset(
 class Mount:
     """One machine: a wire, a mount, its kernel and its programs."""
 
-    def __init__(self, sea: Sea, wire: Wire, nursery: trio.Nursery) -> None:
+    def __init__(self, sea: Sea, wire: Wire) -> None:
         self.sea = sea
         self.wire = wire
         self.homes: list[int] = []  # directories in which its programs work most of the time: the first, and new ones
         self.away: list[int] = []  # others that they have come upon
         self._locks: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)  # the kernel's, of inodes that are changed
-        self.volume = wire.volume = Volume(
-            nursery,
-            {1: wire},
-            sea.world.dial,
-            mount="/m",
-            options=ClientOptions(lease_bytes_max=sea.rng.choice((LEASE_CACHE_BYTES, LEASE_CACHE_BYTES, 5000))),
-            now_ns=sea.world.clock,
-            random_bytes=sea.world.random_bytes,
-        )
+        lease_bytes_max = sea.rng.choice((LEASE_CACHE_BYTES, LEASE_CACHE_BYTES, 5000))
+        self.volume = wire.make_volume(ClientOptions(lease_bytes_max=lease_bytes_max))
         self.kernel = Kernel(wire, self.volume)
         self.volume.caches(self.kernel)
         self.volume._session.journal.delay_s = sea.rng.choice((0.01, 0.1, 1.0, 5.0))
         self.volume._session.exclusive.reclaim_after_s = sea.rng.choice((0.0, 0.0, RECLAIM_AFTER_S))
-        nursery.start_soon(wire.deliver)
         local = self.volume._local
         for kind in ("make", "remove", "rename", "link", "set_attr"):
             setattr(local, kind, partial(self._executed, getattr(local, kind)))

@@ -44,7 +44,7 @@ class Sea(Troubled):
     def __init__(self, rng: random.Random, nursery: trio.Nursery, loss: float, mounts: int) -> None:
         super().__init__(rng, nursery, loss, mounts)
         self.history = History()
-        self.mounts = [Mount(self, wire, nursery) for wire in self.wires]
+        self.mounts = [Mount(self, wire) for wire in self.wires]
         self.changed: dict[int, dict[Key, None]] = {}  # session -> what it has changed by itself
         self.newest: dict[Key, int] = {}  # which session the newest value is of, where that changed it by itself
         self.known: set[Key] = set()  # inodes that the leader ever had

@@ -90,8 +90,9 @@ class Outages:
 
     async def _call(
         self, truth: Truth, peer: object, call: Callable[..., Awaitable[Reply]], request: Any, *data: Any,
-        timeout_s: float,
+        timeout_s: float, **to: int,
     ) -> Reply:  # fmt: skip
+        call = partial(call, **to)
         outage, end_s = self._hits(peer, request), trio.current_time() + timeout_s
         if outage is None:
             return await call(request, *data, timeout_s=timeout_s)
@@ -112,17 +113,17 @@ class Outages:
             await peer.running()
         raise FsError(Code.TIMEOUT if outage.silent else Code.UNREACHABLE, f"every {outage.kind} is lost")
 
-    def _pass_on(self, peer: object, deliver: Callable[..., object], *arguments: Any) -> object:
-        return self._hits(peer, arguments[-1]) is not None or deliver(*arguments)
+    def _pass_on(self, peer: object, deliver: Callable[..., object], *arguments: Any, **to: int) -> object:
+        return self._hits(peer, arguments[-1]) is not None or deliver(*arguments, **to)
 
     @contextmanager
     def during(self, truth: Truth, timeout_s: float) -> Iterator[None]:
-        links = getattr(truth, "wires", truth.links)
+        links = truth.links
         peers = *links, *truth.world.stores.values()
         ways = [(peer, peer, "call", partial(self._call, truth)) for peer in peers]
         ways += [(link, link, "send", self._pass_on) for link in links]
         ways += [(link, link.volume, "pushed", self._pass_on) for link in links]
-        with ExitStack() as patches:
+        with truth.members.troubled(), ExitStack() as patches:
             for peer, owner, name, instead in ways:
                 patches.enter_context(mock.patch.object(owner, name, partial(instead, peer, getattr(owner, name))))
             for volume in [link.volume for link in links if timeout_s]:

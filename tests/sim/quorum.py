@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Optional
 
 import trio
@@ -84,17 +84,24 @@ class Quorum(Node):
     def elect(self) -> None:
         """Who waits is told while the leases still stand."""
         kept = self.step_down()
+        self.succeed(self.term, kept)
+
+    def succeed(self, term: int, kept: Iterable[bytes]) -> None:
+        """Lead after that term, of which these entries are in the log."""
         self.truth.leasing.end()
         for data in kept:
             self.truth.apply(data)
-        self.role, self.term, self._settled = Role.LEADER, self.term + 1, trio.Event()
+        self.role, self.term, self._settled = Role.LEADER, term + 1, trio.Event()
         self.truth.nursery.start_soon(self._settle, self.term, self._settled)
 
     async def _settle(self, term: int, settled: trio.Event) -> None:
         """The first entry of the term is applied, and with it perhaps some that were proposed since."""
         await self._heard()
         if term == self.term:
-            for _ in range(self._rng.randint(0, len(self.proposals))):
-                self._apply_oldest()
-            self.truth.leasing.begin()
+            self._begin()
         settled.set()
+
+    def _begin(self) -> None:
+        for _ in range(self._rng.randint(0, len(self.proposals))):
+            self._apply_oldest()
+        self.truth.leasing.begin()

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import os
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+
 import pytest
 import trio
 
@@ -13,14 +18,19 @@ from node.wire.types import ROOT_INO
 from tests.harness import LONG, seed
 from tests.noticing import search
 from tests.seeded import replayable
-from tests.sim.deposed import Split, Steady
-from tests.unit.client.test_leases import STALE, run, with_two_mounts
+from tests.sim.checkers import Violation
+from tests.sim.deposed import Steady, split
+from tests.sim.test_beliefs_sim import PLAYS
+from tests.unit.client.test_leases import change_here, run, with_two_mounts
 
 SCHEDULES = 3000 if LONG else 20
+WHOLE_SCHEDULES = 100 if LONG else 3
+SHORT = ("crowded", "two directories", "locks")
 
 
 def play(number: int) -> None:
-    run(number, elections=(3, 10)[number % 2], loss=(0.0, 0.0, 0.1)[number % 3], kind=Split)
+    with split():
+        run(number, elections=(3, 10)[number % 2], loss=(0.0, 0.0, 0.1)[number % 3])
 
 
 @pytest.mark.timeout(3600)
@@ -31,20 +41,63 @@ def test_a_deposed_leader_shows_nothing_old() -> None:
             play(number)
 
 
+def play_whole(kind: str, number: int) -> Counter[str]:
+    with split() as counts:
+        PLAYS[kind](number)
+    return counts
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("kind", PLAYS if LONG else SHORT)
+def test_all_holds_for_whole_mounts_beside_deposed_leaders(kind: str) -> None:
+    """With their data, locks and kernels; some are fenced while they reach nobody else."""
+    base = seed("deposed") if LONG or os.environ.get("SEED") else 0  # a short run is to notice changes, not to search
+    counts: Counter[str] = Counter()
+    for number in range(base, base + WHOLE_SCHEDULES):
+        with replayable(number):
+            counts += play_whole(kind, number)
+    print(dict(counts))
+    assert counts["deposed"]
+
+
 def test_a_deposed_leader_fails_no_call_by_its_old_term() -> None:
     """A mount learns of a later term while it renounces an earlier one, and names that to a leader who is behind."""
-    play(526)
+
+    async def scene(truth: Steady, first: Volume, second: Volume) -> None:
+        session = first._session
+        await change_here(first, b"a")
+        session.exclusive.reclaim_after_s = 0.0  # it tells what it keeps, instead of bringing that
+        truth.members.depose()
+        await trio.sleep(0.2)
+        behind, keep = truth.members.depose().node.term, session.keep
+
+        async def keep_late(inos: Sequence[int], deadline: float) -> None:
+            del session.keep
+            session.leases.adopt(truth.node.term)
+            truth.nursery.start_soon(tell_later, truth)
+            await keep(inos, deadline)
+
+        session.keep, session._leader._current = keep_late, 2
+        session.leases.adopt(behind)
+        await session.renew()
+        assert "keep" not in vars(session) and session.leases.term == truth.node.term
+
+    async def tell_later(truth: Steady) -> None:
+        await trio.sleep(1.0)
+        truth.members.tell(0)
+
+    with_two_mounts(scene, Steady)
 
 
 def test_doubt_of_an_acknowledgement_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Doubts, "add", lambda self, inos: None)
-    search(play, 1000, STALE)
+    search(partial(play_whole, "crowded"), 200, Violation)
 
 
 def test_doubts_of_other_inodes_hold_nobody_up() -> None:
     """A mount that has dropped its leases and asks for nothing is covered in none of its acknowledgements."""
 
-    async def scene(truth: Split, first: Volume, second: Volume) -> None:
+    async def scene(truth: Steady, first: Volume, second: Volume) -> None:
         inos = [(await second.mknod(ROOT_INO, b"%d" % number, 0o100644, 0, 0, 0)).ino for number in range(50)]
         await first._session.read(*map(api.GetAttr, inos))
         first._session.leases.drop_all()

@@ -30,14 +30,12 @@ T = TypeVar("T")
 class Troubled(Truth):
     """The leader, its successors, and the wires of so many mounts."""
 
+    FENCES = True
+
     def __init__(self, rng: random.Random, nursery: trio.Nursery, loss: float, mounts: int, replicas: int = 1) -> None:
         super().__init__(rng, nursery, loss, replicas)
-        self.wires = [Wire(self, number) for number in range(mounts)]
+        self.links = self.wires = [Wire(self, number) for number in range(mounts)]
         self.counts: Counter[str] = Counter()
-
-    def _notify(self, peer: bytes, message: Any) -> bool:
-        self.wires[int(peer)].sent(message)
-        return True
 
     def fence_of(self, session: int) -> int:
         """How often a session was fenced, which its mount may not know yet."""

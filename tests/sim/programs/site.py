@@ -16,7 +16,6 @@ import trio
 from fusefs.client import codec
 from fusefs.client.handles import Handle
 from fusefs.client.options import ClientOptions
-from fusefs.client.volume import Volume
 from metadata.api import Failed
 from metadata.server.locking import LockNotices
 from metadata.state.command import CommandKind, ExpireSession, Reclaim, encode_command
@@ -32,7 +31,7 @@ from tests.sim.mounts_kernel import MappingKernel, Wire
 from tests.sim.programs.narrow import narrowed
 from tests.sim.programs.states import States
 from tests.sim.troubles import Troubled, judged
-from tests.unit.client.test_leases import Call
+from tests.unit.client.test_leases import Call, Node
 from tests.unit.client.world import Store
 
 PROGRAMS = 2  # of each mount
@@ -68,10 +67,7 @@ class Machine(ABC):
             dirty_bytes_max=self.rng.choice((DIRTY_BYTES_MAX, DIRTY_BYTES_MAX, 200 * KIB)),
             cache_bytes_max=self.rng.choice((64 * MIB, 100 * KIB)),
         )
-        self.volume = wire.volume = Volume(
-            site.nursery, {1: wire}, site.world.dial, mount="/m", options=options, now_ns=site.world.clock,
-            random_bytes=site.world.random_bytes,
-        )  # fmt: skip
+        self.volume = wire.make_volume(options)
         self.kernel = MappingKernel(wire, self.volume)
         self.volume.caches(self.kernel)
         self.volume.on_data_lost(partial(site.lost, self))
@@ -80,7 +76,6 @@ class Machine(ABC):
         self.session.journal.delay_s = self.rng.choice((0.01, 0.1, 1.0, 5.0))
         self.session.exclusive.reclaim_after_s = self.rng.choice((0.0, 0.0, RECLAIM_AFTER_S))
         self.volume._writer.put = partial(self._put_counted, self.volume._writer.put)
-        site.nursery.start_soon(wire.deliver)
 
     async def _put_counted(self, put: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         try:
@@ -196,6 +191,9 @@ class Site(Troubled, ABC):
         self.refusals = 0  # of puts and commits: what was done later may overtake them
         self._away: list[Store] = []
         self._heard_s = [0.0] * len(self.wires)
+
+    def lead(self, node: Node) -> None:
+        super().lead(node)
         self._notices = LockNotices(self.leasing.push)
 
     @abstractmethod

@@ -33,8 +33,8 @@ async def made(truth: Truth, volume: Volume, *names: bytes) -> list[Handle]:
 def lose(link: Link, requests: Callable[[Any], bool], answers: Callable[[Any], bool]) -> None:
     """From now on these requests do not arrive, nor the answers to those."""
 
-    async def call(request: Any, *data: Any, timeout_s: float) -> Reply:
-        reply = None if requests(request) else await Link.call(link, request, *data, timeout_s=timeout_s)
+    async def call(request: Any, *data: Any, **how: Any) -> Reply:
+        reply = None if requests(request) else await Link.call(link, request, *data, **how)
         if reply is None or answers(request):
             await trio.sleep(0.05)
             raise FsError(Code.UNREACHABLE, "lost")

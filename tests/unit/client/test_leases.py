@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import random
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -23,6 +23,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from fusefs.client import codec
+from fusefs.client.caller import Caller
 from fusefs.client.facts import ABSENT
 from fusefs.client.exclusive import Exclusive
 from fusefs.client.journal import Journal
@@ -91,11 +92,14 @@ class Node:
 
     def fail_proposals(self) -> list[bytes]:
         """Return what is in the log of the next leader; whoever waits is told nothing of it."""
+        kept = self._kept()
         proposals, self.proposals = self.proposals, deque()
-        kept = self.truth.rng.randint(0, len(proposals))
         for _, done in proposals:
             done(None, self.not_leader())
-        return [data for data, _ in proposals][:kept]
+        return kept
+
+    def _kept(self) -> list[bytes]:
+        return [data for data, _ in self.proposals][: self.truth.rng.randint(0, len(self.proposals))]
 
     def elect(self) -> None:
         self.truth.leasing.end()
@@ -103,6 +107,36 @@ class Node:
             self.truth.apply(data)
         self.term += 1
         self.truth.leasing.begin()
+
+
+class Members:
+    """The service has one, whose leadership begins anew with each election. ``tests/sim/deposed.py`` has three."""
+
+    leader = 1
+
+    def __init__(self, truth: Truth) -> None:
+        self.truth = truth
+
+    def node(self) -> Node:
+        """That of a new leader."""
+        return self.truth.NODE(self.truth)
+
+    def callers(self, link: Link) -> dict[int, Caller]:
+        """A mount's connections, by member."""
+        return {self.leader: link}
+
+    def service(self, call: Call) -> Service:
+        """That of the member who is asked. Raises NOT_LEADER."""
+        return self.truth.service
+
+    def notify(self, member: int, peer: bytes, message: Any) -> bool:
+        return self.truth.notify(peer, message, member)
+
+    def elect(self) -> None:
+        self.truth.node.elect()
+
+    def troubled(self) -> AbstractContextManager[None]:
+        return nullcontext()
 
 
 class Duties:
@@ -129,8 +163,8 @@ class Call:
 
     expired = False
 
-    def __init__(self, request: Any, peer: bytes) -> None:
-        self.request, self.peer = request, peer
+    def __init__(self, request: Any, peer: bytes, member: int = 1) -> None:
+        self.request, self.peer, self.member = request, peer, member
         self.done = trio.Event()
         self.body: Any = None
         self.error: FsError | None = None
@@ -151,67 +185,67 @@ class Call:
 
 
 class Link:
-    """One mount's connection to the leader: what the leader sends arrives in order, and is looked at some time later,
-    but for recalls, which are looked at on arrival."""
-
-    member = 1
+    """One mount's way to the service: what a member sends arrives in order, and is looked at some time later, but for
+    recalls, which are looked at on arrival."""
 
     def __init__(self, truth: Truth, number: int) -> None:
         self.truth = truth
         self.peer = b"%d" % number
         self.volume: Volume | None = None
-        self.arrives_s = 0.0
+        self.arrives_s: defaultdict[int, float] = defaultdict(float)  # member -> the last that it has sent
         self.connected = True
 
-    async def mount(self, options: ClientOptions, others: Sequence[Link] = ()) -> Volume:
-        """Begin the mount. ``others``: its connections to other members."""
+    async def mount(self, options: ClientOptions) -> Volume:
+        """Begin the mount."""
+        volume = self.make_volume(options)
+        await volume.start()
+        return volume
+
+    def make_volume(self, options: ClientOptions) -> Volume:
         world = self.truth.world
         self.volume = Volume(
             self.truth.nursery,
-            {link.member: link for link in (self, *others)},
+            self.truth.members.callers(self),
             world.dial,
             mount="/m",
             options=options,
             now_ns=world.clock,
             random_bytes=world.random_bytes,
         )
-        for link in others:
-            link.volume = self.volume
-        await self.volume.start()
         return self.volume
 
     def lag_s(self) -> float:
         return self.truth.rng.choice(SHORT_S) * self.truth.rng.random()
 
-    def arrival_s(self) -> float:
-        self.arrives_s = max(self.arrives_s, trio.current_time() + self.lag_s())
-        return self.arrives_s
+    def arrival_s(self, member: int = 1) -> float:
+        self.arrives_s[member] = max(self.arrives_s[member], trio.current_time() + self.lag_s())
+        return self.arrives_s[member]
 
     def close(self) -> None:
         pass
 
-    def send(self, message: Any) -> bool:
+    def send(self, message: Any, *, member: int = 1) -> bool:
         """It may overtake requests, and be overtaken, as on another connection."""
 
         async def travel() -> None:
             await trio.sleep(self.lag_s())
             if self.connected and self.truth.rng.random() >= self.truth.loss:
-                self.truth.service.handle(Call(_roundtrip(META, message), self.peer))
+                self.truth.hear(Call(_roundtrip(META, message), self.peer, member))
 
         self.truth.nursery.start_soon(travel)
         return True
 
-    async def call(self, request: Any, data: Sequence[Any] = (), *, timeout_s: float) -> Reply:
+    async def call(self, request: Any, data: Sequence[Any] = (), *, timeout_s: float, member: int = 1) -> Reply:
         request = _roundtrip(META, request)
         await trio.sleep(self.lag_s())
         if not self.connected:
             await trio.sleep(0.05)
             raise FsError(Code.UNREACHABLE, "cut off")
-        call = Call(request, self.peer)
+        call = Call(request, self.peer, member)
         self.truth.serve(call)
         with trio.move_on_after(timeout_s):
             await call.done.wait()
-            await trio.sleep_until(self.arrival_s())
+            await trio.sleep_until(self.arrival_s(member))
             await trio.sleep(self.lag_s())
             return self.answer_to(call)
         raise FsError(Code.TIMEOUT, "no answer")
@@ -224,12 +258,16 @@ class Link:
             raise FsError(Code.UNREACHABLE, "the answer was lost")
         return Reply(_reply_of(META, call.request, call.body), [])
 
-    async def push(self, recall: api.Recall, at_s: float) -> None:
+    def sent(self, message: Any, member: int) -> None:
+        """A member sends something unasked."""
+        self.truth.nursery.start_soon(self.push, message, self.arrival_s(member), member)
+
+    async def push(self, message: Any, at_s: float, member: int = 1) -> None:
         await trio.sleep_until(at_s)
         if not self.connected:
             return
         assert self.volume is not None
-        self.volume.pushed(self.member, recall)
+        self.volume.pushed(member, message)
 
 
 class Truth:
@@ -237,12 +275,15 @@ class Truth:
 
     TIME_SLICES = False
     NODE = Node
+    MEMBERS = Members
+    FENCES = False  # whether its checks allow for mounts that are fenced
 
     def __init__(self, rng: random.Random, nursery: trio.Nursery, loss: float, replicas: int = 1) -> None:
         self.rng, self.nursery, self.loss = rng, nursery, loss
         self.world = World(servers=replicas, replicas=replicas, log_data=rng.random() < 0.5)
         nursery.start_soon(self.world.mover.run)
-        self.lead(self.NODE(self))
+        self.members = self.MEMBERS(self)
+        self.lead(self.members.node())
         self.links = [Link(self, number) for number in (0, 1)]
         self.names: list[dict[bytes, int]] = [{}]  # of the root, after each change of them
         self.times: dict[int, list[int]] = {}  # inode -> its atimes, each one once
@@ -257,7 +298,7 @@ class Truth:
     def lead(self, node: Node) -> None:
         """This one serves from now on."""
         self.node = node
-        self.leasing = Leasing(node, self.world.machine, self._notify)
+        self.leasing = Leasing(node, self.world.machine, partial(self.members.notify, self.members.leader))
         self.leasing.table._cool_s = self.rng.choice((0.0, 0.0, 0.1, 1.0))
         self.leasing.table._contend_s = self.rng.choice((0.0, 0.0, 0.05, 0.5))
         self.leasing.begin()
@@ -276,21 +317,18 @@ class Truth:
 
     async def mount_all(self, options: ClientOptions) -> list[Volume]:
         """Begin the mounts, and hear what they change by themselves."""
-        volumes = [await self.mount(link, options) for link in self.links]
+        volumes = [await link.mount(options) for link in self.links]
         for volume in volumes:
             watch(volume, self)
         return volumes
 
-    async def mount(self, link: Link, options: ClientOptions) -> Volume:
-        return await link.mount(options)
-
     def troubled(self) -> AbstractContextManager[None]:
         """Within this, programs work; a schedule may add troubles of its own (``tests/sim/outages.py``)."""
-        return nullcontext()
+        return self.members.troubled()
 
     def elect(self) -> None:
         """Another leader, who knows nothing of leases."""
-        self.node.elect()
+        self.members.elect()
 
     def fence(self, session: int) -> None:
         if session not in self.fencing:
@@ -298,13 +336,20 @@ class Truth:
             data = encode_command(CommandKind.FENCE_SESSION, self.world.clock(), FenceSession(session))
             self.node.propose(data, lambda outcome, error: self.fencing.discard(session))
 
-    def _notify(self, peer: bytes, recall: api.Recall) -> bool:
-        link = self.links[int(peer)]
+    def notify(self, peer: bytes, message: Any, member: int) -> bool:
         if self.lose_recall():
             self.recalls_lost += 1
         else:
-            self.nursery.start_soon(link.push, recall, link.arrival_s())
+            self.links[int(peer)].sent(message, member)
         return True
+
+    def hear(self, message: Call) -> None:
+        """Take what needs no answer."""
+        try:
+            service = self.members.service(message)
+        except FsError:
+            return
+        service.handle(message)
 
     def serve(self, call: Call) -> None:
         try:
@@ -313,9 +358,10 @@ class Truth:
             call.fail(error)
 
     def _serve(self, call: Any) -> None:
-        self.leasing.look_after()
+        service = self.members.service(call)
+        service.leasing.look_after()
         if isinstance(call.request, OF_SESSIONS):
-            self.service.handle(call)
+            service.handle(call)
         else:
             call.reply(self.world.serve(call.request))
 
@@ -323,14 +369,11 @@ class Truth:
         machine = self.world.machine
         outcome = machine.apply(machine.applied + 1, 1, data)
         self.leasing.applied(outcome)
-        self.judge(outcome)
-        return outcome
-
-    def judge(self, outcome: Outcome) -> None:
         if outcome.journal:
             self.check_journal(outcome)
         else:
             self._note(outcome.touched)
+        return outcome
 
     def check_journal(self, outcome: Outcome) -> None:
         """What was foretold happened: no operation fails, and the names are as they were at some time."""
@@ -472,14 +515,12 @@ def watch(volume: Volume, truth: Truth) -> None:
         setattr(local, name, partial(told, execute=getattr(local, name)))
 
 
-async def play(
-    seed: int, *, elections: int = 0, loss: float = 0.0, local: bool = True, kind: type[Truth] = Truth
-) -> dict[str, int]:
+async def play(seed: int, *, elections: int = 0, loss: float = 0.0, local: bool = True) -> dict[str, int]:
     """Play one schedule; return what the caches did."""
     rng = random.Random(seed)
     counts = {"hits": 0, "recalls": 0, "drops": 0}
     async with trio.open_nursery() as nursery:
-        truth = kind(rng, nursery, loss)
+        truth = Truth(rng, nursery, loss)
         volumes = await truth.mount_all(ClientOptions(local_names=local))
         for volume in volumes:
             volume._session.journal.delay_s = rng.choice((0.001, 0.01, 0.5, 5.0))

@@ -39,7 +39,7 @@ from tests.noticing import search
 from tests.seeded import run_seeded
 
 from .test_changing_shared import served
-from .test_leases import Truth
+from .test_leases import Node, Truth
 from .world import contents, own_directory
 
 FILES = 2
@@ -63,13 +63,16 @@ class Locks(Truth):
 
     def __init__(self, rng: random.Random, nursery: trio.Nursery, loss: float) -> None:
         super().__init__(rng, nursery, loss)
-        self.notices = LockNotices(self.leasing.push)
         self.believed: dict[int, list[Held]] = {}  # inode -> what is held
         self.ended: set[int] = set()
         self.under_way: Counter[int] = Counter()  # inode -> programs that may change something
         self.changes = 0
         self.value: dict[int, int] = {}  # inode -> its counter, unless a fence or a failed write leaves that open
         self.seen_kinds: Counter[str] = Counter()
+
+    def lead(self, node: Node) -> None:
+        super().lead(node)
+        self.notices = LockNotices(self.leasing.push)
 
     def apply(self, data: bytes) -> Outcome:
         machine = self.world.machine
@@ -85,11 +88,11 @@ class Locks(Truth):
             assert not failed, failed
         return outcome
 
-    def _notify(self, peer: bytes, message: Any) -> bool:
+    def notify(self, peer: bytes, message: Any, member: int) -> bool:
         link = self.links[int(peer) % 2]
         if link.peer != peer:
             return False
-        self.nursery.start_soon(link.push, message, link.arrival_s())
+        link.sent(message, member)
         return True
 
     def living(self, ino: int) -> list[Held]:

@@ -123,7 +123,7 @@ class Far:
 
         return Server()
 
-    async def _push(self, message: Any, at_s: float = 0.0) -> None:
+    async def _push(self, message: Any, *_: object) -> None:
         leader = self.leader
         await self.down.carry(self.members[leader], len(encode(message)))
         self.volume.pushed(leader, message)
