@@ -320,9 +320,12 @@ class Leasing:
             self.table.slices.changed(concerned.locked, session, self._node.running_s, locks=True)
             self.table.slices.changed((*concerned.named, *concerned.written), session, self._node.running_s)
 
-    def withholds(self, call: Call, concerned: Concerned, session: int, then: Callable[..., None]) -> bool:
+    def withholds(
+        self, call: Call, concerned: Concerned, session: int, then: Callable[..., None], *, yielded: bool = False
+    ) -> bool:
         """Whether a mutation must not be proposed yet; then ``then(call)`` is called when it may be tried again, with
-        ``told=True`` when what is ``written`` need not be looked at again.
+        ``told=True`` when what is ``written`` need not be looked at again, or ``yielded=True`` when it has let a
+        question go first.
 
         Others may have changed by themselves what it is about. And what a name means can only be told while nobody
         else is changing the directory. Who owes an acknowledgement for a file may have taken bytes from its programs
@@ -334,8 +337,8 @@ class Leasing:
         if table.in_grace:
             table.wait_grace(self._park(call, then))
             return True
-        if table.precedence and table.precedence.covers(concerned.inos):
-            table.precedence.wait(concerned.inos, self._park(call, then))
+        if not yielded and table.precedence and table.precedence.covers(concerned.inos):
+            table.precedence.wait(concerned.inos, self._park(call, partial(then, yielded=True)))
             return True
         if busy := table.behind(concerned.inos):
             table.wait_applied(busy, self._park(call, then), concerned.guessed)

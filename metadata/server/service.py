@@ -120,9 +120,9 @@ class Service:
         else:
             self._submit(call, new=True)
 
-    def _submit(self, call: Call, *, new: bool = False, told: bool = False) -> None:
+    def _submit(self, call: Call, *, new: bool = False, told: bool = False, yielded: bool = False) -> None:
         """Propose a mutation when nobody can have changed by himself what it is about. ``told``: what others had taken
-        when it came has arrived."""
+        when it came has arrived. ``yielded``: it has let a question go first."""
         request: api.Submit = call.request
         table = self.leasing.table
         if self.node.role is not Role.LEADER:
@@ -136,7 +136,8 @@ class Service:
                 return
         if told:
             about = about._replace(written=())
-        if self.leasing.withholds(call, about, request.session, partial(self._submit, told=told)):
+        again = partial(self._submit, told=told, yielded=yielded)
+        if self.leasing.withholds(call, about, request.session, again, yielded=yielded):
             return
         table.pend(request.session, about.inos)
         term = table.term

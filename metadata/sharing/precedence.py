@@ -6,6 +6,8 @@ as those of a listing, that moment would never come. So while a question waits f
 inodes are not begun and nobody gets them exclusively, as at a fair lock of readers and writers. What is under way ends,
 and the question is answered.
 
+A change gives way once, to the oldest such question: those about different files of one directory may overlap for ever.
+
 It may wait for a mount that is stopped. Those who change its other inodes wait for that for ``HOLD_S`` only.
 """
 

@@ -62,6 +62,24 @@ def test_a_listing_is_not_overtaken_for_ever(precedence: bool, monkeypatch: pyte
     with_two_mounts(scene)
 
 
+def test_a_change_does_not_wait_for_ever_for_questions_that_overlap() -> None:
+    async def ask(precedence: Precedence) -> None:
+        for question in count():
+            precedence.give(question, [ROOT_INO], trio.current_time())
+            for fire in precedence.end(question - 1):
+                fire()
+            await trio.sleep(PATIENCE_S)
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await names_of(first)
+        truth.nursery.start_soon(ask, truth.leasing.table.precedence)
+        began_s = trio.current_time()
+        await second.mknod(ROOT_INO, b"new", 0o100644, 0, 0, 0)
+        assert PATIENCE_S <= trio.current_time() - began_s < 2 * PATIENCE_S
+
+    with_two_mounts(scene)
+
+
 def test_changes_of_its_inodes_wait_until_a_question_is_answered() -> None:
     precedence, fired = Precedence(), []
     precedence.give("listing", [1, 2], 0.0)
