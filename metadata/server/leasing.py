@@ -9,6 +9,7 @@ from __future__ import annotations
 import stat
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import takewhile
 from typing import NamedTuple, Optional
 
 import trio
@@ -59,7 +60,7 @@ class Leasing:
         self._machine = machine
         self._notify = notify
         self._peers: dict[int, bytes] = {}  # session -> the connection that its last request came by
-        self._parked: dict[int, Call] = {}  # answers that wait
+        self._parked: dict[int, Call] = {}  # answers that wait, the oldest first
         self._renewals: dict[int, Call] = {}  # session -> its last one that had to wait for the other members
         self._numbers = 0
         self._timed = False  # ``run`` runs
@@ -93,6 +94,7 @@ class Leasing:
             self.renewed(session, call.request.lease_term)
         for session in self.table.lapse(self._node.running_s):
             log.warning("leases ended without an acknowledgement", session=session)
+        self._drop_expired()
         for session in self.table.unfenced():
             self._fence(session)
         for recall in self.table.unanswered(self._node.running_s):
@@ -112,11 +114,11 @@ class Leasing:
 
     def hear(self, call: Call, session: int, lease_term: int) -> None:
         """A session asks. Raises LEASES_GONE while it holds leases of an earlier leader."""
-        if self._peers.get(session) != call.peer:
+        term = self.table.term
+        if self._peers.get(session) != call.peer and (not term or self._machine.session(session) is not None):
             self._peers[session] = call.peer
             for recall in self.table.debts.outstanding(session):  # perhaps lost with the connection it was sent by
                 self._send(*recall)
-        term = self.table.term
         if not term or not lease_term:
             return
         if lease_term != term:
@@ -425,16 +427,26 @@ class Leasing:
         call = self._parked.pop(number, None)
         if call is None:
             return
-        if call.expired:  # its client has asked again, or has told its program that nothing came of it
-            call.fail(FsError(Code.TIMEOUT, "waited for other sessions for too long"))
+        if call.expired:
+            _give_up(call)
             return
         try:
             then(call)
         except FsError as error:
             call.fail(error)
 
+    def _drop_expired(self) -> None:
+        """A mount may be waited for for half an hour, in which each who waits asks hundreds of times."""
+        for number in list(takewhile(lambda number: self._parked[number].expired, self._parked)):
+            _give_up(self._parked.pop(number))
+
     def statistics(self) -> dict[str, float]:
         return {**self.table.statistics(), "parked": len(self._parked)}
+
+
+def _give_up(call: Call) -> None:
+    """Its client has asked again, or has told its program that nothing came of it."""
+    call.fail(FsError(Code.TIMEOUT, "waited for other sessions for too long"))
 
 
 class Concerned(NamedTuple):

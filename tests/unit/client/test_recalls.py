@@ -102,6 +102,35 @@ def test_a_repeated_change_is_not_answered_before_others_have_forgotten_what_was
     with_two_mounts(scene)
 
 
+def test_the_leader_keeps_no_request_that_its_mount_has_given_up() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await change_here(first, b"a")
+        truth.lose_recall = lambda: True
+        request = api.Read(second._session.id, (api.GetAttr(ROOT_INO),))
+        old, new = calls = [Call(request, truth.links[1].peer) for _ in range(2)]
+        for call in calls:
+            truth.serve(call)
+        old.expired = True
+        truth.leasing.look_after()
+        assert old.error and old.error.code is Code.TIMEOUT and not new.answered
+        assert truth.leasing.statistics()["parked"] == 1
+        truth.lose_recall = lambda: False
+        truth.nursery.start_soon(look_after, truth)
+        with trio.fail_after(2 * AGAIN_S_MAX):
+            await new.done.wait()
+        assert new.error is None
+
+    with_two_mounts(scene)
+
+
+def test_the_leader_keeps_no_connection_for_a_session_that_there_is_not() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.serve(Call(api.RenewSession(1000), b"9"))
+        assert set(truth.leasing._peers) <= {first._session.id, second._session.id}
+
+    with_two_mounts(scene)
+
+
 class Kernel:
     """One that takes its time to forget."""
 
