@@ -98,6 +98,7 @@ class _Rota:
     tried: int = 0  # slices in this trial
     unused: int = 0  # slices since anybody was busy
     unused_by: dict[int, int] = field(default_factory=dict)  # a session's, since it was, or has gone through the log
+    come: set[int] = field(default_factory=set)  # those whose turn it has been in this trial
 
     @property
     def changers(self) -> set[int]:
@@ -114,6 +115,12 @@ class _Rota:
 
     def changed_by(self, session: int) -> list[int]:
         return [ino for ino, inode in self.inodes.items() if session in inode.changers]
+
+    def dismiss(self, session: int) -> None:
+        """He takes no part until he changes one of the inodes through the log again."""
+        self.unused_by.pop(session, None)
+        for inode in self.inodes.values():
+            inode.changers.pop(session, None)
 
 
 class TimeSlices:
@@ -259,10 +266,9 @@ class TimeSlices:
         """It is a session's turn. It has a slice unless that is of no use, as far as can be told."""
         rota.barred = False
         if rota.unused_by.get(session, 0) >= UNUSED:
-            del rota.unused_by[session]
-            for inode in rota.inodes.values():
-                inode.changers.pop(session, None)
+            rota.dismiss(session)
             return
+        rota.come.add(session)
         self._judge(rota, now_s)
         if not rota.changed_by(session):
             return
@@ -303,7 +309,9 @@ class TimeSlices:
         if rota.tried >= TRIAL:
             if rota.pace.per_s(now_s) < sum([inode.before_per_s for inode in rota.inodes.values()]):
                 self._give_up(rota, now_s)
-            rota.pace, rota.tried = _Pace(now_s), 0
+            for session in rota.changers.difference(rota.come, rota.waiting):
+                rota.dismiss(session)
+            rota.pace, rota.tried, rota.come = _Pace(now_s), 0, set()
             for inode in rota.inodes.values():
                 inode.pause_s = 0.0
 

@@ -208,6 +208,14 @@ def test_who_makes_no_use_of_them_is_left_out() -> None:
     assert play_in_turns(slices, 0.0, (A,), 20) == 2 * UNUSED + 1 and slices.entitles(INO, A)
 
 
+def test_who_does_not_come_again_makes_slices_neither_longer_nor_a_crowd() -> None:
+    slices, trial_s = sliced(A, B), 2 * TRIAL * 1.1 * HANDOVER_S
+    for visit in range(CHANGERS_MAX):
+        slices.changed([INO], C + visit, visit * trial_s)
+        assert play_in_turns(slices, visit * trial_s, (A, B), TRIAL) == 2 * TRIAL
+        assert slices._sliced[INO].slice_s == SLICE_S
+
+
 def test_where_nobody_does_they_are_tried_ever_more_seldom() -> None:
     slices, began = fresh(), []
     for step in range(400):
