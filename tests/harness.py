@@ -375,13 +375,13 @@ def alive(pid: int) -> bool:
 
 
 @contextlib.contextmanager
-def stopped(pid: int) -> Iterator[None]:
-    """A process stands still meanwhile."""
-    os.kill(pid, signal.SIGSTOP)
-    try:
+def stopped(*pids: int) -> Iterator[None]:
+    """Processes stand still meanwhile."""
+    with contextlib.ExitStack() as afterwards:
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+            afterwards.callback(os.kill, pid, signal.SIGCONT)
         yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
 
 
 @contextlib.contextmanager

@@ -29,7 +29,7 @@ from node.host.cluster import load_cluster
 from node.host.lock import lock_holder
 from storage.server.main import COUNTERS as CHUNK_COUNTERS
 from tests.harness import (
-    FUSEFS, Cluster, contained, free_port, need_fuse, refused, run, wait_for, without, write_synced,
+    FUSEFS, Cluster, contained, free_port, need_fuse, refused, run, stopped, wait_for, without, write_synced,
 )
 
 STATUS_S_MAX = 20  # it gives up on silent processes after 5 s; the rest is for a busy machine to start Python
@@ -248,11 +248,8 @@ def test_a_mount_that_does_not_answer_is_in_use(running: Cluster, mounted: Path)
     """Nobody waits for it to find that out."""
     (pid,) = [state.holder() for state, info in states_of(running.config) if info.mount == str(mounted)]
     assert pid
-    os.kill(pid, signal.SIGSTOP)
-    try:
+    with stopped(pid):
         assert "is in use" in refused("mount", running.config, mounted, code=1, timeout_s=20)
-    finally:
-        os.kill(pid, signal.SIGCONT)
 
 
 def test_welcome_prints_where_it_is_ready(cluster: Cluster, tmp_path: Path) -> None:

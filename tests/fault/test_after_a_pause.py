@@ -6,10 +6,8 @@ share each pause.
 
 from __future__ import annotations
 
-import os
 import random
 import resource
-import signal
 import tempfile
 import time
 from contextlib import ExitStack, closing
@@ -20,7 +18,7 @@ import pytest
 from fusefs.mount.caching import CONTENDED_S
 from node.wire.limits import SESSION_LEASE_S
 from tests.fault.scenes import Scene
-from tests.harness import LONG, Cluster, cluster, need_fuse, seed
+from tests.harness import LONG, Cluster, cluster, need_fuse, seed, stopped
 
 SCENES = 600 if LONG else 30
 PAUSES = ("long", "short", "stop", "long", "restart", "short") * 2 if LONG else ("long", "restart")
@@ -32,14 +30,10 @@ def pause(kind: str, volume: Cluster, scenes: list[Scene]) -> None:
         volume.start("metadata-1")
     elif kind == "stop":
         time.sleep(CONTENDED_S)  # what it has not brought would be lost
-        stopped = volume.mount_pid(volume.mounts[0])
-        os.kill(stopped, signal.SIGSTOP)
-        try:
+        with stopped(volume.mount_pid(volume.mounts[0])):
             time.sleep(SESSION_LEASE_S)
             for scene in scenes:
                 scene.play(3, (1,))
-        finally:
-            os.kill(stopped, signal.SIGCONT)
         time.sleep(CONTENDED_S)  # mappings ask nobody: they show the old bytes until the mount has run again
     else:
         time.sleep(SESSION_LEASE_S if kind == "long" else CONTENDED_S)

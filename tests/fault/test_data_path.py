@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.fault.healing_worker import read_anew
-from tests.harness import FUSEFS, Cluster, cluster, need_fuse, profile, run, seed, wait_for
+from tests.harness import FUSEFS, Cluster, cluster, need_fuse, profile, run, seed, stopped, wait_for
 
 MIB = 1 << 20
 
@@ -93,13 +93,8 @@ def test_what_lies_on_this_host_is_read_without_its_servers(made: Cluster, tmp_p
 
     wait_for(read_here, 60, "the mount to know where all blocks lie")
     pids = [pid for name, pid in made.server_pids().items() if name.startswith("storage-")]
-    for pid in pids:
-        os.kill(pid, signal.SIGSTOP)
-    try:
+    with stopped(*pids):
         assert read_here()
-    finally:
-        for pid in pids:
-            os.kill(pid, signal.SIGCONT)
     marker = data[2 * MIB + 4321 : 2 * MIB + 4321 + 64]
     for server in (1, 2):  # only the copy of server 3 stays good
         path, at = wait_for(lambda: copy_of(made, server, marker), 60, f"the copy of server {server}")  # noqa: B023

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import FUSEFS, cluster, need_fuse, run, wait_for
+from tests.harness import FUSEFS, cluster, need_fuse, run, stopped, wait_for
 
 PROGRAM = """
 import fcntl, sys
@@ -104,8 +104,7 @@ def test_who_has_lost_a_lock_hears_of_it_before_changing_names(tmp_path: Path, h
             assert holder.stdin is not None and holder.stdout is not None
             assert holder.stdout.readline() == "locked\n"
             pid = made.mount_pid(a)
-            os.kill(pid, signal.SIGSTOP)
-            try:
+            with stopped(pid):
                 with open(b / "lock", "r+b") as file:
                     getattr(fcntl, how)(file, fcntl.LOCK_EX)
                     (b / "journal").write_bytes(b"of who has the lock now")
@@ -116,6 +115,4 @@ def test_who_has_lost_a_lock_hears_of_it_before_changing_names(tmp_path: Path, h
                     holder.stdin.write("\n")
                     assert holder.stdout.readline() == "EIO\n", "it may be taking back what it has begun"
                     assert (b / "journal").read_bytes() == b"of who has the lock now"
-            finally:
-                os.kill(pid, signal.SIGCONT)
         assert holder.returncode == 1, "close(2) tells it as well"

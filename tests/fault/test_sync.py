@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import FUSEFS, KERNEL, Cluster, alive, cluster, need_fuse, run, wait_for
+from tests.harness import FUSEFS, KERNEL, Cluster, alive, cluster, need_fuse, run, stopped, wait_for
 
 # Linux sends the mounts of a block device what it sends to ours from protocol 7.47 on.
 OF_A_DEVICE = """
@@ -90,12 +90,9 @@ def stuck(made: Cluster, path: Path) -> Iterator[bytes]:
     server, data = made.server_pids()["storage-1"], os.urandom(100_000)
     path.parent.mkdir()
     run("sync", path.parent)
-    os.kill(server, signal.SIGSTOP)
-    try:
+    with stopped(server):
         path.write_bytes(data)
         yield data
-    finally:
-        os.kill(server, signal.SIGCONT)
 
 
 @contextlib.contextmanager

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
@@ -13,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from node.wire.limits import SESSION_RENEW_S
-from tests.harness import Cluster, cluster, need_fuse, wait_for, write_synced, write_whole_blocks
+from tests.harness import Cluster, cluster, need_fuse, stopped, wait_for, write_synced, write_whole_blocks
 
 DATA = os.urandom(12 << 20)  # blocks for each of two servers
 
@@ -85,14 +84,11 @@ def test_a_mount_does_not_go_on_with_a_state_that_was_put_back(tmp_path: Path) -
         time.sleep(SESSION_RENEW_S + 1)
         with open(old / "3") as opened:
             asleep = made.mount_pid(old)
-            os.kill(asleep, signal.SIGSTOP)
-            try:
+            with stopped(asleep):
                 swap_member(made, tmp_path / "lost", tmp_path / "backup")
                 new = made.mount(tmp_path / "new")
                 for number in range(40):  # the same session, the same inodes, and a longer log
                     write_synced(new / str(number), "secret")
-            finally:
-                os.kill(asleep, signal.SIGCONT)
             for look in partial(write_synced, old / "more", ""), opened.read, partial(os.listdir, old):
                 with pytest.raises(OSError, match="Input/output"):
                     look()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -13,7 +12,7 @@ import pytest
 
 from node.wire.limits import SESSION_LEASE_S
 from tests.fault.hosts import CLOCKWORK, Clock
-from tests.harness import LONG, Cluster, cluster, need_fuse, spread, wait_for
+from tests.harness import LONG, Cluster, cluster, need_fuse, spread, stopped, wait_for
 
 TRIALS = 1000 if LONG else 30
 
@@ -282,16 +281,13 @@ def test_a_stopped_mount_delays_others_for_one_lease_only(pair: tuple[Cluster, P
     fd = os.open(b / "f", os.O_RDONLY)
     try:
         pid = made.mount_pid(b)
-        os.kill(pid, signal.SIGSTOP)
-        try:
+        with stopped(pid):
             began = time.monotonic()
             (a / "f").write_text("new")
             took_s = time.monotonic() - began
             (a / "gone").unlink()
             (a / "new").touch()
             assert os.stat(a / "f").st_size == 3
-        finally:
-            os.kill(pid, signal.SIGCONT)
         print(f"a stopped mount delayed a write by {took_s:.1f} s")
         assert took_s < 2 * SESSION_LEASE_S
         assert os.pread(fd, 10, 0) == b"new"

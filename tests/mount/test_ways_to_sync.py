@@ -8,7 +8,6 @@ import contextlib
 import ctypes
 import mmap
 import os
-import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
@@ -18,7 +17,7 @@ import pytest
 
 from fusefs.mount import syncing
 from node.host.libc import LIBC
-from tests.harness import Cluster
+from tests.harness import Cluster, stopped
 
 MS_SYNC = 4
 WAITS_S = 0.1  # what asks nobody takes a hundredth of that
@@ -93,13 +92,10 @@ def hasty(volume: Cluster, top: Path, ways: Ways, flags: int = 0) -> set[str]:
     found, member = set(), volume.server_pids()["metadata-1"]
     for name, way in ways.items():
         with scene(top / f"{name}-{flags}", flags) as at, ThreadPoolExecutor(1) as pool:
-            os.kill(member, signal.SIGSTOP)
-            try:
+            with stopped(member):
                 call = pool.submit(way, at)
                 if wait([call], WAITS_S).done:
                     found.add(name)
-            finally:
-                os.kill(member, signal.SIGCONT)
             call.result()
     return found
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
-import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -23,7 +22,7 @@ from metadata import api
 from metadata.state.files import Files
 from metadata.state.turn import Turn
 from node.wire.limits import SESSION_RENEW_S
-from tests.harness import LONG, Cluster, cluster, need_fuse
+from tests.harness import LONG, Cluster, cluster, need_fuse, stopped
 from tests.rules import violated
 from tests.rules.weakened import weakened
 from tests.unit.state.support import World
@@ -136,9 +135,7 @@ def test_rule_06_a_stopped_mount_shows_no_old_pages(volume: Cluster, tmp_path: P
                 for _ in range(3):
                     assert os.pread(file.fileno(), 10, 0) == b"old!"
                     os.fstat(file.fileno())
-            for pid in pids:
-                os.kill(pid, signal.SIGSTOP)
-            try:
+            with stopped(*pids):
                 (a / name).write_text("new!")
                 os.utime(a / name, ns=(10**18, 10**18))
                 found: list[bytes] = []
@@ -147,9 +144,6 @@ def test_rule_06_a_stopped_mount_shows_no_old_pages(volume: Cluster, tmp_path: P
                 assert os.pread(on_w.fileno(), 10, 0) == b"old!", "nobody misses the rule"
                 reader.join(0.1)
                 assert found in ([], [b"new!"]), "old pages were shown"
-            finally:
-                for pid in pids:
-                    os.kill(pid, signal.SIGCONT)
             reader.join(60)
             assert found == [b"new!"]
 
