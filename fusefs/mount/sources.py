@@ -7,7 +7,8 @@ two workers that claim a job so, both would have it.
 No look-up tells what it is for. So one is refused that finds an inode which its thread may have in hand under a name
 that is gone: ESTALE has the kernel begin the call once more, and a rename then misses its source. The thread has that
 name from its last look-up, or from the kernel's cache; which no recall can empty under those locks, but for making all
-names void (``Voided``). Calls that make a name would not begin anew, so they are spared where they can be seen.
+names void (``Voided``). Other calls are spared where they can be seen (``renaming``): those that make a name would not
+begin anew, and the kernel drops an entry that is refused, with all that is mounted on it or below.
 
 There is no third try. But who comes for both names again is no stat(2) or open(2). Where the source is gone once more
 he is told that the target is missing, so that the kernel sends the rename, and the service decides.
@@ -25,8 +26,8 @@ from dataclasses import dataclass
 
 from fusefs.client.leases import DOTS
 from fusefs.client.newest import keep_newest
-from fusefs.mount.making import makes_name
 from fusefs.mount.names import Place, Void
+from fusefs.mount.renaming import renames
 from fusefs.mount.wanted import WANTED_S
 from metadata.api import Attr
 from node.wire.errors import Code, FsError
@@ -146,9 +147,10 @@ class Sources:
             if refusal.target == target and self._now_s() < refusal.at_s + AT_ONCE_S:
                 raise Refused(refusal.code)
 
-    async def checked(self, thread: int, source: Place, target: Place, attr: Attr) -> Attr:
+    async def checked(self, thread: int, source: Place, target: Place, attr: Attr, *, told: bool) -> Attr:
         """What the target means, where that is not what was ``in_hand`` or the source still means it too. Else raises
-        Refused, or as a look-up."""
+        Refused, or as a look-up. ``told``: the kernel has heard that this directory is there. Then it has it under no
+        other name, unless it has discarded that answer for an old entry of the target."""
         ino, second = attr.ino, self._second(thread, source, target)
         now: Attr | None = attr
         for left in reversed(range(TRIES_MAX if second or _linked(attr) else 0)):
@@ -159,7 +161,8 @@ class Sources:
             both = now.ino == ino and _linked(attr) and (now.version == attr.version or not left)
             if attr.ino != ino or both:
                 return attr
-        if await makes_name(thread):
+        renaming = await renames(thread)
+        if renaming is False or (renaming is None and told):
             return await self._lookup(*target)
         code = Code.NOT_FOUND if second and now is None else Code.STALE
         refusal = _Refusal(source, target, code, self._now_s(), second)

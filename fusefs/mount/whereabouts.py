@@ -39,7 +39,7 @@ class Whereabouts:
             self._take((parent, name))
 
     def has(self, name: Name, ino: int) -> bool:
-        """Whether the kernel has this as a directory under this name, and so under no other."""
+        """Whether the kernel was told last that this directory has this name."""
         return self._inos.get(name) == ino
 
     def elsewhere(self, ino: int, parent: int) -> bool:

@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -107,3 +108,18 @@ def test_who_follows_a_file_to_its_new_name_finds_it(work: Path, other: Path, by
             os.close(os.open(prefix + new, os.O_RDONLY, dir_fd=top))
     finally:
         os.close(top)
+
+
+def test_who_follows_a_file_takes_its_name_from_nobody(work: Path, other: Path) -> None:
+    """Were he refused, the kernel would drop the entry that another holds it by, and what is mounted on that."""
+    os.mknod(work / "a")
+    with ExitStack() as held, ThreadPoolExecutor(1) as another:
+        held.callback(os.close, top := os.open(other, os.O_PATH))
+        os.utime(work)  # so the kernel keeps no name there
+        os.stat("a", dir_fd=top)
+        (work / "a").rename(work / "b")
+        held.callback(os.close, file := another.submit(os.open, other / "b", os.O_RDONLY).result())
+        time.sleep(WANTED_S)
+        another.submit(os.stat, other).result()  # so he need not ask for the directory
+        os.stat("b", dir_fd=top)
+        assert os.readlink(f"/proc/self/fd/{file}") == str(other / "b")

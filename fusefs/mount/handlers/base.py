@@ -30,7 +30,7 @@ from fusefs.mount.lengthening import Extend, ForgetPages, Lengthening
 from fusefs.mount.mapped import Dropper, Held, Mappable
 from fusefs.mount.misled import Misled
 from fusefs.mount.moves import Moves
-from fusefs.mount.names import Busy, Place, Void
+from fusefs.mount.names import Busy, Void
 from fusefs.mount.profile import Profile
 from fusefs.mount.reopening import Reopening
 from fusefs.mount.rights import in_group
@@ -112,11 +112,6 @@ class Handlers(pyfuse3.Operations):
 
     def _voids(self) -> Sequence[Void]:
         return () if self.cache is None else self.cache.names.voided.lately()
-
-    def _in_hand(self, thread: int, name: Place, attr: Attr, voids: Sequence[Void]) -> Place | None:
-        """As ``Sources.in_hand``. To refuse a directory that the kernel has there would detach mounts below it."""
-        source = self.sources.in_hand(thread, name, attr, voids)
-        return source if source and not self.whereabouts.has(name, attr.ino) else None
 
     async def _ask_again(self, directory: int) -> None:
         if self.cache is not None:

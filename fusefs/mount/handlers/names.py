@@ -88,8 +88,9 @@ class NameHandlers(Handlers):
         with nullcontext(()) if self.cache is None else self.cache.names.voided.watching() as voids:
             while True:
                 attr = await self.volume.lookup(parent, name)
-                if self.kernel.knows(attr.ino) and (old := self._in_hand(thread, (parent, name), attr, voids)):
-                    attr = await self.sources.checked(thread, old, (parent, name), attr)
+                if self.kernel.knows(attr.ino) and (old := self.sources.in_hand(thread, (parent, name), attr, voids)):
+                    told = self.whereabouts.has((parent, name), attr.ino)
+                    attr = await self.sources.checked(thread, old, (parent, name), attr, told=told)
                 if not self.reopening or await self.reopening.keeps(thread, attr):
                     return attr
 

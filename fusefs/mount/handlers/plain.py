@@ -30,7 +30,7 @@ class PlainAnswers(Handlers):
         if attr is not None and self.moves is not None and self.moves.strayed(thread, parent, attr.ino):
             return None
         place = parent, name
-        if attr is not None and kernel.knows(attr.ino) and self._in_hand(thread, place, attr, self._voids()):
+        if attr is not None and kernel.knows(attr.ino) and self.sources.in_hand(thread, place, attr, self._voids()):
             return None
         if not self.complaints.queues.lets_in(parent):
             return None

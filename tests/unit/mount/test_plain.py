@@ -204,7 +204,7 @@ async def play(number: int, plain: Counter[str]) -> None:
 
 
 def test_plain_answers_are_those_of_the_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fusefs.mount.sources.makes_name", mock.AsyncMock(return_value=False))  # its threads are none
+    monkeypatch.setattr("fusefs.mount.sources.renames", mock.AsyncMock(return_value=None))  # its threads are none
     first, plain = seed("plain"), Counter[str]()
     for number in range(first, first + (1000 if LONG else 30)):
         run_seeded(number, play, number, plain)

@@ -63,7 +63,7 @@ async def kernel(request: pytest.FixtureRequest, autojump_clock: object) -> Asyn
         one = Operations(volume, FakeDropper(), Crossings(trio.current_time))
         notifier = mock.Mock(names_too=False, forget_attributes=lambda inos: [])
         one.cache = KernelCache(volume.leased, one.kernel, notifier, trio.current_time, one.busy)
-        with mock.patch("fusefs.mount.sources.makes_name", return_value=False):
+        with mock.patch("fusefs.mount.sources.renames", return_value=None):
             yield Kernel(one, one.cache, top, request.param)
 
 
@@ -116,12 +116,22 @@ async def test_two_links_are_no_move(kernel: Kernel) -> None:
     assert await kernel.loses() == ESTALE
 
 
-async def test_a_directory_is_not_refused_where_the_kernel_has_it(kernel: Kernel) -> None:
+@pytest.mark.parametrize(("renaming", "errno"), [(True, ESTALE), (False, 0)])
+async def test_of_calls_that_can_be_seen_only_a_rename_is_refused(kernel: Kernel, renaming: bool, errno: int) -> None:
+    with mock.patch("fusefs.mount.sources.renames", return_value=renaming):
+        assert await kernel.loses() == errno
+
+
+@pytest.mark.parametrize(("renaming", "errno"), [(True, ESTALE), (None, 0)])
+async def test_a_directory_that_the_kernel_was_told_of_is_refused_to_renames_only(
+    kernel: Kernel, renaming: bool | None, errno: int
+) -> None:
     await kernel.volume.mkdir(kernel.top, b"d", 0o755, 0, 0)
     assert not await kernel.look(b"d")
     await kernel.moved(b"d")
     await kernel.operations.lookup(kernel.top, b"b", mock.Mock(pid=8))
-    assert not await kernel.look(b"b")
+    with mock.patch("fusefs.mount.sources.renames", return_value=renaming):
+        assert await kernel.look(b"b") == errno
 
 
 async def test_a_rename_here_has_nobody_refused(kernel: Kernel) -> None:
