@@ -9,7 +9,7 @@ it is for, so others are treated alike. Whatever goes wrong here costs a short w
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -28,13 +28,22 @@ class Looker(Protocol):
     async def look_up(self, parent: int, name: bytes) -> bool: ...
 
 
+class _Found(NamedTuple):
+    """``last``: in a second try perhaps, after which nobody comes again."""
+
+    name: bytes
+    until_s: float
+    last: bool
+
+
 class Moves:
     """The threads of one mount that have just found such a directory."""
 
     def __init__(self, whereabouts: Whereabouts, looker: Looker) -> None:
         self._whereabouts = whereabouts
         self._looker = looker
-        self._found: OrderedDict[tuple[int, int], tuple[bytes, float]] = OrderedDict()  # by thread and parent
+        self._found: OrderedDict[tuple[int, int], _Found] = OrderedDict()  # by thread and parent
+        self._again_s: OrderedDict[int, float] = OrderedDict()  # thread -> until when it may be in its second try
 
     def strayed(self, thread: int, parent: int, ino: int) -> bool:
         """Whether the kernel may fail to move what this thread has found."""
@@ -46,21 +55,25 @@ class Moves:
         """Who has not come again has met no ESTALE: the kernel has moved what he found. Else programs that make one
         call each would keep it from believing anything of the parent, for ever."""
         while self._found:
-            (thread, parent), (name, until_s) = next(iter(self._found.items()))
-            if trio.current_time() < until_s and len(self._found) < THREADS_MAX:
+            (thread, parent), found = next(iter(self._found.items()))
+            if trio.current_time() < found.until_s and len(self._found) < THREADS_MAX:
                 return
             del self._found[thread, parent]
-            self._whereabouts.arrived((parent, name))
+            if not found.last:
+                self._whereabouts.arrived((parent, found.name))
 
     def expect(self, thread: int, name: Name) -> None:
         """A thread is told of a directory that has ``strayed``."""
-        keep_newest(self._found, (thread, name[0]), (name[1], trio.current_time() + AGAIN_S), THREADS_MAX)
+        now_s = trio.current_time()
+        found = _Found(name[1], now_s + AGAIN_S, last=now_s < self._again_s.get(thread, 0.0))
+        keep_newest(self._found, (thread, name[0]), found, THREADS_MAX)
 
     def expects(self, thread: int, parent: int) -> bool:
         return (thread, parent) in self._found
 
     async def follow(self, thread: int, parent: int) -> None:
         """A thread that it ``expects`` asks for the attributes of the parent: return when it may go on."""
-        name, until_s = self._found.pop((thread, parent))
-        if trio.current_time() >= until_s or await self._looker.look_up(parent, name):
+        name, until_s, last = self._found.pop((thread, parent))
+        if (trio.current_time() >= until_s and not last) or await self._looker.look_up(parent, name):
             self._whereabouts.arrived((parent, name))
+        keep_newest(self._again_s, thread, trio.current_time() + AGAIN_S, THREADS_MAX)
