@@ -213,7 +213,7 @@ class Blocks:
             if fetch.error is None:
                 raise FsError(Code.TIMEOUT, f"block {block.hex()} did not come in time")
             if mine or fetch.error.code is not Code.TIMEOUT or trio.current_time() >= deadline:
-                raise FsError(fetch.error.code, fetch.error.detail)
+                raise fetch.error.anew()
 
     async def part(self, block: bytes, offset: int, length: int, block_length: int, deadline: float) -> Buffer:
         """Return part of the plaintext of a block; only the pieces that it touches travel."""

@@ -214,7 +214,7 @@ class Fetcher:
                 frame, wanted.block, wanted.offset, wanted.length, wanted.block_length
             )
         except FsError as error:
-            race.failures.append((server, error))
+            race.failures.append((server, error.anew()))
             self._note(server, wanted.block, error)
         finally:
             race.running -= 1

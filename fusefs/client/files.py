@@ -101,7 +101,7 @@ class File(Struct, eq=False):
     def check(self) -> None:
         """Raise what every use of a dead file raises."""
         if self.dead is not None:
-            raise FsError(self.dead.code, self.dead.detail)
+            raise self.dead.anew()
 
     @property
     def committing(self) -> bool:

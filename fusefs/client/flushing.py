@@ -62,7 +62,7 @@ class Flushing:
         if request.abandoned:
             raise FsError(Code.TIMEOUT, "data could not be written back in time")
         if request.error is not None:
-            raise FsError(request.error.code, request.error.detail)
+            raise request.error.anew()
         return request.results
 
     async def _wait(self, file: File, request: Flush) -> None:
@@ -157,7 +157,7 @@ class Flushing:
 
     async def _serve_whole(self, file: File, request: Flush) -> tuple[Result, ...]:
         if file.dead is not None:
-            raise file.dead
+            raise file.dead.anew()
         if file.removed and not file.handles and file.ledger.last and await self._committer.gone(file, self.step(file)):
             self._unwritten.drop(file)  # only now is it sure that no other mount has it open
         if self._committer.doubts(file):

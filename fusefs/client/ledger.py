@@ -41,9 +41,9 @@ class Ledger(Struct, eq=False):
     def record(self, error: FsError, *, lost: bool = False) -> None:
         """Note that write-back failed; ``lost``: the data is gone."""
         self._count += 1
-        self._error = error
+        self._error = error.anew()
         if lost:
-            self._lost, self._lost_at = error, self._count
+            self._lost, self._lost_at = self._error, self._count
 
     def resolve(self) -> None:
         """Everything is written now."""

@@ -44,7 +44,7 @@ class Losses:
 
     def of_bytes(self, ino: int, error: FsError, *, heard: bool, offered: bool = False) -> None:
         """What was written to a file is given up."""
-        self._note(ino, _Loss(error, True, heard, offered))
+        self._note(ino, _Loss(error.anew(), True, heard, offered))
 
     def of_changes(self, inos: Iterable[int], why: str) -> None:
         """Changes of these, or of names in them, have returned and will never arrive."""

@@ -147,7 +147,7 @@ class Reader:
         else:
             attr, extents = await self.committed(file.ino, offset, end, deadline, held=held)
             if [extent for extent in extents if extent.offset < end] == missed.extents:
-                raise FsError(missed.error.code, missed.error.detail)
+                raise missed.error.anew()
         if len(extents) >= COMPACT_EXTENTS_MIN:
             self._tell_fragmented(file.ino, extents)
         end = min(end, max(attr.size, dirty_end))

@@ -152,5 +152,5 @@ class Unwritten:
         """Sync: the session of this file has ended."""
         self.lose(file, error)
         self._committer.forget(file)
-        file.dead = error
+        file.dead = error.anew()
         self.wake()

@@ -275,7 +275,7 @@ class WriteBack:
         error = handle.file.dead or handle.file.ledger.pending(seen)
         if error is not None:
             told(handle)
-            raise FsError(error.code, error.detail)
+            raise error.anew()
 
     def _told_writing(self, handle: Handle) -> None:
         """A write fails now, which the program may never hear of: no loss counts as told."""
@@ -324,7 +324,7 @@ class WriteBack:
                 if paged and self._fits_reserve(handle.file):
                     return
                 handle.file.ledger.offered |= not paged
-                raise FsError(failed.code, failed.detail)
+                raise failed.anew()
             in_time = await self._unwritten.wait(deadline, began_s)
             self.check(handle, paged)
             if not in_time:

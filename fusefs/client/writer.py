@@ -408,7 +408,7 @@ class Writer:
                 failure = FsError(Code.PROTOCOL, f"{len(codes)} codes for {len(batch)} blocks")
                 codes = copies = ()
         except FsError as error:
-            failure = FsError(error.code, error.detail)  # without the traceback, which would keep the batch alive
+            failure = error.anew()
             if error.code is Code.TIMEOUT:
                 outbox.pace.missed(timeout_s)
         except Exception:  # a bug costs these blocks this attempt, not the mount

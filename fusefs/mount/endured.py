@@ -42,7 +42,7 @@ class Endured:
             return
         if len(self._ended) >= ENDURED_MAX:
             self._ended.clear()
-        self._ended[subject] = self._now_s(), error
+        self._ended[subject] = self._now_s(), error.anew()
 
     def again(self, subject: int) -> None:
         """Raise what a request about this has just ended with."""
@@ -74,7 +74,7 @@ class Queues:
                 return
         if len(self._ended) >= ENDURED_MAX:
             self._ended.clear()
-        self._ended[directory] = since_s, now_s, error, told | {thread}
+        self._ended[directory] = since_s, now_s, error.anew(), told | {thread}
 
     def lets_in(self, directory: int) -> bool:
         """As ``turn``, where no request has ended so in this directory; return whether that is so."""

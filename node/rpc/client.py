@@ -162,7 +162,7 @@ class Connection:
         """Wait until connected. Raises what the peer refused us with; set a time-out around it."""
         while not self._up:
             if self.failure is not None:
-                raise FsError(self.failure.code, self.failure.detail)
+                raise self.failure.anew()
             await self._changed.wait()
         await trio.lowlevel.checkpoint()
 
@@ -246,7 +246,7 @@ class Connection:
         if self._up:
             return
         if self.failure is not None:
-            raise FsError(self.failure.code, self.failure.detail)
+            raise self.failure.anew()
         if not self._running or now > self._patient_until():
             raise self._unreachable()
 

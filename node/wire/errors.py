@@ -131,6 +131,11 @@ class FsError(Exception):
         """Whether the same request (same session and sequence) may be sent again, perhaps to another member."""
         return self.code in _RETRYABLE
 
+    def anew(self) -> FsError:
+        """The same, to be kept or raised once more. One that was raised keeps all frames that it has passed, with the
+        data that they refer to, and adds to them each time."""
+        return FsError(self.code, self.detail)
+
     def __str__(self) -> str:
         return f"{self.code.name}: {self.detail}" if self.detail else self.code.name
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import gc
+import logging
 import os
+import tracemalloc
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from typing import Optional
@@ -13,6 +16,7 @@ import trio
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
+from node.wire.limits import MIB
 from node.wire.types import ROOT_INO
 
 from .test_faults import filled_up
@@ -260,3 +264,26 @@ async def test_who_syncs_hears_of_it_although_a_close_was_told(who: str, autojum
         world.store.full = False
         with pytest.raises(FsError):
             volume.losses.tell_all(heard=True) if who == "everything" else await volume.fsync(handle)
+
+
+async def test_bytes_that_are_lost_take_no_memory(caplog: pytest.LogCaptureFixture) -> None:
+    """The error that is kept of them has passed frames that refer to them."""
+    caplog.set_level(logging.CRITICAL)  # records would be kept, and refer to it
+    world, files = World(alone=True), 10
+    async with world.mount() as volume:
+        top = await own_directory(volume)
+        world.store.full = True
+        tracemalloc.start()
+        try:
+            for number in range(files):
+                handle, _ = await volume.create(top, b"%d" % number, 0o644, os.O_RDWR, 0, 0)
+                volume._session.room_bytes = 0  # it has heard of that, so a close waits
+                with pytest.raises(FsError):
+                    await volume.write(handle, 0, os.urandom(MIB))
+                    await volume.flush(handle)
+                await volume.release(handle)
+            gc.collect()
+            assert volume.statistics()["write_back"]["lost_bytes"] == files * MIB
+            assert tracemalloc.get_traced_memory()[0] < files * MIB / 2
+        finally:
+            tracemalloc.stop()
