@@ -75,6 +75,8 @@ class _Walk:
     def read(self, ino: int) -> bool:
         """This file is read now; return whether it was fetched."""
         self.reads += 1
+        if len(self.seen) > 2 * SEEN_MAX:  # the next window may be far off
+            self.seen = {*self.waiting, *self.earlier}
         self.seen.add(ino)
         if ino in self.earlier:  # the next window is asked for while the last one is still read
             self.earlier.remove(ino)

@@ -410,3 +410,10 @@ async def test_what_is_at_hand_may_have_holes(autojump_clock: object) -> None:
             handle = await volume.open(attr.ino, os.O_RDONLY)
             assert bytes(volume.at_hand(handle.ino, attr.data_version, attr.size) or b"") == expected
             await volume.release(handle)
+
+
+def test_what_was_read_is_forgotten_also_where_nothing_is_fetched_any_more() -> None:
+    walk = neighbours._Walk()
+    for ino in range(5 * neighbours.SEEN_MAX):
+        walk.read(ino)
+    assert len(walk.seen) <= 2 * neighbours.SEEN_MAX
