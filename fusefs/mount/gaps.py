@@ -7,6 +7,7 @@ what was done on it; so a thread has lost something if its last change is lost, 
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 
 from node.wire.errors import Code, FsError
@@ -19,7 +20,8 @@ class Gaps:
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self._last: dict[int, tuple[int, int]] = {}  # thread -> the inode it changed last, and ``_count`` then
-        self._lost: dict[int, tuple[int, float]] = {}  # inode -> ``_count`` and time of its loss, the oldest first
+        # Inode -> ``_count`` and time of its loss, the oldest first. A dict would search for its first anew each time
+        self._lost: OrderedDict[int, tuple[int, float]] = OrderedDict()
         self._count = 0  # of losses
         self.on_told: Callable[[], None] = lambda: None
 
