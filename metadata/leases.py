@@ -84,7 +84,7 @@ class LeaseTable:
         self._owned: dict[int, int] = {}  # session -> how many inodes it has exclusively
         self._pending: dict[int, list[int]] = {}  # inode -> sessions with mutations of it that are not applied yet
         self._applying: dict[int, list[Fire]] = {}  # inode -> who waits until nothing is pending
-        self._behind: dict[int, int] = {}  # directory in which one of them needs rest -> the inode that he waits at
+        self._behind: dict[int, int] = {}  # inode that one of them is about -> the inode that he waits at
         self.cooling = Cooling()
         self._turns = Turns()
         self.slices = TimeSlices()
@@ -208,6 +208,7 @@ class LeaseTable:
             if (
                 len(self.holdings.holders(ino)) > 1
                 or (ino in self._pending and any(other != session for other in self._pending[ino]))
+                or ino in self._behind  # who waits would have to take it back, and then to queue anew
                 or self._unsettled.get(ino, (session, 0))[0] != session
                 or (self.cooling.bars(ino, session, now_s) and not self.slices.entitles(ino, session))
                 or (sliced and self.slices.reserved(ino, session, now_s))
@@ -439,11 +440,11 @@ class LeaseTable:
             return 0
         return next((ino for ino in inos if ino in self._pending), 0)
 
-    def wait_applied(self, ino: int, fire: Fire, resting: Iterable[int] = ()) -> None:
-        """Call ``fire`` when nothing is under way on this inode. Who comes for one of ``resting`` waits ``behind`` it,
-        or that moment might never come."""
+    def wait_applied(self, ino: int, fire: Fire, about: Iterable[int] = ()) -> None:
+        """Call ``fire`` when nothing is under way on this inode. Who comes for what the waiter is ``about`` waits
+        ``behind`` it: else that moment might never come, or the waiter go to and fro between two queues."""
         self._applying.setdefault(ino, []).append(fire)
-        for one in resting:
+        for one in about:
             self._behind.setdefault(one, ino)
 
     def behind(self, inos: Iterable[int]) -> int:

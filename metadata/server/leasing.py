@@ -343,13 +343,13 @@ class Leasing:
             table.precedence.wait(concerned.inos, self._park(call, partial(then, yielded=True)))
             return True
         if busy := table.behind(concerned.inos):
-            table.wait_applied(busy, self._park(call, then), concerned.guessed)
+            table.wait_applied(busy, self._park(call, then), concerned.inos)
             return True
         table.come(concerned.inos, session, self._node.running_s)
         table.contend(concerned.named, session, self._node.running_s)
         self._about_to_change(concerned.inos, heir=session)  # it may turn out to be the first of many
         if busy := table.applying(concerned.guessed):  # also where nobody owns anything yet: he may by then
-            table.wait_applied(busy, self._park(call, then), concerned.guessed)
+            table.wait_applied(busy, self._park(call, then), concerned.inos)
             return True
         debts = table.debts.on(concerned.written, session)
         if table.others_own(session):

@@ -338,6 +338,23 @@ def leading(*sessions: int) -> Leasing:
     return leasing
 
 
+def test_who_waits_in_a_directory_keeps_his_place_at_what_he_moves() -> None:
+    """Else others would queue for that or get it alone; and while he waits for them, queue in the directory."""
+    leasing, directory, tried = leading(), INO + 1, list[int]()
+    table = leasing.table
+
+    def withheld(op: api.Op, session: int) -> bool:
+        call: Any = SimpleNamespace(expired=False)
+        return leasing.withholds(call, concerned([op], lambda *_: INO), session, lambda call: tried.append(session))
+
+    table.pend(C, [directory])
+    assert withheld(api.Rename(directory, b"old", directory, b"new", 0), A)
+    assert not give(table, B), "it is nobody's alone meanwhile"
+    assert withheld(api.SetAttr(INO, mode=0), B)
+    table.unpend(C, [directory])
+    assert tried == [A, B] and give(table, B)
+
+
 def test_what_is_kept_is_told_to_this_leader_and_before_its_term_is_named() -> None:
     """Later others may have been shown it: a copy of the request that comes late must not make it anybody's alone."""
     leasing = leading(A)
