@@ -197,6 +197,10 @@ class Leases:
 
     # --- answers ------------------------------------------------------------------------------------------------
 
+    def dropped_since(self, ticket: Ticket) -> bool:
+        """Whether all leases have gone after a request was sent, and with them what was foretold."""
+        return ticket.at < self._floor
+
     def calm(self, ticket: Ticket) -> bool:
         """Whether nothing at all has come between a request and its answer: it is ``fresh`` for every inode."""
         return not self._changing and ticket.at >= max(self._floor, self._barred.last, self._here.last)

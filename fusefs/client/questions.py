@@ -79,7 +79,7 @@ class Questions(Registration):
             ticket = tickets[-1] if reply.confirmed else self.leases.unconfirmed(tickets[-1])
             about = resolved(queries, results)
             late = merge.older(ticket, results) if merge else older(self.leases, self.journal, ticket, about, results)
-            if late and not drained:
+            if late and (not drained or self.leases.dropped_since(ticket)):
                 deadline, drained = await self.behind_journal(deadline), True
                 continue
             if late:

@@ -160,6 +160,30 @@ async def test_a_late_answer_shows_no_write_without_the_change_before_it(links: 
         answer.opened.set()
 
 
+async def test_nor_does_one_that_is_asked_for_again_while_the_leases_end(autojump_clock: object) -> None:
+    """What was foretold has gone with them, and the bytes are dirty still."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        home, handle, attr = await linked(volume)
+        await volume.flush(handle)
+        await volume.release(handle)
+        await volume.syncfs()
+        volume._session.leases.facts.drop(attr.ino)
+        modes = [0o610, 0o620]
+
+        async def change(request: object) -> None:
+            if isinstance(request, api.Read) and request.queries[0] == api.Lookup(home, b"f") and modes:
+                await volume.getattr(attr.ino)
+                await volume.setattr(attr.ino, mode=modes.pop(0))
+                if not modes:
+                    await volume.write(await volume.open(attr.ino, os.O_RDWR), 1, b"x")
+                    volume._session.leases.drop_all()
+
+        world.member.after.append(change)
+        seen = await volume.lookup(home, b"f")
+        assert not modes and (seen.size == 1 or seen.mode & 0o777 == 0o620)
+
+
 async def test_a_read_shows_no_hole_where_a_cut_has_ended_meanwhile(autojump_clock: object) -> None:
     world = World()
     async with world.mount() as volume, trio.open_nursery() as nursery:
