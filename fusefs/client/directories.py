@@ -27,8 +27,8 @@ class DirHandle:
     """
 
     __slots__ = (
-        "ino", "whole", "unchanged", "kept", "thread", "times_lost", "trail", "bare", "_start", "_page", "_end",
-        "_marks",
+        "ino", "whole", "unchanged", "kept", "unleased", "thread", "times_lost", "trail", "bare", "_start", "_page",
+        "_end", "_marks",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
@@ -36,6 +36,7 @@ class DirHandle:
         self.whole = False
         self.unchanged = False  # since a listing was read last
         self.kept = False  # the mount's own: the kernel keeps what it is told
+        self.unleased = False  # the mount's own: and no recall will come for some of that
         self.thread = 0  # the mount's own: who opened it
         self.times_lost = 0  # ``Volume.times_lost`` when it was opened
         self.restart()

@@ -346,6 +346,14 @@ class KernelCache:
         """Whether ``lists`` and ``keeps_listing`` would both say yes."""
         return self.lists(ino) and self._clock_s() < self._listings.get(ino, 0.0)
 
+    def recalls_listing(self, ino: int) -> bool:
+        """Whether a recall comes before names change that are listed now."""
+        return self._leased.listing(ino)[0] > 0
+
+    async def drop_listing(self, ino: int) -> None:
+        """Return when the kernel has to begin anew with the listing that it keeps."""
+        await self.pages.drop((ino,), READ)
+
     def opened_listing(self, ino: int) -> None:
         """A directory was opened while ``has_listing`` was true."""
         self._open.add(ino)

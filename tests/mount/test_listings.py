@@ -93,6 +93,19 @@ def test_a_change_elsewhere_is_seen_though_the_time_is_set_back(
             expected.append(f"{i:04}")
 
 
+def test_so_it_is_where_nobody_has_a_lease(work: Path, other: Path) -> None:
+    """Both change the directory. No recall tells the kernel of what it has read meanwhile."""
+    expected: list[str] = []
+    os.listdir(work)
+    with opened(work) as fd:
+        for i in range(TRIALS):
+            where = other if i % 4 else work
+            (where / f"{i:04}").mkdir()
+            os.utime(where, (1000, 1000))
+            expected.append(f"{i:04}")
+            assert sorted(os.listdir(fd)) == expected
+
+
 def test_own_changes_are_seen(work: Path) -> None:
     expected: list[str] = []
     with opened(work) as fd:

@@ -84,6 +84,11 @@ class DirectoryHandlers(Handlers):
         left = END - 1 - DOTDOT - start  # positions
         if page and left <= 0:
             raise FsError(Code.FILE_TOO_BIG, f"entry {start + 1} of directory {directory.ino}")
+        if directory.kept and self.cache is not None:
+            directory.unleased |= not self.cache.recalls_listing(directory.ino)
+            if directory.unleased and not page:  # by this reply the kernel takes its listing for whole
+                await self.cache.drop_listing(directory.ino)
+                directory.unleased = not start  # the dots may be in this very reply
         if page:
             self._reply(directory, page[:left], token)
 
@@ -93,7 +98,7 @@ class DirectoryHandlers(Handlers):
         plain, attr_s, name_s = ({}, 0.0, 0.0) if cache is None else cache.plain_entries(parent, page)
         others = (entry for entry in page if entry[0] not in plain)
         times_s = repeat(None) if cache is None else cache.entries_s(parent, others, bare=bare)
-        last = page[-1][2] if directory.ends(page[-1][2]) else 0
+        last = page[-1][2] if directory.ends(page[-1][2]) and not directory.unleased else 0
         told: dict[bytes, Attr] = {}
         for name, attr, following in page:
             position = (following + DOTDOT) | (END if following == last else 0)

@@ -32,7 +32,7 @@ async def until(condition: Callable[[], bool]) -> None:
 class Opened(SimpleNamespace):
     """Like a handle: the same as itself only."""
 
-    told_by_close_only = False
+    told_by_close_only = unleased = False
     __hash__ = object.__hash__
 
     def __eq__(self, other: object) -> bool:
