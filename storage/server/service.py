@@ -119,6 +119,17 @@ class Service:
         """Go on with a request in a task, which ``finish`` waits for."""
         self._tasks.start_soon(self._task, work, *arguments)
 
+    def _begin_in_time(self, work: Callable[..., Awaitable[None]], call: Call, *arguments: Any) -> None:
+        """The same where it queues for a thread, which it gives up at its deadline. It is asked again then: reading for
+        nobody would make that late too. What a thread has begun is finished."""
+
+        async def in_time() -> None:
+            with trio.move_on_at(call.deadline):
+                return await work(call, *arguments)
+            call.fail(FsError(Code.TIMEOUT, "not begun before its deadline"))
+
+        self._begin(in_time)
+
     async def _task(self, work: Callable[..., Awaitable[None]], *arguments: Any) -> None:
         self._unfinished += 1
         try:
@@ -192,7 +203,7 @@ class Service:
         operations = [Operation(Kind.TOUCH, block, request.touch_epoch) for block in request.blocks]
         for at in self._table.stale(request.blocks, request.pg_epoch):
             operations[at].code = Code.STALE_EPOCH
-        self._begin(self._touch, call, operations)
+        self._begin_in_time(self._touch, call, operations)
 
     async def _touch(self, call: Call, operations: list[Operation]) -> None:
         if call.request.server:  # he has the bytes; for a leader a copy that seems bad may be the last one
@@ -277,13 +288,13 @@ class Service:
         request: api.ListBlocks = call.request
         if not 0 < request.limit <= UNCONFIRMED_MAX or len(request.after) > BLOCK_ID_BYTES:
             raise ProtocolError(f"a list of {request.limit} blocks after a name of {len(request.after)} bytes")
-        self._begin(self._list_blocks, call)
+        self._begin_in_time(self._list_blocks, call)
 
     def list_damaged(self, call: Call) -> None:
         """List what is damaged here."""
         if not 0 < call.request.limit <= UNCONFIRMED_MAX:
             raise ProtocolError(f"a list of {call.request.limit} blocks")
-        self._begin(self._look_in_turn, call, list_of, self._naming_damage)
+        self._begin_in_time(self._look_in_turn, call, list_of, self._naming_damage)
 
     async def _list_blocks(self, call: Call) -> None:
         call.reply(await self._in_thread(list_of, self._store, call.request, limiter=self._fetching))
@@ -292,12 +303,10 @@ class Service:
         """Say which of some blocks are here."""
         request: api.FindBlocks = call.request
         _check_names(request.blocks, UNCONFIRMED_MAX)
-        self._begin(self._look_in_turn, call, found_in, self._finding)
+        self._begin_in_time(self._look_in_turn, call, found_in, self._finding)
 
     async def _look_in_turn(self, call: Call, look: Callable[..., Any], turn: trio.CapacityLimiter) -> None:
-        async with turn:
-            if not _late(call):
-                call.reply(await self._in_thread(look, self._store, call.request))
+        call.reply(await self._in_thread(look, self._store, call.request, limiter=turn))
 
     def group_digests(self, call: Call) -> None:
         """Say what groups add up to."""
@@ -318,7 +327,7 @@ class Service:
         self._check_meant(request.server)
         if not 0 < request.limit <= UNCONFIRMED_MAX or len(request.after) not in (0, BLOCK_ID_BYTES):
             raise ProtocolError(f"a list of {request.limit} blocks after a name of {len(request.after)} bytes")
-        self._begin(self._list_group, call)
+        self._begin_in_time(self._list_group, call)
 
     async def _list_group(self, call: Call) -> None:
         request: api.ListGroup = call.request
@@ -334,7 +343,7 @@ class Service:
         """Look at copies that a reader found bad."""
         request: api.Suspect = call.request
         _check_names(request.blocks, SUSPECTS_MAX)
-        self._begin(self._suspect, call)
+        self._begin(self._suspect, call)  # also when it is late: nobody tells of these again
 
     async def _suspect(self, call: Call) -> None:
         request: api.Suspect = call.request
@@ -356,7 +365,7 @@ class Service:
         self._counts["gets"] += 1
         self._table.heard(request.pg_epoch)
         if len(request.ranges) > _FEW_RANGES:
-            self._begin(self._get_batch, call)
+            self._begin_in_time(self._get_in_thread, call, self._batching)
             return
         if self._usual_get_s <= _SEEKING_S:
             begun = time.perf_counter()
@@ -364,9 +373,9 @@ class Service:
             if size_bytes < _THREAD_BYTES or (size_bytes <= _INLINE_GET_BYTES and self._usual_get_s <= _INLINE_S_MAX):
                 self._get_done(call, self._fetch_timed(request.ranges, begun))
                 return
-        self._begin(self._get_in_thread, call, self._fetching)
+        self._begin_in_time(self._get_in_thread, call, self._fetching)
 
-    async def _get_in_thread(self, call: Call, limiter: Optional[trio.CapacityLimiter] = None) -> None:
+    async def _get_in_thread(self, call: Call, limiter: trio.CapacityLimiter) -> None:
         ranges = call.request.ranges
 
         def work() -> list[tuple[int, bytes]]:
@@ -380,11 +389,6 @@ class Service:
             call.fail(error)
         else:
             self._get_done(call, found)
-
-    async def _get_batch(self, call: Call) -> None:
-        async with self._batching:
-            if not _late(call):
-                await self._get_in_thread(call)
 
     def _size_of(self, ranges: Sequence[api.BlockRange]) -> int:
         """Return at most how many bytes the answer will have. Raises TOO_BIG. Any thread."""
@@ -423,7 +427,7 @@ class Service:
         if not self._directory:
             raise FsError(Code.NOT_SUPPORTED, "this store has no files")
         _check_names(request.blocks, LOCATE_BLOCKS_MAX)
-        self._begin(self._locate, call)
+        self._begin_in_time(self._locate, call)
 
     async def _locate(self, call: Call) -> None:
         request: api.Locate = call.request
@@ -469,13 +473,6 @@ class Service:
     def statistics(self) -> dict[str, int]:
         """Return counters since the start."""
         return {**self._counts, "pending_bytes": self._pending_bytes}
-
-
-def _late(call: Call) -> bool:
-    """Fail a request whose time is over. It is asked again: reading for nobody would make that late too."""
-    if late := trio.current_time() >= call.deadline:
-        call.fail(FsError(Code.TIMEOUT, "not begun before its deadline"))
-    return late
 
 
 def _check_put(request: api.Put, data: Sequence[memoryview]) -> int:

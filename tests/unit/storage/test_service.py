@@ -362,6 +362,18 @@ async def test_what_was_not_written_is_not_called_touched(monkeypatch: pytest.Mo
         assert (await send(server.client, [plain(2)])).codes == (Code.OVERLOADED,)
 
 
+async def test_what_nobody_waits_for_any_more_is_not_read(autojump_clock: object) -> None:
+    """After a disk has stood still it would be busy with that for longer than those wait who come then."""
+    async with chunk_servers() as (server,):
+        service, name = server.service, api.name_block(plain(1))
+        service._usual_get_s, service._fetching.total_tokens = 1.0, 1
+        async with service._fetching:
+            for request in api.Get((api.BlockRange(name),)), api.ListGroup(2, 1, b"", 10):
+                assert await refused(server.client, request) is Code.TIMEOUT
+            await trio.sleep(1.0)
+            assert not service._fetching.statistics().tasks_waiting and not service._unfinished
+
+
 async def test_memory_has_a_bound() -> None:
     async with chunk_servers() as (server,):
         server.service._pending_bytes = STORE_PENDING_BYTES_MAX
