@@ -171,7 +171,7 @@ class Scrubber:
         with self._journal.writing:
             if number == self._segments.active:
                 self._segments.seal()
-        return self._next(replace(state, damaged=state.damaged + self._one_by_one(number, offset, _ALL_BYTES)))
+        return self._next(replace(state, damaged=state.damaged + self._one_by_one(number, [(offset, _ALL_BYTES)])))
 
     def _uncache(self, number: int) -> None:
         """Drop a segment from the page cache: before it is verified, so that the disk is read and not the memory; and
@@ -214,17 +214,20 @@ class Scrubber:
             read = partial(self._segments.read, number)
             self._reading = number, scan_payloads(read, salt, offset, end, _WINDOW_BYTES)
         read_bytes = damaged = 0
+        stretches: list[tuple[int, int]] = []
         for item, payload in self._reading[1]:
             size = item.length if isinstance(item, Damage) else RECORD_HEADER_BYTES + item.record.stored
             offset = item.offset + size
             read_bytes += size
             if isinstance(item, Damage):
                 _log.error("segment %s: no record at offset %d", segment_name(number), item.offset)
-                damaged += self._one_by_one(number, item.offset, offset)
+                stretches.append((item.offset, offset))
             elif item.record.stored:
                 damaged += not self._good(number, item, payload)
             if read_bytes >= SCRUB_STEP_BYTES:
                 break
+        if stretches:
+            damaged += self._one_by_one(number, stretches)
         state = replace(
             state, place=(number, offset), done_bytes=state.done_bytes + read_bytes, damaged=state.damaged + damaged
         )
@@ -257,12 +260,14 @@ class Scrubber:
         self._totals["damaged"] += 1
         self._store.condemn(block, entry, f"found by scrubbing: {detail}")
 
-    def _one_by_one(self, number: int, start: int, end: int) -> int:
-        """Look at every block that the catalog has in a stretch whose records are not to be read; return how many were
+    def _one_by_one(self, number: int, stretches: list[tuple[int, int]]) -> int:
+        """Look at every block that the catalog has in stretches whose records are not to be read; return how many were
         damaged. Reads the whole catalog."""
         damaged = 0
         for block, entry in self._journal.catalog.scan():
-            if entry.segment != number or not start <= entry.offset < end or entry.state == State.DAMAGED:
+            if entry.segment != number or entry.state == State.DAMAGED:
+                continue
+            if not any(start <= entry.offset < end for start, end in stretches):
                 continue
             try:
                 payload = self._segments.read(number, entry.stored, entry.offset)

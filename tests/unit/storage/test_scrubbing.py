@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -151,6 +152,18 @@ def test_a_bad_header_has_its_block_written_anew() -> None:
     again = open_store(disk, MemoryCatalog())
     assert read(again, names[10]) == plain(11, SIZE)
     assert again.locate(names[10]).epoch == store.locate(names[10]).epoch
+
+
+def test_the_catalog_is_read_once_for_bad_headers_that_lie_together() -> None:
+    disk, catalog = FaultDisk(), MemoryCatalog()
+    store = open_store(disk, catalog)
+    entries = [store.locate(name) for name in fill(store)[:5:2]]
+    assert len({entry.segment for entry in entries}) == 1
+    for entry in entries:
+        flip(disk, entry, -RECORD_HEADER_BYTES + 5)
+    with mock.patch.object(catalog, "scan", wraps=catalog.scan) as scan:
+        assert scrub(store).statistics()["rewritten"] == len(entries)
+    assert scan.call_count == 1
 
 
 def test_a_segment_whose_headers_are_bad_is_written_anew() -> None:
