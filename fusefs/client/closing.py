@@ -233,6 +233,11 @@ class Closing:
         if file.private or self._journal.concerns((file.ino,)):
             await self._journal.drain(deadline, patient=False, while_moving=True)
 
+    async def settle_all(self, deadline: float) -> None:
+        """``complete`` and ``settle`` for all files at once."""
+        self._journal.complete()
+        await self._journal.drain(deadline, patient=False, while_moving=True)
+
     async def surrender(self, inos: Optional[Collection[int]], deadline: float) -> Sequence[int]:
         """Bring everything that was changed here of these inodes (None: of all), and what was before it. From then on
         they are not leased exclusively any more. Of all, return those that have to be, because a full disk refuses

@@ -54,7 +54,10 @@ class Flushing:
         written: int = 0,
     ) -> tuple[Result, ...]:
         """Have a wish granted: see ``request``. Raises the error of the commit, TIMEOUT when nothing moves."""
-        request = self.request(file, ops, cut, carry, upto, written)
+        return await self.granted(file, self.request(file, ops, cut, carry, upto, written))
+
+    async def granted(self, file: File, request: Flush) -> tuple[Result, ...]:
+        """Wait for a wish that was made. Raises as ``flush``."""
         try:
             await self._wait(file, request)
         finally:

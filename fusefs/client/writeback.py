@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any, Optional
 
 import trio
@@ -385,10 +385,9 @@ class WriteBack:
         """
         if ops:
             see_through()  # or the file's task would execute them long after the kernel was told of an error
-        file.wishes += 1  # or the file might be forgotten when the journal is done with it, and begin anew beside this
-        self._closing.complete(file)
         own = all(isinstance(op, OWN_OPS) for op in ops)
-        try:
+        with self._wishing(file):
+            self._closing.complete(file)
             with self._turns.changing(file) if own and ops else nullcontext():
                 await self._closing.settle(file, self._flushing.deadline())
                 results = await self._flushing.flush(file, ops if own else (), cut, carry, written=written)
@@ -396,6 +395,13 @@ class WriteBack:
                 return results
             # What concerns others is not for the file's task, which may work for the journal
             return await self._committer.submit(file, ops, self._flushing.deadline())
+
+    @contextmanager
+    def _wishing(self, file: File) -> Iterator[None]:
+        """Or the file might be forgotten when the journal is done with it, and begin anew beside this."""
+        file.wishes += 1
+        try:
+            yield
         finally:
             file.wishes -= 1
             self._files.settle(file)
@@ -417,16 +423,32 @@ class WriteBack:
         failed: list[FsError] = []
         behind = {file for file in self._unwritten if self._closing.behind(file)}
         requests = [self._flushing.request(file) for file in self._unwritten if file not in behind]
-        for file in behind:  # the journal, which may have emptied them before they were written to
-            try:
-                await self.flush(file)
-            except FsError as error:
-                failed.append(error)
+        if behind:  # the journal, which may have emptied them before they were written to
+            failed += await self._flush_together(behind)
         for request in requests:
             await request.done.wait()
             failed += [] if request.error is None else [request.error]
         if failed:
-            raise FsError(failed[0].code, failed[0].detail)
+            raise failed[0].anew()
+
+    async def _flush_together(self, files: Collection[File]) -> list[FsError]:
+        """``flush`` for each; return the errors. One after the other, each would wait for all that programs have
+        written meanwhile."""
+        failed: list[FsError] = []
+        with ExitStack() as wishes:
+            for file in files:
+                wishes.enter_context(self._wishing(file))
+            try:
+                await self._closing.settle_all(self._flushing.deadline())
+            except FsError as error:
+                return [error]
+            requests = [(file, self._flushing.request(file)) for file in files]
+        for file, request in requests:
+            try:
+                await self._flushing.granted(file, request)
+            except FsError as error:
+                failed.append(error)
+        return failed
 
     def statistics(self) -> dict[str, Any]:
         return {

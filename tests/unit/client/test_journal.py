@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -24,7 +25,7 @@ from node.wire.limits import BATCH_ORPHANS_MAX, MIB
 from node.wire.types import ROOT_INO
 
 from .test_leases import Truth, with_two_mounts
-from .world import World
+from .world import World, own_directory
 
 
 class Channel:
@@ -374,3 +375,28 @@ async def test_a_lease_is_not_given_back_before_the_locks_that_this_hands_over(a
 
     journal.give = with_locks
     assert not journal._gives(batch)
+
+
+async def test_who_syncs_everything_does_not_wait_for_what_is_written_later(autojump_clock: object) -> None:
+    """For each file that was closed meanwhile he would wait for all that has come since."""
+    world, step_s = World(alone=True), 0.1
+
+    async def slow(request: object) -> None:
+        await trio.sleep(step_s)
+
+    async def unpack(volume: Volume, top: int) -> None:
+        for number in count():
+            handle, _ = await volume.create(top, b"%d" % number, 0o644, os.O_RDWR, 0, 0)
+            await volume.write(handle, 0, b"%d" % number)
+            await volume.flush(handle)
+            await volume.release(handle)
+            await trio.sleep(step_s / 10)
+
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        nursery.start_soon(unpack, volume, await own_directory(volume))
+        world.member.before.append(slow)
+        world.store.before.append(slow)
+        await trio.sleep(1.0)
+        with trio.fail_after(12 * step_s):
+            await volume.syncfs()
+        nursery.cancel_scope.cancel()
