@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import random
-from collections.abc import Awaitable, Callable, Iterator
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, TypeVar
+from typing import Any, Optional, TypeVar
 from unittest import mock
 
 import trio
 import trio.testing
+
+from tests import harness
 
 T = TypeVar("T")
 
@@ -33,3 +37,15 @@ def replayable(seed: int) -> Iterator[None]:
     except BaseException:
         print(f"this schedule alone: SEED={seed}")
         raise
+
+
+def play_schedules(name: str, schedules: int, play: Callable[[int], Optional[Mapping[str, int]]]) -> Counter[str]:
+    """Play so many, each ``replayable``; print and return the sum of what they count. A short run is to notice changes,
+    not to search: it plays the same ones each time."""
+    base = harness.seed(name) if harness.LONG or os.environ.get("SEED") else 0
+    counts: Counter[str] = Counter()
+    for number in range(base, base + schedules):
+        with replayable(number):
+            counts.update(play(number))
+    print(dict(counts))
+    return counts

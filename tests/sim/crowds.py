@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
@@ -19,8 +18,8 @@ from metadata.state.command import CommandKind, Reclaim
 from metadata.state.machine import Outcome
 from node.wire.errors import Code, FsError
 from node.wire.limits import DIRTY_BYTES_MAX, LEASE_CACHE_BYTES, MIB, RECLAIM_ROWS
-from tests.harness import LONG, seed
-from tests.seeded import replayable
+from tests.harness import LONG
+from tests.seeded import play_schedules
 from tests.sim.checkers import require
 from tests.sim.programs.narrow import narrowed
 from tests.sim.troubles import judged
@@ -119,7 +118,4 @@ def play(number: int, scene: Scene) -> None:
 
 
 def play_many(name: str, scene: Scene) -> None:
-    base = seed(name) if LONG or os.environ.get("SEED") else 0  # a short run is to notice changes, not to search
-    for number in range(base, base + SCHEDULES):
-        with replayable(number):
-            play(number, scene)
+    play_schedules(name, SCHEDULES, lambda number: play(number, scene))

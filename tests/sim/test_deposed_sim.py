@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
@@ -17,7 +16,7 @@ from node.wire.limits import SESSION_RENEW_S
 from node.wire.types import ROOT_INO
 from tests.harness import LONG, seed
 from tests.noticing import search
-from tests.seeded import replayable
+from tests.seeded import play_schedules, replayable
 from tests.sim.checkers import Violation
 from tests.sim.deposed import Steady, split
 from tests.sim.test_beliefs_sim import PLAYS
@@ -51,13 +50,7 @@ def play_whole(kind: str, number: int) -> Counter[str]:
 @pytest.mark.parametrize("kind", PLAYS if LONG else SHORT)
 def test_all_holds_for_whole_mounts_beside_deposed_leaders(kind: str) -> None:
     """With their data, locks and kernels; some are fenced while they reach nobody else."""
-    base = seed("deposed") if LONG or os.environ.get("SEED") else 0  # a short run is to notice changes, not to search
-    counts: Counter[str] = Counter()
-    for number in range(base, base + WHOLE_SCHEDULES):
-        with replayable(number):
-            counts += play_whole(kind, number)
-    print(dict(counts))
-    assert counts["deposed"]
+    assert play_schedules("deposed", WHOLE_SCHEDULES, partial(play_whole, kind))["deposed"]
 
 
 def test_a_deposed_leader_fails_no_call_by_its_old_term() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from contextlib import nullcontext
 from functools import partial
@@ -10,8 +9,8 @@ from functools import partial
 import pytest
 
 from node.wire.limits import REQUEST_TIMEOUT_S
-from tests.harness import LONG, seed
-from tests.seeded import replayable
+from tests.harness import LONG
+from tests.seeded import play_schedules
 from tests.sim import test_beliefs_sim
 from tests.sim.beliefs import watched
 from tests.sim.outages import lossy
@@ -40,10 +39,4 @@ def play(kind: str, number: int) -> Counter[str]:
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("kind", PLAYS if LONG else SHORT)
 def test_all_holds_while_one_kind_of_message_is_lost(kind: str) -> None:
-    base = seed("outages") if LONG or os.environ.get("SEED") else 0  # a short run is to notice changes, not to search
-    counts: Counter[str] = Counter()
-    for number in range(base, base + SCHEDULES):
-        with replayable(number):
-            counts += play(kind, number)
-    print(dict(counts))
-    assert counts
+    assert play_schedules("outages", SCHEDULES, partial(play, kind))

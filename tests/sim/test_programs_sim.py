@@ -3,8 +3,6 @@ rules are also taken out once, and the checkers must notice."""
 
 from __future__ import annotations
 
-import os
-from collections import Counter
 from collections.abc import Callable
 
 import pytest
@@ -14,9 +12,9 @@ from fusefs.client.closing import Closing
 from fusefs.client.exclusive import Exclusive
 from fusefs.client.journal import Journal
 from fusefs.client.locking import Locking
-from tests.harness import LONG, seed
+from tests.harness import LONG
 from tests.noticing import search
-from tests.seeded import replayable
+from tests.seeded import play_schedules
 from tests.sim.checkers import Violation
 from tests.sim.programs.contents import LockedShelf, Shelf
 from tests.sim.programs.site import Site, play
@@ -31,13 +29,7 @@ SEEDS = 200  # for a rule that is missing
 @pytest.mark.parametrize("harsh", [False, True], ids=["usual", "harsh"])
 @pytest.mark.parametrize("kind", [Shelf, Garden])
 def test_programs_find_what_they_were_told(kind: type[Site], harsh: bool) -> None:
-    base = seed("programs") if LONG or os.environ.get("SEED") else 0  # a short run is to notice changes, not to search
-    counts: Counter[str] = Counter()
-    for number in range(base, base + SCHEDULES):
-        with replayable(number):
-            counts.update(play(kind, number, harsh))
-    print(dict(counts))
-    assert counts["changes"] > 50, counts
+    assert play_schedules("programs", SCHEDULES, lambda number: play(kind, number, harsh))["changes"] > 50
 
 
 @pytest.mark.parametrize("kind", [Shelf, Garden] if LONG else [Shelf])
