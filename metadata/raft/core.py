@@ -338,13 +338,11 @@ class RawNode(Core):
         index, log_term = (log.last, log.unstable[-1].term) if log.unstable else (0, 0)
         return Message(Kind.APPEND_DONE, self.id, self.id, self.term, log_term, index, snapshot=snapshot)
 
-    def _apply_done(self, committed: list[Entry]) -> Message:
-        size = 0
-        for entry in committed:
-            size += len(entry.data)
-        last, count = committed[-1].index, len(committed)
-        self.log.accept_applying(last, size + count * ENTRY_OVERHEAD_BYTES)
-        return Message(Kind.APPLY_DONE, self.id, self.id, index=last, hint_index=size, hint_term=count)
+    def _hand_out(self, committed: list[Entry]) -> StorageApply:
+        work = StorageApply.of(self.id, committed)
+        (done,) = work.responses
+        self.log.accept_applying(done.index, done.hint_index + done.hint_term * ENTRY_OVERHEAD_BYTES)
+        return work
 
     def _ready_async(self, ready: Ready, responses: list[Message]) -> None:
         if responses or ready.entries or ready.hard_state is not None or ready.snapshot is not None:
@@ -353,7 +351,7 @@ class RawNode(Core):
                 responses.append(done)  # last: a leader's own acknowledgement finds its entries still in memory
             ready.append = StorageAppend(ready.entries, ready.hard_state, ready.snapshot, responses, ready.must_sync)
         if ready.committed:
-            ready.apply = StorageApply(ready.committed, [self._apply_done(ready.committed)])
+            ready.apply = self._hand_out(ready.committed)
 
     def _ready_sync(self, ready: Ready, responses: list[Message]) -> None:
         own = self._own_steps
@@ -363,7 +361,7 @@ class RawNode(Core):
         if done is not None:
             own.append(done)
         if ready.committed:
-            own.append(self._apply_done(ready.committed))
+            own += self._hand_out(ready.committed).responses
         self._advance_due = True
 
     def advance(self) -> None:

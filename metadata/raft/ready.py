@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from metadata.raft.messages import Entry, HardState, Message, SnapshotMeta
+from metadata.raft.messages import Entry, HardState, Kind, Message, SnapshotMeta
 from metadata.raft.state import ReadState, SoftState
 
 
@@ -30,6 +30,13 @@ class StorageApply:
 
     entries: list[Entry]
     responses: list[Message]
+
+    @classmethod
+    def of(cls, member: int, entries: list[Entry]) -> StorageApply:
+        """For these entries. Work that was handed out may be done in parts that are made so, in order."""
+        size = sum([len(entry.data) for entry in entries])
+        index, count = entries[-1].index, len(entries)
+        return cls(entries, [Message(Kind.APPLY_DONE, member, member, index=index, hint_index=size, hint_term=count)])
 
 
 @dataclass(slots=True)

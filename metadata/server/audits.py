@@ -35,6 +35,7 @@ class Audits:
         self._rows = rows
         self._about = 0  # the entry that digests are gathered for, 0: none
         self._got: dict[int, bytes] = {}
+        self._early: dict[int, tuple[int, bytes]] = {}  # index and digest, of who has applied that before this one
         self._last_s = 0.0
         self._place = (0, b"")  # rounds and key behind that slice
         self._rest_at = (0, b"")  # there all has been digested since the last change, or the last rest
@@ -55,7 +56,8 @@ class Audits:
                 self._rest_at = last.rounds + 1, last.following
             self._place = last.rounds, last.following
             self._about = last.index
-            self._got = {self._node.member: last.digest}
+            self._got = {member: digest for member, (index, digest) in self._early.items() if index == last.index}
+            self._got[self._node.member] = last.digest
         elif self._node.leader:
             self._tell(self._node.leader, last.index, last.digest)
 
@@ -63,6 +65,8 @@ class Audits:
         """Another member tells what it got."""
         if index == self._about:
             self._got[sender] = digest
+        elif index > self._about:
+            self._early[sender] = index, digest
 
     def due(self, now_s: float) -> Optional[Audit]:
         """The next AUDIT to put into the log, None while it is not time. A member alone has nobody to differ from."""

@@ -36,8 +36,8 @@ from metadata.state.machine import Machine, Outcome
 from node.host.logging import get_logger
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import (
-    RAFT_PATIENCE_S_MAX, RAFT_PATIENCE_SYNCS, RAFT_SYNC_SLOW_S, RAFT_TICK_S, READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX,
-    READING_S, RESIGNED_TICKS, UNAPPLIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX,
+    APPLYING_S, RAFT_PATIENCE_S_MAX, RAFT_PATIENCE_SYNCS, RAFT_SYNC_SLOW_S, RAFT_TICK_S, READ_ROUND_PATIENCE_S,
+    READ_ROUNDS_MAX, READING_S, RESIGNED_TICKS, UNAPPLIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX,
 )
 
 log = get_logger(__name__)
@@ -108,7 +108,9 @@ class Node:
         self._reading = False  # confirmed reads were left for the next turn
         self._stuck: Optional[StorageAppend] = None  # written, but the disk is full: not durable yet
         self._held: dict[int, Message] = {}  # to each follower: an append that tells only the commit index
-        self._unapplied: list[StorageApply] = []  # of a follower: committed, and waiting for more
+        self._unapplied: list[StorageApply] = []  # committed; those of a follower may wait for more
+        self._applying = False  # some of these were left for the next turn
+        self.applying_s = APPLYING_S
         self._unfit: Optional[Exception] = None  # why this member must end
         self._campaign_in = 0  # ticks until this member campaigns for a leader that was lost, 0: it does not
         self._abstains_until = 0  # a tick of the core
@@ -290,9 +292,12 @@ class Node:
         self.turns += 1
         if self._unfit is not None:
             raise self._unfit
-        if self.ticker.due(now_s):
+        due, left = self.ticker.due(now_s), self._applying
+        if due or left:
+            self._catch_up()
+        if due:
             self._tick()
-        if self._reading:
+        if self._reading or left:
             self._answer_reads()
         if self._stuck is not None:
             # Whoever waits here has to ask another one. Also when there is room again: the core tells only what differs
@@ -317,7 +322,6 @@ class Node:
         self.stable.maintain(now_s)
 
     def _tick(self) -> None:
-        self._catch_up()
         self._hooks.tick()
         self._flush_held()
         self.core.may_campaign = not self.stable.store.damaged and self.core.ticks >= self._abstains_until
@@ -338,7 +342,7 @@ class Node:
             self._reads.confirmed(state.context, state.index)
         if ready.apply is not None:
             self._unapplied.append(ready.apply)
-            if not self._may_wait(ready.apply):
+            if not self._applying and not self._may_wait(ready.apply):
                 self._catch_up()
         if not self._reading:
             self._answer_reads()
@@ -450,13 +454,22 @@ class Node:
         )
 
     def _catch_up(self) -> None:
-        """Apply all that the core has handed out."""
+        """Apply what the core has handed out, as far as there is time. Bytes do not tell what entries cost: a removal
+        writes a row for each session, a lock looks at all who wait for its file."""
+        # A snapshot has these entries, and the core its members already: an older change must not be made to those
+        while self._unapplied and self.core.log.snapshot is not None:
+            self._deliver(self._unapplied.pop(0).responses)
+        until_s = self._clock() + self.applying_s
         while self._unapplied:
-            self._apply(self._unapplied.pop(0))
+            self._apply(self._unapplied.pop(0), until_s)
+            if self._clock() >= until_s:
+                break
+        self._applying = bool(self._unapplied)
+        self._woken |= self._applying
 
-    def _apply(self, work: StorageApply) -> None:
+    def _apply(self, work: StorageApply, until_s: float) -> None:
         apply, applied = self.machine.apply, self._proposals.applied
-        for entry in work.entries:
+        for count, entry in enumerate(work.entries, 1):
             began_s = self._clock()
             if entry.kind == EntryKind.CONF:
                 self._change_conf(entry)
@@ -467,6 +480,10 @@ class Node:
             if self.settled:
                 self._hooks.applied(outcome)
             applied(entry.index, entry.term, outcome)
+            if began_s + self.apply_s >= until_s and count < len(work.entries):
+                self._unapplied.insert(0, StorageApply.of(self.member, work.entries[count:]))
+                work = StorageApply.of(self.member, work.entries[:count])
+                break
         if self.machine.audited.index != self._audited:
             self._audited = self.machine.audited.index
             self._hooks.audited()

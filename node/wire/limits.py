@@ -180,6 +180,7 @@ INVENTORY_PLACE_BYTES_MAX = 64  # of where it goes on
 # Raft
 RAFT_TICK_S = 0.05
 READING_S = RAFT_TICK_S / 2  # for a member's answers to reads; then ticks and sockets get their turn
+APPLYING_S = RAFT_TICK_S / 2  # likewise for applying entries, of which one at least
 STALL_COUNTED_S = 1.0  # of each time that a member's loop stands still, so much counts for leases and sessions
 RAFT_ELECTION_TICKS = 10
 RAFT_HEARTBEAT_TICKS = 2
@@ -190,7 +191,7 @@ RAFT_ENTRY_BYTES_MAX = BODY_BYTES_MAX + 4 * KIB
 RAFT_MESSAGE_BYTES_MAX = 1 * MIB  # soft: at least one entry always travels
 RAFT_INFLIGHT_MESSAGES_MAX = 256
 RAFT_INFLIGHT_BYTES_MAX = 16 * MIB
-RAFT_APPLY_BYTES_MAX = 256 * KIB  # soft: applied in one go, which takes up to a third of a second
+RAFT_APPLY_BYTES_MAX = 256 * KIB  # soft: committed entries that are read from the log to be applied
 RAFT_UNCOMMITTED_BYTES_MAX = 64 * MIB
 RAFT_READS_WAITING_MAX = 65_536  # linearizable reads that one member has under way
 RAFT_ENVELOPE_BYTES_MAX = 4 * MIB  # soft: one message always travels

@@ -26,7 +26,7 @@ from metadata.store.log import LogStore
 from metadata.store.replay import replay
 from metadata.store.scan import segment_numbers, segment_path, stable_end
 from node.wire.errors import FsError
-from node.wire.limits import READ_ROUNDS_MAX
+from node.wire.limits import APPLYING_S, READ_ROUNDS_MAX
 from tests.sim.checkers import Safety
 from tests.sim.disk import FaultDisk, PowerCut, _Directory, _Node
 
@@ -209,6 +209,7 @@ class Settings:
     lease: bool = False
     coalesce: bool = True
     worker: bool = False
+    applying_s: float = APPLYING_S  # no time passes in a turn: with 0 it applies one entry, else all
     commit_entries: int = 32
     commit_s: float = 0.5
     trailing: int = 20
@@ -280,7 +281,7 @@ class Member:
             self.disk, "/spool", wants=lambda meta: wanted(core.log, meta), load=self.engine.load
         )
         node = SimNode(core, stable, machine, self._hooks(self), clock=lambda: self._clock(self))
-        node.worker = settings.worker
+        node.worker, node.applying_s = settings.worker, settings.applying_s
         node.begin()
         if not self.weak:
             self.watcher.safety.restarts(self.id, store.initial_state()[0])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from random import Random
 
+from node.wire.limits import APPLYING_S
 from tests.sim.member import Settings
 from tests.sim.network import Weather
 
@@ -53,6 +54,7 @@ def draw(seed: int, members: int = 0, events: int = EVENTS) -> Profile:
         lease=lease,
         coalesce=random.random() < 0.8,
         worker=random.random() < 0.5,
+        applying_s=0.0 if seed % 4 == 3 else APPLYING_S,
         commit_entries=random.choice((1, 8, 32, 128)),
         commit_s=random.choice((0.05, 0.3, 1.0)),
         trailing=random.choice((0, 5, 20, 100)),

@@ -13,7 +13,7 @@ import pytest
 from metadata.raft.core import RawNode, Role
 from metadata.raft.membership import encode_change
 from metadata.raft.messages import (
-    ConfChange, ConfChangeItem, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Kind, Message,
+    ConfChange, ConfChangeItem, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Kind, Message, SnapshotMeta,
 )
 from metadata.raft.state import Config
 from metadata.server.node import Hooks, Node
@@ -24,10 +24,11 @@ from metadata.store.disk import RealDisk
 from metadata.store.engine_memory import MemoryEngine
 from metadata.store.log import LogStore
 from node.wire.errors import Code, FsError
-from node.wire.limits import READING_S
+from node.wire.limits import APPLYING_S, READING_S
 
 CLUSTER = b"c" * 16
 ADD = ConfChange((ConfChangeItem(ConfChangeKind.ADD_LEARNER, 4),))
+PROMOTE = ConfChange((ConfChangeItem(ConfChangeKind.ADD_VOTER, 4),))
 ADDED = Entry(3, 1, EntryKind.CONF, encode_change(ADD))
 FIRST = (Entry(1, 1), Entry(2, 1))
 
@@ -61,6 +62,18 @@ class One:
         self.hear(Kind.VOTE_REPLY)
         self.confirm()
         assert self.node.settled
+
+    def slow(self) -> None:
+        """From now on each entry takes all the time there is for applying."""
+        self.node._clock = lambda: self.node.machine.applied * APPLYING_S
+
+    def receive(self, sender: One) -> SnapshotMeta:
+        """The bytes of another one's snapshot arrive."""
+        sender.stable.commit()
+        loaded = self.stable.engine.load(sender.stable.engine.range(b"\0", b"\xff" * 8))
+        self.hooks.loaded = lambda meta: loaded
+        with sender.stable.view() as (meta, _):
+            return meta
 
     def confirm(self) -> None:
         """Member 2 has all entries."""
@@ -106,6 +119,36 @@ def test_a_leader_whose_tick_is_overdue_leaves_reads_to_its_loop(start: Callable
     assert not one.node.has_time
 
 
+def test_entries_that_are_dear_to_apply_leave_time_for_ticks(start: Callable[..., One]) -> None:
+    one, answered, read_at = start(), list[int](), list[int]()
+    one.lead()
+    node, first = one.node, one.stable.applied
+    node._clock = lambda: len(answered) * APPLYING_S
+    for number in range(10):
+        node.propose(b"", lambda outcome, error, number=number: answered.append(number))
+    one.confirm()
+    assert 0 < len(answered) < 5 and node._woken
+    assert node.core.log.applied == one.stable.applied == first + len(answered), "the log may be compacted up to there"
+    node.read(lambda error: read_at.append(len(answered)))
+    node.turn(0.0)
+    one.hear(Kind.HEARTBEAT_REPLY, context=one.last(Kind.HEARTBEAT).context, session=one.last(Kind.HEARTBEAT).session)
+    assert not read_at
+    while node._applying:
+        node.turn(0.0)
+    assert answered == list(range(10)) and read_at == [10] and not node.core.log.applying_bytes
+
+
+def test_a_member_that_has_much_to_apply_is_elected_and_heard_without_a_pause(start: Callable[..., One]) -> None:
+    one = start()
+    one.slow()
+    one.hear(Kind.APPEND, entries=tuple([Entry(index, 1) for index in range(1, 101)]), commit=100)
+    one.node.core.campaign()
+    one.node.turn(0.0)
+    for kind in (Kind.PRE_VOTE_REPLY, Kind.VOTE_REPLY):
+        one.hear(kind, 2, log_term=1, index=100)
+    assert one.last(Kind.APPEND) and one.stable.applied < 20 and not one.node.settled
+
+
 def test_who_waits_for_a_leader_that_steps_down_is_told_at_once(start: Callable[..., One]) -> None:
     one, errors = start(), []
     one.lead()
@@ -143,16 +186,26 @@ def test_a_leader_tells_at_once_that_a_change_of_members_is_committed(start: Cal
 def test_a_snapshot_brings_its_members_and_no_older_entry_is_applied_over_it(start: Callable[..., One]) -> None:
     one, ahead, told = start(), start("ahead"), []
     ahead.hear(Kind.APPEND, entries=(*FIRST, ADDED), commit=3)
-    ahead.stable.commit()
-    with ahead.stable.view() as (meta, _):
-        loaded = one.stable.engine.load(ahead.stable.engine.range(b"\0", b"\xff" * 8))
-    one.hooks.loaded = lambda meta: loaded
+    meta = one.receive(ahead)
     one.hooks.members = lambda: told.append((one.stable.conf.learners, one.stable.directory.highest))
     one.hear(Kind.APPEND, entries=FIRST, commit=2)
     assert one.stable.applied == 0, "they wait for more"
     one.hear(Kind.SNAPSHOT, snapshot=meta)
     one.node.turn(one.node.ticker.next_s)
     assert one.stable.applied == one.node.machine.applied == 3 and told == [((4,), 4)]
+
+
+def test_a_change_of_members_that_was_left_for_later_is_not_made_to_a_snapshot(start: Callable[..., One]) -> None:
+    """It would take the vote of member 4 away again, and two would make a quorum of four."""
+    one, ahead = start(), start("ahead")
+    known = (*FIRST, ADDED)
+    ahead.hear(Kind.APPEND, entries=(*known, Entry(4, 1, EntryKind.CONF, encode_change(PROMOTE))), commit=4)
+    one.slow()
+    one.hear(Kind.APPEND, entries=known, commit=3)
+    assert 0 < one.stable.applied < ADDED.index
+    one.hear(Kind.SNAPSHOT, snapshot=one.receive(ahead))
+    assert one.node.core.conf.state() == one.stable.conf == ConfState((1, 2, 3, 4))
+    assert one.node.core.log.applied == 4 and not one.node.core.log.applying_bytes
 
 
 def test_large_entries_stay_in_the_log_until_the_state_has_them(start: Callable[..., One]) -> None:
