@@ -92,8 +92,7 @@ class Locking:
     ) -> api.LockState:
         """Say what is in the way of a lock. The pid is 0 where its owner is on another mount."""
         self._check(handle)
-        while handle.ino in self._left:  # close(2) returns before its locks have ended
-            await self._let_go(handle.ino)
+        await self._after_closes(handle.ino)  # close(2) returns before its locks have ended
         query = api.GetLock(self._session.id, handle.ino, owner, flock, low, high, exclusive)
         if self._decides(handle.ino):
             return self._tables.look(handle.ino, lockset.wanted(self._session.id, query))
@@ -146,8 +145,7 @@ class Locking:
         scope, not entered yet, is cancelled; DEADLOCK instead of waiting for ever. IO: the session has ended."""
         self._check(handle)
         deadline = self._session.deadline()
-        while handle.ino in self._left:  # else a close that is told late would take this lock too
-            await self._let_go(handle.ino)
+        await self._after_closes(handle.ino)  # else a close that is told late would take this lock too
         if exclusive:
             self._writes(handle.ino)
         else:
@@ -157,7 +155,8 @@ class Locking:
             await self._ask(handle.ino)
             if wait is None and not self._decides(handle.ino):
                 await self._refuse(api.GetLock(self._session.id, handle.ino, owner, flock, low, high, exclusive))
-            self._check(handle)
+        await self._after_closes(handle.ino)  # one may have come meanwhile
+        self._check(handle)
         known = self._asks(handle, (flock, owner), pid)
         known.pending += 1
         self._tickets += 1
@@ -211,8 +210,16 @@ class Locking:
 
     async def released(self, handle: Handle) -> None:
         """The last descriptor of this handle is closed: what was taken through it ends. Where this fails now ``run``
-        tries again."""
-        keys = [key for key, known in self._owners.get(handle.ino, {}).items() if handle in known.handles]
+        tries again.
+
+        The locks of an owner who has also asked through another handle end with that one. He may be a new description:
+        the kernel numbers them by their addresses, and tells of a release only when reading ahead has ended."""
+        keys = []
+        for key, known in self._owners.get(handle.ino, {}).items():
+            if known.handles == {handle}:
+                keys.append(key)
+            else:
+                known.handles.discard(handle)
         if keys:
             self._left.setdefault(handle.ino, {}).update(dict.fromkeys([(key, handle) for key in keys]))
             await self._let_go(handle.ino)
@@ -236,6 +243,10 @@ class Locking:
                 except FsError as error:
                     log.info("a wait for a lock is not withdrawn yet: %s", error)
                     self._untold.set()
+
+    async def _after_closes(self, ino: int) -> None:
+        while ino in self._left:
+            await self._let_go(ino)
 
     async def _let_go(self, ino: int) -> None:
         """End what closes have left of the locks on a file; one at a time."""

@@ -12,6 +12,7 @@ import sqlite3
 import struct
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -174,6 +175,23 @@ def test_open_file_description_locks_end_with_the_last_descriptor(work: Path, ot
         assert not free(b, "lockf")
         a.close()
         wait_for(lambda: free(b, "lockf"), 30, "the lock to end with the description")
+
+
+def test_a_flock_outlasts_the_release_of_a_description_before_it(work: Path, other: Path) -> None:
+    """Reading ahead holds the release back, and the next description is likely to get the same owner's number."""
+    names = [str(number) for number in range(8)]
+    for name in names:
+        (other / name).write_bytes(os.urandom(4 << 20))
+    for name in names:
+        first = os.open(work / name, os.O_RDONLY)
+        fcntl.flock(first, fcntl.LOCK_EX)
+        os.posix_fadvise(first, 0, 4 << 20, os.POSIX_FADV_WILLNEED)
+        os.close(first)
+        with open(work / name, "rb") as second:
+            fcntl.flock(second, fcntl.LOCK_EX)
+            time.sleep(0.2)
+            with open(other / name, "rb") as rival:
+                assert not free(rival)
 
 
 def test_getlk_tells_who(work: Path, other: Path) -> None:

@@ -1,0 +1,53 @@
+"""A lock does not end by what was done before it was granted, or by others."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+
+import pytest
+import trio
+
+from node.wire.errors import FsError
+
+from .test_locking import both, lock, unlock
+from .world import World, own_directory
+
+
+@pytest.mark.parametrize("alone", [False, True])
+@pytest.mark.parametrize("flock", [False, True])
+async def test_a_late_release_leaves_the_lock_of_a_description_with_the_same_number(
+    flock: bool, alone: bool, autojump_clock: object
+) -> None:
+    """The owner is the address of the kernel's struct file, which is used again before RELEASE need have been sent."""
+    world = World(alone=alone)
+    async with world.mount() as volume:
+        old, attr = await volume.create(await own_directory(volume), b"f", 0o644, os.O_RDWR, 0, 0)
+        await lock(volume, old, 1, flock=flock)
+        await volume.flush(old, 50)
+        new, other = await volume.open(attr.ino, os.O_RDWR), await volume.open(attr.ino, os.O_RDWR)
+        await lock(volume, new, 1, flock=flock)
+        await volume.release(old)
+        with pytest.raises(FsError, match="LOCKED"):
+            await lock(volume, other, 2, flock=flock)
+        await volume.release(new)
+        await lock(volume, other, 2, flock=flock)
+
+
+async def test_a_late_release_leaves_what_the_process_got_after_its_close(autojump_clock: object) -> None:
+    """One thread closes a descriptor, which a child has too, while another one waits through another descriptor."""
+    world = World()
+    async with world.mount() as first, world.mount() as second:
+        old, two = await both(world, first, second)
+        new = await first.open(old.ino, os.O_RDWR)
+        await lock(first, old, high=9)
+        await lock(second, two, low=10)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(lock, first, new, low=10, wait=trio.CancelScope()))
+            await trio.sleep(0.1)
+            await first.flush(old, 1)
+            await unlock(second, two)
+        await first.flush(old, 2)  # the child ends
+        await first.release(old)
+        with pytest.raises(FsError, match="LOCKED"):
+            await lock(second, two, low=10)
