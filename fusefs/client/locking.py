@@ -176,6 +176,8 @@ class Locking:
             if not granted:
                 assert wait is not None
                 await self._wait(handle, op, known, turn, wait)
+                if any(key == (flock, owner) for key, _ in self._left.get(handle.ino, ())):
+                    raise FsError(Code.TIMEOUT, "a close that is not told yet will take this lock along")
         finally:
             known.pending -= 1
             self._turns.pop(ticket, None)

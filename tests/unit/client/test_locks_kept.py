@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from functools import partial
 
 import pytest
 import trio
 
+from fusefs.client.locking import END
 from node.wire.errors import FsError
+from storage import api as storage
 
 from .test_locking import both, lock, unlock
-from .world import World, own_directory
+from .world import Gate, World, own_directory
 
 
 @pytest.mark.parametrize("alone", [False, True])
@@ -51,3 +54,29 @@ async def test_a_late_release_leaves_what_the_process_got_after_its_close(autoju
         await first.release(old)
         with pytest.raises(FsError, match="LOCKED"):
             await lock(second, two, low=10)
+
+
+async def test_a_close_that_is_told_late_leaves_what_a_waiter_got_since(autojump_clock: object) -> None:
+    got: list[bool] = []
+
+    async def waits() -> None:
+        with suppress(FsError):
+            await lock(first, new, wait=trio.CancelScope())
+            got.append(True)
+
+    world = World()
+    async with world.mount(request_timeout_s=4.0) as first, world.mount() as second:
+        old, two = await both(world, first, second)
+        new = await first.open(old.ino, os.O_RDWR)
+        await lock(second, two)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(waits)
+            await trio.sleep(0.1)
+            world.store.before.append(away := Gate(lambda request: isinstance(request, storage.Put)))
+            await first.write(old, 0, b"x" * 200_000)
+            with pytest.raises(FsError):
+                await first.flush(old, 1)
+            await unlock(second, two)
+        away.opened.set()
+        await trio.sleep(20)
+        assert (await second.locking.get(two, 1, flock=False, low=0, high=END, exclusive=True)).taken == bool(got)
