@@ -31,7 +31,8 @@ class LockTables:
         row = self._rows.get(ino)
         if row is None:
             return len(self._rows) >= LOCAL_LOCKED_FILES_MAX
-        return len(row.held) + len(row.waiting) >= LOCAL_LOCKS_MAX - 2  # one more may split one that is held
+        # One more may split one that is held, and so may each that waits, when its turn comes
+        return len(row.held) + 2 * len(row.waiting) >= LOCAL_LOCKS_MAX - 2
 
     def blocked(self, ino: int, want: Held) -> bool:
         """Whether something is in the way of a lock."""

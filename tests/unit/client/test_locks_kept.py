@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 import trio
+import trio.testing
 
 from fusefs.client.locking import END
 from node.wire.errors import FsError
@@ -80,3 +81,23 @@ async def test_a_close_that_is_told_late_leaves_what_a_waiter_got_since(autojump
         away.opened.set()
         await trio.sleep(20)
         assert (await second.locking.get(two, 1, flock=False, low=0, high=END, exclusive=True)).taken == bool(got)
+
+
+async def test_a_table_that_grows_by_grants_can_still_be_handed_over(autojump_clock: object) -> None:
+    """Each who waited for the middle of his shared range has three locks when his turn has come."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle, _ = await volume.create(await own_directory(volume), b"f", 0o644, os.O_RDWR, 0, 0)
+        await lock(volume, handle, 1, exclusive=False)
+        async with trio.open_nursery() as nursery:
+            for owner in range(2, 45):
+                at = 10 * owner
+                await lock(volume, handle, owner, low=at, high=at + 2, exclusive=False)
+                wait = trio.CancelScope()
+                nursery.start_soon(partial(lock, volume, handle, owner, low=at + 1, high=at + 1, wait=wait))
+            await trio.testing.wait_all_tasks_blocked()
+            await unlock(volume, handle, 1)
+        volume.locking.hand_over()
+        await trio.sleep(5)
+        with pytest.raises(FsError, match="LOCKED"):
+            await lock(volume, handle, 99)
