@@ -51,7 +51,7 @@ class Mover:
         await repeat("moving data out of the log", LOG_MOVE_S, self._due, self.round)
 
     def _due(self) -> bool:
-        return self._group.leads and self._machine.logged_blocks > 0
+        return self._group.leads and (self._machine.logged_blocks > 0 or self._stuck > 0)
 
     async def round(self) -> int:
         """Move every block that is there and can be moved; return how many. Raises FsError where this member leads no
@@ -61,6 +61,7 @@ class Mover:
             after = page[-1][0]
             done = await self._move(page)
             moved, stuck = moved + done, stuck + len(page) - done
+            await trio.lowlevel.checkpoint()  # where nothing can be put, nothing has waited
         if stuck and not self._stuck:
             log.warning("data in the log cannot be moved to chunk servers now", blocks=stuck)
         self._stuck = stuck

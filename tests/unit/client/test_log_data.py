@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from fusefs.client.handles import Handle
 from fusefs.client.volume import Volume
@@ -17,7 +18,7 @@ from metadata.server.fleet import Fleet
 from metadata.state import logged as logged_module
 from metadata.state.command import CommandKind, Reclaim, SetServerState, SetTable, TableItem
 from node.wire.errors import Code, FsError
-from node.wire.limits import LOG_DATA_COMMIT_BYTES, LOG_DATA_ENTRY_BYTES, LOG_DATA_ROW_BYTES
+from node.wire.limits import LOG_DATA_COMMIT_BYTES, LOG_DATA_ENTRY_BYTES, LOG_DATA_ROW_BYTES, LOG_MOVE_S
 from node.wire.types import ROOT_INO
 from storage.api import Get, Put, ServerStatus
 
@@ -476,6 +477,28 @@ async def test_the_mover_does_no_work_for_servers_that_are_full_or_away(
             patch.setattr(world.mover, "_fleet", lambda: fleet)
             assert await world.mover.round() == 0
         assert await world.mover.round() == 1
+
+
+async def test_a_mover_that_can_move_nothing_lets_others_run() -> None:
+    world = World(log_data=True)
+    async with world.mount() as volume:
+        await volume.fsync(await written(volume, b"f", b"bytes"))
+        with away(world, 1), trio.testing.assert_checkpoints():
+            assert await world.mover.round() == 0
+
+
+async def test_what_has_left_the_log_is_not_stuck(autojump_clock: object) -> None:
+    world = World(log_data=True)
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        await volume.fsync(handle := await written(volume, b"f", b"bytes"))
+        with away(world, 1):
+            await nursery.start(world.mover.run)
+            await trio.sleep(2 * LOG_MOVE_S)
+            assert world.mover.statistics()["moving_stuck"] == 1
+            await volume.setattr(handle.ino, size=0)
+            await trio.sleep(2 * LOG_MOVE_S)
+        assert world.mover.statistics()["moving_stuck"] == 0
+        nursery.cancel_scope.cancel()
 
 
 async def test_the_mover_asks_for_as_many_copies_as_a_commit() -> None:
