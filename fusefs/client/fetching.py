@@ -4,8 +4,8 @@ Everything is verified here: pieces by their checksums, whole blocks by their ha
 while another server has the block is told to the server that should have it (``Suspect``), which looks itself and
 reports to the metadata service, so that it is repaired; the log names it once.
 
-A block that no server has may be one whose bytes the metadata service still keeps (Commit.data); then they come from
-there.
+A block that no server has, or whose servers are away, may be one whose bytes the metadata service still keeps
+(Commit.data); then they come from there.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from fusefs.client.placement import Placement
 from fusefs.client.shortcircuit import ShortCircuit
 from node.host.sparing import Sparing, and_more
 from node.wire.errors import TRANSIENT, Code, FsError
-from node.wire.limits import SUSPECTS_MAX
+from node.wire.limits import LOG_DATA_COMMIT_BYTES, SUSPECTS_MAX
 from node.wire.types import Buffer
 from storage.api import BlockRange, Get, Suspect, name_block
 
@@ -120,7 +120,8 @@ class Fetcher:
             if race.plain is not None:
                 return race.plain
             lost = self._placement.lost
-            if any(error.code is Code.MISSING_BLOCK or lost(server) for server, error in race.failures):
+            lacking = any(error.code is Code.MISSING_BLOCK or lost(server) for server, error in race.failures)
+            if lacking or (not refreshed and wanted.block_length <= LOG_DATA_COMMIT_BYTES):
                 plain = await self._from_log(wanted, deadline)
                 if plain is not None:
                     return plain

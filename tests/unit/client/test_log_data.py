@@ -319,13 +319,15 @@ async def reader_at_gate(volume: Volume, ino: int, asked: Gate) -> AsyncIterator
         asked.opened.set()
 
 
-async def test_it_is_read_from_the_log_where_its_server_was_given_up(autojump_clock: object) -> None:
+@pytest.mark.parametrize("given_up", [False, True])
+async def test_it_is_read_from_the_log_where_its_server_is_away(given_up: bool, autojump_clock: object) -> None:
     world = World(log_data=True)
     async with world.mount() as volume:
         handle = await written(volume, b"f", b"bytes")
         await volume.fsync(handle)
         world.store.before.append(always(Get, Code.UNREACHABLE))
-        world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "out", note="lost"))
+        if given_up:
+            world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "out", note="lost"))
         async with world.mount(cache_bytes_max=0) as other:
             assert await contents(other, handle.ino) == b"bytes"
 
