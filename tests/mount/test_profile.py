@@ -155,12 +155,15 @@ def test_memory_follows_what_the_kernel_knows(volume: Cluster, work: Path) -> No
     mount = volume.mounts[0]
     for i in range(FILES):
         (work / f"f{i}").touch()
-    for i in range(FILES):
-        assert (work / f"f{i}").exists()
+
+    def known() -> bool:
+        assert all((work / f"f{i}").exists() for i in range(FILES))
+        return bool(profile(mount)["statistics"]["mount.kernel.inodes"] >= FILES)
+
+    wait_for(known, 60, "a moment in which no other test has the kernel forget them")
     for i in range(20 * FILES):
         assert not (work / f"missing{i}").exists()
     seen = profile(mount)["statistics"]
-    assert seen["mount.kernel.inodes"] >= FILES
     assert seen["mount.cache.names_bytes"] <= 16 << 20
     assert seen["volume.leases.bytes"] <= 64 << 20
     assert seen["mount.cache.asked"] <= 4096
