@@ -177,9 +177,9 @@ class KernelView:
             return False
         known.disputed |= known.access != _access(attr)
         if known.opened and known.version != attr.data_version and not _notices(known, attr):
-            if reads or known.version:
+            if reads or (known.version and not _counts_few(known, attr)):
                 return False
-            known.stale = next(self._findings)  # only ``forget_versions`` speaks against the pages: they go next time
+            known.stale = next(self._findings)  # the pages go next time: before they are read, the kernel asks again
         if not (reads or voids or known.doubted or known.stale):
             if not self._crossings.crossed(attr.ino, asked_s):
                 known.access = known.offered = _access(attr)

@@ -90,3 +90,17 @@ def test_a_file_can_be_linked_again_whose_second_name_another_mount_had_made(
             there.write(b"x")
             os.link(work / "f", work / "third")
             os.unlink(work / "third")
+
+
+def test_also_where_it_was_overwritten_there_and_its_time_set_back(work: Path, other: Path) -> None:
+    (work / "f").write_bytes(b"x")
+    with open(work / "f", "rb", buffering=0) as here, open(other / "f", "r+b", buffering=0) as there:
+        for number in range(IN_A_ROW):
+            os.pwrite(there.fileno(), content := b"%08d" % number, 0)
+            os.utime(other / "f", (1, 1))
+            os.link(other / "f", other / "second")
+            os.unlink(work / "second")
+            assert os.pread(here.fileno(), 8, 0) == content
+            os.link(work / "f", work / "third")
+            os.unlink(work / "third")
+            os.stat(work / "f")
