@@ -39,11 +39,13 @@ class Misled:
         self._held: dict[int, set[Handle]] = {}  # process -> what it had locked
 
     def lost(self, threads: Collection[int], handles: Collection[Handle]) -> None:
-        """Locks that these had through ``handles`` have ended."""
-        for thread in threads:
-            process, _ = self._process(thread)
-            if process:
-                self._held.setdefault(process, set()).update(handles)
+        """Locks that these had through ``handles`` have ended. Where one of them has gone, as `flock 9` does at once,
+        who has opened the file holds the lock."""
+        processes = {self._process(thread)[0] for thread in threads}
+        if 0 in processes:
+            processes |= {self._process(handle.thread)[0] for handle in handles}
+        for process in processes - {0}:
+            self._held.setdefault(process, set()).update(handles)
 
     def changes(self, thread: int) -> None:
         """A thread asks for a change by name. Raises IO where it may believe in locks that it has not any more."""

@@ -21,6 +21,7 @@ class Opened:
 
     def __init__(self) -> None:
         self.closed = False
+        self.thread = 10
 
 
 def handle() -> Any:
@@ -60,6 +61,12 @@ def test_who_has_closed_one_of_two_files_is_told(misled: Misled) -> None:
     misled.lost([10], [two])
     one.closed = True
     assert refused(misled, 10)
+
+
+def test_who_has_opened_the_file_stands_for_a_locker_that_has_gone(misled: Misled) -> None:
+    """As in `exec 9>lock; flock 9`."""
+    misled.lost([99], [handle()])
+    assert refused(misled, 10) and refused(misled, 20) and not refused(misled, 30)
 
 
 def test_processes_are_known() -> None:
