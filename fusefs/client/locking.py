@@ -21,7 +21,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Optional
 
 import trio
@@ -46,6 +46,8 @@ REFUSED_S = 1.0  # who was refused a lock is likely to try again in this time
 TELL_S = 1.0  # to tell it of a lock, also where having the file written back has taken all the time there was
 
 _Key = tuple[bool, int]  # flock or fcntl, the kernel's number of the owner
+_Range = tuple[int, int]  # first and last byte
+_ALL = ((0, END),)
 
 
 class _Owner:
@@ -54,12 +56,20 @@ class _Owner:
     __slots__ = ("handles", "pending", "asked", "holds", "pids", "left")
 
     def __init__(self) -> None:
-        self.handles: set[Handle] = set()
+        self.handles: dict[Handle, _Range] = {}  # and the range around all that was asked for through each
         self.pids: set[int] = set()  # who asked
         self.pending = 0  # requests for locks under way
         self.asked = 0  # of all there were
         self.holds = False
         self.left: set[int] = set()  # tickets that may wait at the service still, for nobody
+
+
+def _outside(ranges: Sequence[_Range]) -> Sequence[_Range]:
+    """What of a file is before and behind all of these."""
+    if not ranges:
+        return _ALL
+    sides = (0, min(low for low, _ in ranges) - 1), (max(high for _, high in ranges) + 1, END)
+    return [(low, high) for low, high in sides if low <= high]
 
 
 class Locking:
@@ -75,7 +85,8 @@ class Locking:
         self._waiting: dict[int, tuple[int, bool]] = {}  # ticket -> (inode, flock)
         self._writeback = writeback
         self._owners: dict[int, dict[_Key, _Owner]] = {}
-        self._left: dict[int, dict[tuple[_Key, Handle], None]] = {}  # inode -> what ends with closes, and has not
+        # Inode -> what ends with closes, and has not
+        self._left: dict[int, dict[tuple[_Key, Handle], Sequence[_Range]]] = {}
         self._releasing: dict[int, trio.Event] = {}  # inodes of which a last close is being told to the service
         self._untold = trio.Event()  # some could not be told
         self._turns: dict[int, trio.Event] = {}
@@ -126,7 +137,7 @@ class Locking:
             return False
         if exclusive:
             self._writes(ino)
-        self._asks(handle, key, pid).holds = self._request(ino, want, 0)
+        self._asks(handle, key, pid, low, high).holds = self._request(ino, want, 0)
         return True
 
     async def lock(
@@ -157,7 +168,7 @@ class Locking:
                 await self._refuse(api.GetLock(self._session.id, handle.ino, owner, flock, low, high, exclusive))
         await self._after_closes(handle.ino)  # one may have come meanwhile
         self._check(handle)
-        known = self._asks(handle, (flock, owner), pid)
+        known = self._asks(handle, (flock, owner), pid, low, high)
         known.pending += 1
         self._tickets += 1
         ticket = self._tickets if wait is not None else 0
@@ -176,7 +187,8 @@ class Locking:
             if not granted:
                 assert wait is not None
                 await self._wait(handle, op, known, turn, wait)
-                if any(key == (flock, owner) for key, _ in self._left.get(handle.ino, ())):
+                left = self._left.get(handle.ino, {})
+                if any(key == (flock, owner) and ranges == _ALL for (key, _), ranges in left.items()):
                     raise FsError(Code.TIMEOUT, "a close that is not told yet will take this lock along")
         finally:
             known.pending -= 1
@@ -207,23 +219,23 @@ class Locking:
                 told = True
         finally:
             if not told:
-                self._left.setdefault(handle.ino, {})[key, handle] = None
+                self._left.setdefault(handle.ino, {})[key, handle] = _ALL
                 self._untold.set()
 
     async def released(self, handle: Handle) -> None:
         """The last descriptor of this handle is closed: what was taken through it ends. Where this fails now ``run``
         tries again.
 
-        The locks of an owner who has also asked through another handle end with that one. He may be a new description:
-        the kernel numbers them by their addresses, and tells of a release only when reading ahead has ended."""
-        keys = []
-        for key, known in self._owners.get(handle.ino, {}).items():
-            if known.handles == {handle}:
-                keys.append(key)
-            else:
-                known.handles.discard(handle)
-        if keys:
-            self._left.setdefault(handle.ino, {}).update(dict.fromkeys([(key, handle) for key in keys]))
+        What an owner has also asked for through another handle ends with that one. He may be a new description: the
+        kernel numbers them by their addresses, and tells of a release only when reading ahead has ended."""
+        owners = [(key, known) for key, known in self._owners.get(handle.ino, {}).items() if handle in known.handles]
+        for key, known in owners:
+            others = [around for other, around in known.handles.items() if other is not handle]
+            if others:
+                del known.handles[handle]
+            if ranges := _outside(others):
+                self._left.setdefault(handle.ino, {}).setdefault((key, handle), ranges)
+        if owners:
             await self._let_go(handle.ino)
 
     async def run(self) -> None:
@@ -259,13 +271,14 @@ class Locking:
         left = self._left[ino]
         done = self._releasing[ino] = trio.Event()
         try:
-            for key, handle in list(left):
+            for (key, handle), ranges in list(left.items()):
                 deadline = self._session.deadline()
                 if handle.file.dead is None:
                     await self._commit(handle, key)
-                await self._unlock(handle, key, 0, END, deadline)
+                for low, high in ranges:
+                    await self._unlock(handle, key, low, high, deadline)
                 left.pop((key, handle), None)
-                self._owner(ino, key).handles.discard(handle)
+                self._owner(ino, key).handles.pop(handle, None)
                 self._settle(ino, key)
         finally:
             if not left:
@@ -509,11 +522,12 @@ class Locking:
             self._leave(known, op.ticket)
             raise
 
-    def _asks(self, handle: Handle, key: _Key, pid: int) -> _Owner:
+    def _asks(self, handle: Handle, key: _Key, pid: int, low: int, high: int) -> _Owner:
         """Note who asks for a lock."""
         self._counts["locks"] += 1
         known = self._owner(handle.ino, key)
-        known.handles.add(handle)
+        first, last = known.handles.get(handle, (low, high))
+        known.handles[handle] = min(first, low), max(last, high)
         known.pids.add(pid)
         known.asked += 1
         return known

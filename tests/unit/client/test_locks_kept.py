@@ -101,3 +101,18 @@ async def test_a_table_that_grows_by_grants_can_still_be_handed_over(autojump_cl
         await trio.sleep(5)
         with pytest.raises(FsError, match="LOCKED"):
             await lock(volume, handle, 99)
+
+
+@pytest.mark.parametrize("alone", [False, True])
+async def test_a_late_release_ends_the_ranges_of_its_own_description(alone: bool, autojump_clock: object) -> None:
+    world = World(alone=alone)
+    async with world.mount() as volume:
+        old, attr = await volume.create(await own_directory(volume), b"f", 0o644, os.O_RDWR, 0, 0)
+        await lock(volume, old, 1, high=9)
+        await volume.flush(old, 50)
+        new, other = await volume.open(attr.ino, os.O_RDWR), await volume.open(attr.ino, os.O_RDWR)
+        await lock(volume, new, 1, low=20, high=29)
+        await volume.release(old)
+        await lock(volume, other, 2, high=9)
+        with pytest.raises(FsError, match="LOCKED"):
+            await lock(volume, other, 2, low=20, high=29)
