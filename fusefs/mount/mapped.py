@@ -264,12 +264,13 @@ class Mappable:
             start, end, before = self._refilled.get(ino, (held.start, held.end, thread))
             self._refilled[ino] = _Fills(min(start, held.start), max(end, held.end), thread if thread == before else 0)
 
-    def wrote(self, handle: Handle, held: Held, thread: int) -> bool:
+    def wrote(self, handle: Handle, held: Held, thread: int, *, waits: bool) -> bool:
         """What this thread has written to these pages is taken. Return whether the kernel may have them without that.
 
         It puts the bytes into a page that it has, and lets go of it before we hear of them: meanwhile that page may be
         dropped, and filled for somebody else, as may those that it has dropped for direct I/O. What is still being
-        filled is read anew."""
+        filled is read anew. Unless the thread ``waits`` for its write, which io_submit(2) does not,
+        it may be that one."""
         ino = handle.ino
         if handle in self._written.get(ino, ()):
             self._written[ino][handle] = thread
@@ -277,7 +278,7 @@ class Mappable:
             if other.fills and other.start < held.end and held.start < other.end:
                 other.overtaken = True
         fills = self._refilled.pop(ino, None)
-        if fills is None or (thread and thread == fills.thread):
+        if fills is None or (waits and thread and thread == fills.thread):
             return False
         return fills.start < held.end and held.start < fills.end
 

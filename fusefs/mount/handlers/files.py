@@ -266,7 +266,8 @@ class FileHandlers(Handlers):
             misplaced = flags & os.O_APPEND and not self.volume.ends(handle, off + written)
             if not paged:
                 pages = held or Held(off, off + written, fills=False)
-                refilled, hole = self.mappable.wrote(handle, pages, thread), self.kernel.sizes(handle.ino).hole(off)
+                refilled = self.mappable.wrote(handle, pages, thread, waits=not flags & os.O_DIRECT)
+                hole = self.kernel.sizes(handle.ino).hole(off)
                 if hole < off and self.mappable.keeps(handle.ino):  # this answer lets readers see what is there
                     await self._forget_written(handle.ino, Held(hole, off + written, fills=False))
                 elif refilled:

@@ -53,9 +53,10 @@ class Followed:
         self.volume.answers.update(open=Opened(ino=INO, flags=os.O_WRONLY | flags, append=False), write=1)
         self.operations.forget_pages = lambda ino, start, end: self.heard.append(("forgot", start, end))
         self.writing = (await self.operations.open(INO, os.O_WRONLY, CTX)).fh
+        self._flags, self.volume.leased.alone_since = os.O_WRONLY | flags, lambda ino: 0
 
     async def write(self, offset: int, thread: int, data: bytes = b"y") -> None:
-        self.operations.writer = lambda: (0, thread, os.O_WRONLY)
+        self.operations.writer = lambda: (0, thread, self._flags)
         await self.operations.write(self.writing, offset, data)
 
     def becomes(self, size: int, **changes: int) -> None:
@@ -241,7 +242,8 @@ async def test_a_page_that_may_have_been_filled_behind_a_write_goes(
     await file.read(thread=7)
     await file.write(offset, thread)
     await file.write(offset, thread)
-    assert file.heard == [("forgot", 0, 4096)] * forgets
+    asynchronous = bool(flags) and thread == 7  # as by io_submit(2), for all that the mount knows
+    assert file.heard == [("forgot", 0, 4096)] * (forgets or asynchronous)
 
 
 @pytest.mark.parametrize("call", ["flush", "fsync"])
