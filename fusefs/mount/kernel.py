@@ -183,7 +183,8 @@ class KernelView:
         if not (reads or voids or known.doubted or known.stale):
             if not self._crossings.crossed(attr.ino, asked_s):
                 known.access = known.offered = _access(attr)
-                known.links = attr.nlink
+                if not (named and known.unlinked_s):  # else it may ask again, and ``counts_down`` make that void
+                    known.links = attr.nlink
             return False
         if self._crossings.protects(attr.ino, thread, asked_s):
             known.takes(attr.size, self._crossings.now_s())

@@ -104,3 +104,15 @@ def test_also_where_it_was_overwritten_there_and_its_time_set_back(work: Path, o
             os.link(work / "f", work / "third")
             os.unlink(work / "third")
             os.stat(work / "f")
+
+
+def test_also_where_the_second_name_has_meant_another_file(work: Path, other: Path) -> None:
+    """The kernel throws away the answer that tells it so, and asks again."""
+    for name in "fg":
+        (work / name).touch()
+    for _ in range(IN_A_ROW):
+        for name, removed_in in (("f", work), ("g", other)):
+            os.link(work / name, work / "second")
+            os.unlink(removed_in / "second")
+        os.link(other / "f", other / "second")
+        os.unlink(work / "second")
