@@ -4,9 +4,10 @@ Comparing the members of a row finds what one of them lacks, but not what all la
 a server that was wiped, given up, or put back from a backup. So the leader goes through the references, a page at a
 time, and asks for each. It counts them; ``fusefs fsck`` names the files. Damaged copies are for the census to count.
 
-What is only in quarantine, as after the only member was put back from a backup, is brought back by a touch. One that
-comes too late does no harm: the collector's next sweep lists the block. A group moves without its quarantine, so those
-outside the row are asked for it too; the row reads from them then, as from any former member (``server.healing``).
+What is only in quarantine, as after the only member was put back from a backup, is brought back by a touch; so is what
+is damaged everywhere else. One that comes too late does no harm: the collector's next sweep lists the block. A group
+moves without its quarantine, so those outside the row are asked for it too; the row reads from them then, as from any
+former member (``server.healing``).
 
 A member of a row that lives and does not answer holds up no other row. What only it may have is in doubt: that is not
 counted, but all else is done as for what is lost, so that no former member drops it unread.
@@ -130,6 +131,7 @@ class Losses:
         rows = {block: table[group_of(block, len(table))] for block in blocks if block not in logged}
         deleted: list[tuple[ServerRecord, list[bytes]]] = []
         mute: set[int] = set()
+        damaged: set[bytes] = set()  # not counted here, but a whole copy may be in quarantine
         for record in sorted(records, key=lambda one: self._failures[one.server] >= LOSS_TRIES):
             theirs = [block for block, row in rows.items() if record.server in row]
             self._sure &= not theirs or self._fleet().alive(record.server)
@@ -141,7 +143,8 @@ class Losses:
                     raise  # a slow disk has read some of it by then
                 mute.add(record.server)
                 continue
-            rows = {block: row for block, row in rows.items() if states.get(block, QUARANTINED) == QUARANTINED}
+            rows = {block: row for block, row in rows.items() if states.get(block) != LIVE}
+            damaged.update([block for block, state in states.items() if state not in (LIVE, QUARANTINED)])
             deleted.append((record, [block for block, state in states.items() if state == QUARANTINED]))
         for record in [record for record in records if record.server not in mute]:
             with suppress(FsError):  # the count does not depend on it, and the next pass asks again
@@ -156,7 +159,7 @@ class Losses:
                 log.warning("files need blocks that are in quarantine", server=record.server, blocks=len(wanted))
                 with suppress(FsError):  # as above
                     await self._call(record, Touch(wanted, machine.gc_epoch, pg_epoch), timeout_s=HEAL_CALL_S)
-        return {block: mute.isdisjoint(rows[block]) for block in lost}
+        return {block: mute.isdisjoint(rows[block]) for block in lost - damaged}
 
     async def _states(self, record: ServerRecord, blocks: Sequence[bytes]) -> dict[bytes, int]:
         """Of those that a server has. One that is away may have all."""

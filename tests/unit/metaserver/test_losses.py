@@ -15,6 +15,7 @@ from metadata.state.records import Group
 from node.wire.errors import Code, FsError
 from node.wire.limits import LOSS_PAGE_BLOCKS, LOSS_REST_PER_PAGE_S, LOSS_TRIES
 from storage.api import LIVE, QUARANTINED, FindBlocksReply, StoredBlock, Touch
+from storage.entry import State
 
 PAGES = 3
 BLOCKS = [number.to_bytes(32, "big") for number in range(1, PAGES * LOSS_PAGE_BLOCKS)]
@@ -265,3 +266,12 @@ async def test_a_member_who_is_late_is_asked_the_same_again() -> None:
         await world.losses.turn()
     world.stores[1] = store
     assert await world.count() == 1
+
+
+async def test_what_is_damaged_on_all_of_its_row_comes_out_of_quarantine() -> None:
+    world = World()
+    world.stores[1].update(dict.fromkeys(BLOCKS[:2], State.DAMAGED))
+    world.stores[2][BLOCKS[0]] = State.DAMAGED
+    world.stores[3] = dict.fromkeys(BLOCKS[:2], QUARANTINED)
+    assert await world.count() == 0, "damaged copies are for the census to count"
+    assert [world.stores[3][block] for block in BLOCKS[:2]] == [LIVE, QUARANTINED]
