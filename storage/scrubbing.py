@@ -292,6 +292,8 @@ class Scrubber:
             now = self._journal.catalog.get(block)
             if now is None or now[:2] != entry[:2] or now.state != State.LIVE:
                 return
+            if self._segments.free_bytes() - len(payload) < self._store.options.reserve_bytes:
+                return  # the reserve is for deletions and the catalog; the next pass finds it again
             record = Record(
                 int(Kind.MOVE), block, now.stored, now.plain, now.epoch, now.time_s, self._journal.at.sequence + 1,
                 payload_checksum(payload), FIRST_OF_GROUP,

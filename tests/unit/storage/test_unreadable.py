@@ -391,3 +391,24 @@ def test_a_whole_block_stays_doubtful_while_that_cannot_be_written(monkeypatch: 
     for _ in range(3):
         scrubber.step()
     assert [block for block, _ in store.group_listed(0, 1, b"", 10)] == [name]
+
+
+def test_a_scrub_that_mends_leaves_room_for_deletions() -> None:
+    """A bad sector has the rest of its segment written anew, and the segment stays."""
+    disk = FaultDisk(capacity_bytes=1_000_000)
+    store = open_store(disk, quarantine_s=0, reserve_bytes=20_000, segment_bytes=100_000, compaction_bytes=100_000)
+    cleaner, _ = cleaner_of(store)
+    random, names = Random(1), []
+    while commit(store, new := put(random.randbytes(random.choice((20, 300, 6000))))) == [0]:
+        names.append(new.block)
+    for number in (2, 5):
+        entry = next(e for e in map(store.locate, names) if e.segment == number and e.stored > 5000)
+        disk.spoil(segment_name(number), entry.offset + 3000)
+    scrubber = Scrubber(store, clock=Clock())
+    while not scrubber.state.passes:
+        scrubber.step()
+        clean(store, cleaner)
+    for name in names:
+        assert commit(store, delete(name, 1)) == [0], disk.free_bytes()
+        clean(store, cleaner)
+    assert store.used_bytes < 200_000
