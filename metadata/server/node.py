@@ -305,6 +305,8 @@ class Node:
             if self.core.role is not Role.LEADER and (self.leader, self.role) != (self.core.leader, self.core.role):
                 self._take_role(self.core.leader, self.core.role)
             if not self._retry():
+                if self.core.role is not Role.LEADER:
+                    self.core.messages.clear()  # lost, as any may be: else an answer to each heartbeat would collect
                 return
         if self.role is Role.LEADER and (context := self._reads.begin(now_s)) is not None:
             self.core.read_index(context)

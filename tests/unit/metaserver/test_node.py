@@ -167,6 +167,17 @@ def test_entries_that_met_a_full_disk_are_confirmed_as_soon_as_there_is_room(sta
     assert one.last(Kind.APPEND_REPLY).index == 2
 
 
+def test_a_follower_that_waits_for_room_collects_no_answers_to_heartbeats(start: Callable[..., One]) -> None:
+    """The leader would look into its log for each, and those of a day are more than a message holds."""
+    one = start()
+    with mock.patch.object(one.store, "sync", side_effect=FsError(Code.NO_SPACE)):
+        one.hear(Kind.APPEND, entries=FIRST)
+        for _ in range(100):
+            one.hear(Kind.HEARTBEAT)
+    one.hear(Kind.HEARTBEAT)
+    assert [message.kind for message in one.sent] == [Kind.APPEND_REPLY, Kind.HEARTBEAT_REPLY]
+
+
 def test_a_follower_takes_a_change_of_members_at_once_and_for_good(start: Callable[..., One]) -> None:
     one, synced = start(), []
     one.hear(Kind.APPEND, entries=(*FIRST, ADDED))
