@@ -384,6 +384,10 @@ class Facts:
         """Whether such an operation has not been brought yet."""
         return ino in self._erased
 
+    def erasures(self, ino: int) -> int:
+        """How many of them."""
+        return len(self._erased.get(ino, ()))
+
     def restart(self) -> None:
         """The journal begins anew, with nothing to be brought."""
         self._erased.clear()

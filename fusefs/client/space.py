@@ -42,9 +42,12 @@ from metadata.api import (
     VolumeStat,
 )
 from node.wire.errors import Code, FsError
-from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, COMMIT_EXTENTS_MAX, FILE_BYTES_MAX, GIB
+from node.wire.limits import (
+    BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, COMMIT_EXTENTS_MAX, EXTENTS_PER_CHUNK_MAX, FILE_BYTES_MAX, GIB,
+)
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10  # as in linux/falloc.h
+HOLES_BEHIND_MAX = CHUNK_EXTENTS_MAX - EXTENTS_PER_CHUNK_MAX  # a commit leaves room in each chunk for so many more
 COPY_HERE_BYTES_MAX = SMALL_BLOCK_BYTES
 CLONE_HERE_BYTES_MAX = CLONED_MAX * BLOCK_BYTES_MAX  # a larger file has more extents than that
 CLONE_BYTES = 1 * GIB  # of one entry, where the extents are not too many for one
@@ -89,7 +92,14 @@ class Space:
             await self._check_room(handle, offset, end)
         if not mode & KEEP_SIZE and (ops or (await self._attr(handle.file)).size < end):
             ops.append(Commit(handle.ino, (), end, self._now_ns(), 0))  # which never makes it smaller
-        await self._change(handle.file, *(ops or [SetAttr(handle.ino, mtime_ns=TIME_NOW)]))
+        try:
+            await self._change(handle.file, *(ops or [SetAttr(handle.ino, mtime_ns=TIME_NOW)]))
+        except FsError as error:
+            if error.code is not Code.TOO_BIG or not mode & (PUNCH_HOLE | ZERO_RANGE) or length >= BLOCK_BYTES_MAX:
+                raise
+            # It would split an extent of a chunk that has all it may. A write makes one block of that
+            await self._writeback.write(handle, offset, bytes(length))
+            await self._writeback.flush(handle.file)
 
     async def _allocate_here(self, handle: Handle, mode: int, offset: int, length: int) -> bool:
         """The same, where nobody needs to be asked."""
@@ -109,6 +119,9 @@ class Space:
         if erases and grows and offset < size:
             return False  # here that would be two steps, of which the first stays where the second fails
         if erases and not grows:
+            splits = offset and file.dirty.pieces(offset - 1, offset) and file.dirty.pieces(end, end + 1)
+            if splits and session.leases.facts.erasures(file.ino) >= HOLES_BEHIND_MAX:
+                return False  # what is still to be committed is in no layout: nobody has counted its extents
             hole = PunchHole(file.ino, offset, length)
             result = self._closing.erase(file, offset, end, lambda gone: self._local.punch(hole, gone))
         else:
