@@ -118,7 +118,20 @@ class Leader:
         self._sessions = {session.id: now_s for session in self._machine.sessions()}
         self.fleet = self._new_fleet(now_s)
         self._mark = self._wall_ns() if self._machine.formatted else None
+        self._follow_sockets()
         self.look_after()
+
+    def _follow_sockets(self) -> None:
+        """Sockets move with the cluster's directory. Where that was copied, the original's servers answer at the old
+        paths, for the same stores: mounts would read what the copy lacks there, and write where it is collected."""
+        here = {server.name: server.address for server in self._config.servers if server.address.startswith("ipc://")}
+        for old in self._machine.servers():
+            if not old.note and old.address.startswith("ipc://") and here.get(old.name, old.address) != old.address:
+                moved = RegisterServer(
+                    old.uuid, old.name, here[old.name], old.host, old.rack, old.weight, old.capacity_bytes, old.state,
+                    old.public_key,
+                )
+                self._propose(("register", old.uuid), CommandKind.REGISTER_SERVER, moved)
 
     def look_after(self) -> None:
         """Do what is due."""

@@ -113,6 +113,21 @@ def test_a_cluster_is_not_healthy_while_the_only_copies_are_gone(tmp_path: Path)
         assert (made.mount(tmp_path / "mnt") / "film").read_bytes() == DATA
 
 
+def test_a_copy_of_a_cluster_that_lacks_a_disk_does_not_read_from_the_original(tmp_path: Path) -> None:
+    need_fuse()
+    with cluster(tmp_path / "data", servers=2) as made:
+        store(made, tmp_path / "mnt")
+        shutil.copytree(made.directory, tmp_path / "copy", ignore=shutil.ignore_patterns("storage-2", "*.sock"))
+        made.up()
+        copy = Cluster(tmp_path / "copy")
+        copy.audited = False  # it has lost blocks
+        try:
+            copy.up()
+            assert copy.command("fsck", copy.directory).returncode == 3
+        finally:
+            copy.clean()
+
+
 def test_what_the_only_member_of_a_backup_needs_comes_out_of_quarantine(tmp_path: Path) -> None:
     need_fuse()
     with cluster(tmp_path / "data") as made:
