@@ -77,6 +77,8 @@ def add(
     if not known:
         if introduced and (config.transport == "tcp" or layout.living()):
             _serve_again(config, path, key, name, new=True)  # it may have been removed, and have its directory still
+        elif introduced and layout.data(name).exists():
+            output.warning(f"if {name} was drained it takes no data yet: give this again when the cluster is up")
         add_process(path, entry)
     if not introduced:
         output.line("the metadata service does not answer: what runs does not know the key yet; give the command again")

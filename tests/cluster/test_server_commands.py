@@ -82,6 +82,18 @@ def give_up(cluster: Cluster, name: str) -> None:
     wait_for(lambda: not run(*lost, check=False).returncode, 60, "its silence to be noticed")
 
 
+def test_who_adds_a_removed_server_while_all_is_down_is_told_to_come_again(cluster: Cluster) -> None:
+    cluster.flags = ["--servers", "2"]
+    cluster.up()
+    for verb in ("drain", "remove"):
+        run(FUSEFS, "server", verb, cluster.config, "storage-2")
+    cluster.down()
+    assert "give this again" in cluster.command("server", "add", cluster.config, "storage-2").stderr
+    cluster.up()
+    run(FUSEFS, "server", "add", cluster.config, "storage-2")
+    wait_for(lambda: state(cluster, "storage-2") == ("serving", True), 60, "it to take data")
+
+
 def test_a_server_that_was_removed_comes_back_with_its_directory(cluster: Cluster) -> None:
     cluster.flags = ["--servers", "2"]
     cluster.up()
