@@ -305,8 +305,7 @@ class Node:
             if self.core.role is not Role.LEADER and (self.leader, self.role) != (self.core.leader, self.core.role):
                 self._take_role(self.core.leader, self.core.role)
             if not self._retry():
-                if self.core.role is not Role.LEADER:
-                    self.core.messages.clear()  # lost, as any may be: else an answer to each heartbeat would collect
+                self._lose_messages()
                 return
         if self.role is Role.LEADER and (context := self._reads.begin(now_s)) is not None:
             self.core.read_index(context)
@@ -393,6 +392,15 @@ class Node:
         self._stuck = None
         self._deliver(work.responses)
         return True
+
+    def _lose_messages(self) -> None:
+        """As any may be lost. Else heartbeats, pre-votes and the answers to them collect while the disk is full."""
+        core = self.core
+        if core.role is Role.LEADER:  # it would wait for ever for a snapshot that is not sent
+            core.messages[:] = [message for message in core.messages if message.kind != Kind.HEARTBEAT]
+        else:
+            core.messages.clear()
+            core.after_append.clear()
 
     def _install(self, meta: SnapshotMeta) -> None:
         self._catch_up()

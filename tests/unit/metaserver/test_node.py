@@ -24,7 +24,7 @@ from metadata.store.disk import RealDisk
 from metadata.store.engine_memory import MemoryEngine
 from metadata.store.log import LogStore
 from node.wire.errors import Code, FsError
-from node.wire.limits import APPLYING_S, READING_S
+from node.wire.limits import APPLYING_S, RAFT_TICK_S, READING_S
 
 CLUSTER = b"c" * 16
 ADD = ConfChange((ConfChangeItem(ConfChangeKind.ADD_LEARNER, 4),))
@@ -176,6 +176,30 @@ def test_a_follower_that_waits_for_room_collects_no_answers_to_heartbeats(start:
             one.hear(Kind.HEARTBEAT)
     one.hear(Kind.HEARTBEAT)
     assert [message.kind for message in one.sent] == [Kind.APPEND_REPLY, Kind.HEARTBEAT_REPLY]
+
+
+def test_a_sole_voter_that_waits_for_room_collects_no_heartbeats_for_its_learner(start: Callable[..., One]) -> None:
+    one = start(voters=(1,))
+    one.node.core.campaign()
+    one.node.turn(0.0)
+    one.node.propose_conf(ADD, lambda outcome, error: None)
+    one.node.turn(0.0)
+    with mock.patch.object(one.store, "sync", side_effect=FsError(Code.NO_SPACE)):
+        one.node.propose(b"", lambda outcome, error: None)
+        for tick in range(200):
+            one.node.turn(tick * RAFT_TICK_S)
+    one.node.turn(200 * RAFT_TICK_S)
+    assert one.node.settled and sum(message.kind == Kind.HEARTBEAT for message in one.sent) <= 1
+
+
+def test_a_follower_that_waits_for_room_collects_no_answers_to_those_who_seek_votes(start: Callable[..., One]) -> None:
+    one = start()
+    with mock.patch.object(one.store, "sync", side_effect=FsError(Code.NO_SPACE)):
+        one.hear(Kind.APPEND, entries=FIRST)
+        for _ in range(100):
+            one.hear(Kind.PRE_VOTE, 2, log_term=1, index=2)
+    one.node.turn(0.0)
+    assert [message.kind for message in one.sent] == [Kind.APPEND_REPLY]
 
 
 def test_a_follower_takes_a_change_of_members_at_once_and_for_good(start: Callable[..., One]) -> None:
