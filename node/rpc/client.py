@@ -125,6 +125,7 @@ class Connection:
         self._waiting: deque[_Request] = deque()
         self._flying: dict[int, _Request] = {}
         self._flying_bytes = 0
+        self._heard = -math.inf  # when the peer last said anything; one that runs pings those who are silent
         self._oneway_sent = 0  # weight since the hello
         self._oneway_consumed = 0  # of it, what the peer said it is done with
         self._notify_consumed = 0
@@ -372,8 +373,11 @@ class Connection:
         if entry.deadline > now:
             return  # abandoned meanwhile, with a later timer of its own
         if entry.task is None:
-            if self._land(number) is not None:
-                self._refill()
+            if number in self._flying and now - self._heard > HEARTBEAT_TIMEOUT_S:
+                self._abandon(entry)  # its loop stands, as at a disk that hangs: more would only fill its memory
+            else:
+                self._land(number)
+            self._refill()
             return
         self._counts["timeouts"] += 1
         what = entry.method.request.__name__
@@ -397,6 +401,7 @@ class Connection:
         self._fail_waiting(error.code, error.detail)
 
     def link_message(self, head: bytes, data: list[memoryview]) -> None:
+        self._heard = trio.current_time()
         try:
             header = frames.unpack(head)
             frames.check_parts(header, data, len(head))

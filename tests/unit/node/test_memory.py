@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -205,3 +206,16 @@ async def test_the_welcome_to_an_earlier_hello_does_not_count(net: Net, autojump
     net.connection.link_up()
     await trio.sleep(0.1)
     assert net.connection.statistics()["connects"] == 2
+
+
+async def test_a_peer_that_takes_nothing_is_sent_no_more_than_the_credit(net: Net, autojump_clock: Clock) -> None:
+    """As one whose loop waits for a disk that hangs: ZeroMQ's thread keeps the connection, and all that comes by it."""
+    net.transport.pause("a")
+    net.server._next_sweep = math.inf  # nor does it ping
+    for _ in range(100):
+        assert await code_of(lambda: net.connection.call(Forget(), [b"x" * 900], timeout_s=30)) == Code.TIMEOUT
+    net.transport.resume("a")
+    await trio.sleep(1)
+    assert len(net.kept) == 1
+    net.kept[0].reply(EchoReply(1))
+    assert (await net.connection.call(Echo(2))).body == EchoReply(2)
