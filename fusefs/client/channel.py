@@ -10,6 +10,7 @@ import trio
 from fusefs.client.leader import PAUSE_S_MAX
 from fusefs.client.mutation import Mutation
 from metadata import api
+from node.host.sparing import Sparing, and_more
 from node.wire.errors import Code, FsError
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ class SessionChannel:
 
     def __init__(self, session: Session) -> None:
         self._session = session
+        self._sparing = Sparing()
 
     def changed_here(self) -> None:
         self._session.exclusive.changed()
@@ -53,7 +55,8 @@ class SessionChannel:
                 except FsError as error:
                     if error.code not in _AGAIN:
                         raise
-                    log.warning("changes made here do not reach the metadata service: %s", error)
+                    if (more := self._sparing.ask(error.code)) is not None:
+                        log.warning("changes made here do not reach the metadata service: %s%s", error, and_more(more))
                     session.journal.refused(error)
                 await trio.sleep(PAUSE_S_MAX)
         finally:
