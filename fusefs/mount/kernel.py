@@ -181,10 +181,10 @@ class KernelView:
                 return False
             known.stale = next(self._findings)  # the pages go next time: before they are read, the kernel asks again
         if not (reads or voids or known.doubted or known.stale):
-            if not self._crossings.crossed(attr.ino, asked_s):
+            again = named and known.unlinked_s  # it may ask again, and ``counts_down`` would make that void
+            if not (again or self._crossings.crossed(attr.ino, asked_s)):
                 known.access = known.offered = _access(attr)
-                if not (named and known.unlinked_s):  # else it may ask again, and ``counts_down`` make that void
-                    known.links = attr.nlink
+                known.links = attr.nlink
             return False
         if self._crossings.protects(attr.ino, thread, asked_s):
             known.takes(attr.size, self._crossings.now_s())

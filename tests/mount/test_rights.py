@@ -196,3 +196,22 @@ def test_nor_who_only_runs_a_file_or_has_the_capability(work: Path, other: Path)
     subprocess.run([*user, "env", "./f"], cwd=work, check=True)
     capable = (*user, "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search")
     subprocess.run([*capable, "cmp", "f", "/bin/true"], cwd=work, check=True)
+
+
+@pytest.mark.parametrize(("old", "new", "expected"), [(0o666, 0o600, "Permission denied"), (0o600, 0o666, "None")])
+def test_new_rights_count_under_a_name_that_has_meant_another_file(
+    old: int, new: int, expected: str, work: Path, other: Path
+) -> None:
+    """The kernel throws the first answer away. The next ones must not be void, though the file has lost a name."""
+    for _ in range(TURNS):
+        for name in "fg":
+            (work / name).touch()
+            (work / name).chmod(old)
+        os.link(work / "f", work / "second")
+        for path in (other / "f", work / "f", work / "g"):
+            path.stat()
+        (work / "second").unlink()
+        (other / "f").chmod(new)
+        (other / "f").rename(other / "g")
+        assert as_user(USER, USER, (), work, lambda top: os.setxattr(top / "g", "user.a", b"")) == expected
+        (work / "g").unlink()
