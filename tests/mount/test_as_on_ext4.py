@@ -92,3 +92,15 @@ def test_cutting_takes_capabilities_given_elsewhere(
     else:
         os.truncate(path, 1)
     assert os.listxattr(path) == []
+
+
+def test_the_end_is_found_of_what_another_mount_has_cut_and_set_back(
+    fd: int, path: Path, mount: Path, second_mount: Path
+) -> None:
+    there = second_mount / path.relative_to(mount)
+    for _ in range(4):
+        os.posix_fallocate(fd, 100, 5000)
+        os.utime(path, (1, 1))
+        there.write_bytes(bytes(4096))
+        os.utime(there, (1, 1))
+        assert os.lseek(fd, 0, os.SEEK_END) == 4096
