@@ -177,9 +177,9 @@ class KernelView:
             return False
         known.disputed |= known.access != _access(attr)
         if known.opened and known.version != attr.data_version and not _notices(known, attr):
-            if reads or (known.version and not _counts_few(known, attr)):
+            if reads or (known.version and not (named and _counts_few(known, attr))):
                 return False
-            known.stale = next(self._findings)  # the pages go next time: before they are read, the kernel asks again
+            known.stale = next(self._findings)  # the pages go next time, as when read(2) asks
         if not (reads or voids or known.doubted or known.stale):
             again = named and known.unlinked_s  # it may ask again, and ``counts_down`` would make that void
             if not (again or self._crossings.crossed(attr.ino, asked_s)):

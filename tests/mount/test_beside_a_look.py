@@ -116,3 +116,22 @@ def test_also_where_the_second_name_has_meant_another_file(work: Path, other: Pa
             os.unlink(removed_in / "second")
         os.link(other / "f", other / "second")
         os.unlink(work / "second")
+
+
+def test_after_fstat_sendfile_sends_what_was_overwritten_set_back_and_linked(work: Path, other: Path) -> None:
+    """It asks for no attributes before it takes the pages."""
+    (work / "f").write_bytes(bytes(8))
+    os.utime(work / "f", (1, 1))
+    out, into = os.pipe()
+    with open(work / "f", "rb", buffering=0) as here, open(other / "f", "r+b", buffering=0) as there:
+        for number in range(1, 6):
+            for _ in range(2):
+                os.pread(here.fileno(), 8, 0)
+            os.pwrite(there.fileno(), content := b"%08d" % number, 0)
+            os.utime(other / "f", (1, 1))
+            os.link(other / "f", other / str(number))
+            os.fstat(here.fileno())
+            os.sendfile(into, here.fileno(), 0, 8)
+            assert os.read(out, 8) == content
+    os.close(out)
+    os.close(into)
