@@ -69,7 +69,7 @@ class Healer:
         self._tasks = Tasks()
         self._operator = trio.Lock()  # what one command has proposed is applied before the next is checked
         self.healing = Healing(0, 0.0, noout_s=noout_s)
-        self.losses = Losses(group, machine, fleet, call, now_s)
+        self.losses = Losses(group, machine, fleet, call, now_s, self._damaged_on_all)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Look after things until cancelled."""
@@ -340,6 +340,11 @@ class Healer:
         compared = self._compared if self._term == self._group.term else set()
         waiting, groups = self._fleet().arrivals() - compared, self._machine.groups
         return tuple(sorted([server for server, _ in waiting if any(server in group.servers for group in groups)]))
+
+    def _damaged_on_all(self) -> int:
+        """How many copies are damaged, where so many servers have some that a block may have no good one."""
+        counts = list(filter(None, [self.healing.census.damaged(record.server) for record in self._machine.servers()]))
+        return sum(counts) if len(counts) >= self._machine.replicas else 0
 
     def _with_losses(self, missing: int) -> int:
         return missing + self.losses.count * self._machine.replicas

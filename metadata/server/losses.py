@@ -37,18 +37,20 @@ log = get_logger(__name__)
 
 
 class Losses:
-    """Counts in passes. One begins with a leadership, when a chunk server comes or goes, as long as anything is lost,
-    and else after a rest that grows with the volume."""
+    """Counts in passes. One begins with a leadership, when a chunk server comes or goes, when more or fewer blocks may
+    be ``damaged`` on all of their row, as long as anything is lost, and else after a rest that grows with the
+    volume."""
 
     def __init__(
         self, group: RaftGroup, machine: Machine, fleet: Callable[[], Fleet], call: CallServer,
-        now_s: Callable[[], float],
+        now_s: Callable[[], float], damaged: Callable[[], int],
     ) -> None:
         self._group = group
         self._machine = machine
         self._fleet = fleet
         self._call = call
         self._now_s = now_s
+        self._damaged = damaged
         self._term = -1
         self._servers: object = None  # as they were when the last pass began
         self._rests_until_s = 0.0
@@ -94,11 +96,12 @@ class Losses:
         self._away.update([one.server for one in records if fleet.silent(one.server, now_s)])
         if not self._pages:
             servers = [(record.server, record.note, fleet.alive(record.server)) for record in records]
-            if servers == self._servers and now_s < self._rests_until_s and not any(map(fleet.alive, self.away)):
+            seen = servers, self._damaged()
+            if seen == self._servers and now_s < self._rests_until_s and not any(map(fleet.alive, self.away)):
                 return
             self._away_before |= self._away
             self._away.difference_update([server for server, _, alive in servers if alive])
-            self._servers, self._rests_until_s = servers, 0.0
+            self._servers, self._rests_until_s = seen, 0.0
         page = self._machine.blocks(self._after, LOSS_PAGE_BLOCKS)
         lost = await self._lost_among([block for block, references in page if references])
         for block, certainly in lost.items():

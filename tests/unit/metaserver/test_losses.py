@@ -32,7 +32,7 @@ class World:
     """State, fleet and group in one: a single row of two servers, which have everything."""
 
     term = pg_epoch = gc_epoch = 1
-    lost_blocks = 0
+    lost_blocks = damaged = 0
     full = False  # the log
     table: tuple[tuple[int, ...], ...] = ((1, 2),)
 
@@ -45,7 +45,7 @@ class World:
         self.asked, self.now_s = 0, 0.0
         self.meanwhile: Callable[[], object] = lambda: None
         whole: Any = self
-        self.losses = Losses(whole, whole, lambda: whole, self.call, lambda: self.now_s)
+        self.losses = Losses(whole, whole, lambda: whole, self.call, lambda: self.now_s, lambda: self.damaged)
 
     def servers(self) -> list[Any]:
         return [SimpleNamespace(server=server, note="") for server in self.stores]
@@ -270,6 +270,9 @@ async def test_a_member_who_is_late_is_asked_the_same_again() -> None:
 
 async def test_what_is_damaged_on_all_of_its_row_comes_out_of_quarantine() -> None:
     world = World()
+    world.stores[3] = {}
+    await world.count()  # and rests
+    world.damaged = 3
     world.stores[1].update(dict.fromkeys(BLOCKS[:2], State.DAMAGED))
     world.stores[2][BLOCKS[0]] = State.DAMAGED
     world.stores[3] = dict.fromkeys(BLOCKS[:2], QUARANTINED)
