@@ -16,7 +16,7 @@ from fusefs.client.closing import Closing
 from fusefs.client.dirty import Piece
 from fusefs.client.files import File
 from fusefs.client.handles import Handle
-from fusefs.client.local import CLONED_MAX, Local
+from fusefs.client.local import CLONED_MAX, ERASED_MAX, Local
 from fusefs.client.purges import between_purges
 from fusefs.client.reader import Reader
 from fusefs.client.results import expect, raise_failed
@@ -42,12 +42,9 @@ from metadata.api import (
     VolumeStat,
 )
 from node.wire.errors import Code, FsError
-from node.wire.limits import (
-    BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, COMMIT_EXTENTS_MAX, EXTENTS_PER_CHUNK_MAX, FILE_BYTES_MAX, GIB,
-)
+from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, COMMIT_EXTENTS_MAX, FILE_BYTES_MAX, GIB
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10  # as in linux/falloc.h
-HOLES_BEHIND_MAX = CHUNK_EXTENTS_MAX - EXTENTS_PER_CHUNK_MAX  # a commit leaves room in each chunk for so many more
 COPY_HERE_BYTES_MAX = SMALL_BLOCK_BYTES
 CLONE_HERE_BYTES_MAX = CLONED_MAX * BLOCK_BYTES_MAX  # a larger file has more extents than that
 CLONE_BYTES = 1 * GIB  # of one entry, where the extents are not too many for one
@@ -119,9 +116,8 @@ class Space:
         if erases and grows and offset < size:
             return False  # here that would be two steps, of which the first stays where the second fails
         if erases and not grows:
-            splits = offset and file.dirty.pieces(offset - 1, offset) and file.dirty.pieces(end, end + 1)
-            if splits and session.leases.facts.erasures(file.ino) >= HOLES_BEHIND_MAX:
-                return False  # what is still to be committed is in no layout: nobody has counted its extents
+            if not self._has_room_for_hole(file, offset):
+                return False
             hole = PunchHole(file.ino, offset, length)
             result = self._closing.erase(file, offset, end, lambda gone: self._local.punch(hole, gone))
         else:
@@ -130,6 +126,15 @@ class Space:
         if result is not None:
             self._changed(file, result.attr)
         return result is not None
+
+    def _has_room_for_hole(self, file: File, offset: int) -> bool:
+        """Whether a chunk may have one more extent behind what is still to be committed, which is in no layout. Each
+        dirty piece may add two, and each earlier hole one where a commit makes one block of the chunk."""
+        if not (file.dirty or file.journaled):
+            return True
+        start = offset - offset % BLOCK_BYTES_MAX
+        coming = 2 * len(file.dirty.pieces(start, start + BLOCK_BYTES_MAX))
+        return ERASED_MAX + coming + self._session.leases.facts.erasures(file.ino) < CHUNK_EXTENTS_MAX
 
     async def _check_room(self, handle: Handle, offset: int, end: int) -> None:
         """Raise NO_SPACE where what is not there yet of a range would not fit now. Nothing is set aside."""

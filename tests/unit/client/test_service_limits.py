@@ -1,0 +1,100 @@
+"""What a mount has answered by itself, or can do something about, does not fail at a limit of the service."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+import trio
+
+from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
+from metadata import api
+from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX
+
+from .world import Gate, World, contents, own_directory
+
+SECTOR = 512
+PUNCH = PUNCH_HOLE | KEEP_SIZE
+
+
+def hold_back(world: World, nursery: trio.Nursery) -> Gate:
+    """The journal does not get through for a while."""
+    gate = Gate(lambda request: isinstance(request, api.Submit) and request.journal)
+
+    async def go_on() -> None:
+        await trio.sleep(2.0)
+        gate.opened.set()
+
+    world.member.before.append(gate)
+    nursery.start_soon(go_on)
+    return gate
+
+
+@pytest.mark.parametrize("flags", [0, os.O_APPEND], ids=["plain", "append"])
+@pytest.mark.parametrize("way", ["asked", "alone", "behind its commit"])
+async def test_every_other_sector_is_discarded(way: str, flags: int, autojump_clock: object) -> None:
+    """As in a disk image: more holes than a chunk may have extents."""
+    world = World(alone=way != "asked")
+    data = bytearray(world.random_bytes(2 * SECTOR * (CHUNK_EXTENTS_MAX + 100)))
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        handle, _ = await volume.create(await own_directory(volume), b"image", 0o600, os.O_RDWR, 0, 0)
+        if way == "behind its commit":
+            hold_back(world, nursery)
+        await volume.write(handle, 0, bytes(data))
+        await volume.flush(handle)
+        await volume.release(handle)
+        await trio.sleep(1.0)
+        handle = await volume.open(handle.ino, os.O_RDWR | flags)
+        for offset in range(SECTOR, len(data), 2 * SECTOR):
+            await volume.allocate(handle, PUNCH, offset, SECTOR)
+            data[offset : offset + SECTOR] = bytes(SECTOR)
+        await volume.fsync(handle)
+        assert not volume._session.journal.statistics()["lost"]
+    async with world.mount() as other:
+        assert await contents(other, handle.ino) == data
+
+
+@pytest.mark.parametrize("writes", [60, 120, 127, 250])
+async def test_holes_behind_many_commits(writes: int, autojump_clock: object) -> None:
+    """Commits that follow one another in a batch fill a chunk further than a single one does."""
+    world = World(alone=True)
+    data = bytearray(b"o" * BLOCK_BYTES_MAX)
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        directory = await own_directory(volume)
+        handle, _ = await volume.create(directory, b"image", 0o600, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, bytes(data))
+        await volume.fsync(handle)
+        gate = hold_back(world, nursery)
+        await volume.mknod(directory, b"before", 0o100644, 0, 0, 0)
+        await gate.reached.wait()
+        for number in range(writes):
+            at = (2 * number + 1) * SECTOR
+            await volume.write(handle, at, b"n" * SECTOR)
+            await volume.flush(handle)
+            data[at : at + SECTOR] = b"n" * SECTOR
+        for number in range(32):
+            at = BLOCK_BYTES_MAX - (2 * number + 2) * SECTOR
+            await volume.allocate(handle, PUNCH, at, SECTOR)
+            data[at : at + SECTOR] = bytes(SECTOR)
+        await volume.syncfs()
+    async with world.mount() as other:
+        assert await contents(other, handle.ino) == data
+
+
+async def test_holes_behind_a_commit_of_which_nothing_is_dirty(autojump_clock: object) -> None:
+    """The commit makes one block of its chunk, which holes split that met nothing here."""
+    world = World(alone=True)
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        directory = await own_directory(volume)
+        handle, _ = await volume.create(directory, b"image", 0o600, os.O_RDWR, 0, 0)
+        await volume.setattr(handle.ino, size=BLOCK_BYTES_MAX)
+        await volume.fsync(handle)
+        gate = hold_back(world, nursery)
+        await volume.mknod(directory, b"before", 0o100644, 0, 0, 0)
+        await gate.reached.wait()
+        for number in range(100):
+            await volume.write(handle, 2 * number * SECTOR, b"n" * SECTOR)
+        await volume.allocate(handle, PUNCH, 0, 200 * SECTOR)
+        for number in range(300):
+            await volume.allocate(handle, PUNCH, (300 + 2 * number) * SECTOR, SECTOR)
+        await volume.syncfs()
