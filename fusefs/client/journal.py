@@ -35,7 +35,7 @@ from fusefs.client.batching import BATCH_OPS, SAME, Data, Entry, Growth, Unit, g
 from fusefs.client.ledger import PASSING
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import INO_RANGE_MAX, JOURNAL_LAG_S, JOURNAL_STILL_S, SUBMIT_OPS_MAX
+from node.wire.limits import INO_RANGE_MAX, JOURNAL_LAG_S, JOURNAL_STILL_S, SUBMIT_BASES_MAX, SUBMIT_OPS_MAX
 
 if TYPE_CHECKING:
     from fusefs.client.files import File
@@ -506,7 +506,9 @@ class Journal:
         versions = self._versions
         if not versions:
             return ()
-        inos = {ino: None for entry in batch for ino in entry.inos if ino in versions}
+        # The directories whose names an entry changes come first; hundreds may follow, below one that is moved
+        each = SUBMIT_BASES_MAX // SUBMIT_OPS_MAX
+        inos = {ino: None for entry in batch for ino in entry.inos[:each] if ino in versions}
         return tuple([(ino, versions[ino]) for ino in inos])
 
     def _learn_versions(self, op: api.Op, result: api.Result) -> None:

@@ -9,7 +9,7 @@ import trio
 
 from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
 from metadata import api
-from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX
+from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, MOVED_NAMES_MAX, SUBMIT_BASES_MAX
 
 from .world import Gate, World, contents, own_directory
 
@@ -98,3 +98,27 @@ async def test_holes_behind_a_commit_of_which_nothing_is_dirty(autojump_clock: o
         for number in range(300):
             await volume.allocate(handle, PUNCH, (300 + 2 * number) * SECTOR, SECTOR)
         await volume.syncfs()
+
+
+async def test_many_trees_are_moved_behind_changes_in_them(autojump_clock: object) -> None:
+    """Each directory below one that is moved may add a base version to the Submit."""
+    world = World(alone=True)
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        directory = await own_directory(volume)
+        done = (await volume.mkdir(directory, b"done", 0o755, 0, 0)).ino
+        tops = [b"t%d" % number for number in range(SUBMIT_BASES_MAX // MOVED_NAMES_MAX + 1)]
+        leaves = []
+        for name in tops:
+            top = (await volume.mkdir(directory, name, 0o755, 0, 0)).ino
+            leaves += [(await volume.mkdir(top, b"%d" % n, 0o755, 0, 0)).ino for n in range(500)]
+            await volume.syncfs()
+        for leaf in leaves:  # so that inode numbers need not be fetched meanwhile
+            await volume.mknod(leaf, b"lock", 0o100644, 0, 0, 0)
+        await volume.syncfs()
+        hold_back(world, nursery)
+        for leaf in leaves:
+            await volume.unlink(leaf, b"lock")
+        for name in tops:
+            await volume.rename(directory, name, done, name)
+        await volume.syncfs()
+    assert len(world.ops(api.Rename)) == len(tops)
