@@ -245,7 +245,7 @@ class Committer:
                     raise
             await self.uncarry(groups, deadline)
             for group in groups:  # other mounts have added extents, and our bounds are wrong
-                group.crowded = {chunk for chunk, runs in by_chunk(group.runs) if not runs[0].fills_chunk}
+                group.crowded = _partly(group)
         while file.append_base is not None:
             tidy = await self._rewrite_end(file, deadline)
             try:
@@ -420,15 +420,32 @@ class Committer:
     # --- chunks with too many extents ---------------------------------------------------------------------------
 
     async def _rewrite(self, file: File, group: Group, ops: tuple[Op, ...], deadline: float) -> tuple[Result, ...]:
+        """``_in_parts``; once more where other mounts have filled a chunk that was not known to be crowded."""
+        done: set[int] = set()
+        try:
+            return await self._in_parts(file, group, ops, done, deadline)
+        except FsError as error:
+            if error.code is not Code.TOO_BIG or group.crowded >= _partly(group):
+                raise
+        group.crowded |= _partly(group)
+        return await self._in_parts(file, group, ops, done, deadline)
+
+    async def _in_parts(
+        self, file: File, group: Group, ops: tuple[Op, ...], done: set[int], deadline: float
+    ) -> tuple[Result, ...]:
         """Commit a group in file order, some chunks at a time; crowded ones become one block of old and new bytes. Ops
-        go with the last: without the cut that they make, a crash would leave the file with only some of its writes."""
+        go with the last: without the cut that they make, a crash would leave the file with only some of its writes.
+        Chunks that are ``done`` are not committed twice, for others may have written there since."""
         if not group.crowded:
             return await self._commit(file, [group], ops, deadline)
         parts: dict[int, Group] = {}
         crowded: list[int] = []  # of them
         for chunk, runs, encoded in group.blocks():
+            if chunk in done:
+                continue
             if len(crowded) == REWRITTEN_CHUNKS_MAX:
                 await self._rewrite_some(file, parts, crowded, (), deadline)
+                done.update(parts)
                 parts, crowded = {}, []
             part = parts[chunk] = Group(runs, group.generation)
             part.encoded, part.touched = encoded, group.touched
@@ -549,6 +566,11 @@ def _appended_by_others(file: File, before: Optional[Attr], now: Attr) -> None:
     file.forget_bounds()
     if bound is not None and before is not None and before.data_version < now.data_version:
         file.extents[last] = bound + now.data_version - before.data_version - 1
+
+
+def _partly(group: Group) -> set[int]:
+    """The chunks of which a group replaces only a part."""
+    return {chunk for chunk, runs in by_chunk(group.runs) if not runs[0].fills_chunk}
 
 
 def _blocks_of(groups: Sequence[Group]) -> list[Encoded]:

@@ -10,6 +10,7 @@ import trio
 from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
 from metadata import api
 from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, MOVED_NAMES_MAX, SUBMIT_BASES_MAX
+from node.wire.types import ROOT_INO
 
 from .world import Gate, World, contents, own_directory
 
@@ -122,3 +123,24 @@ async def test_many_trees_are_moved_behind_changes_in_them(autojump_clock: objec
             await volume.rename(directory, name, done, name)
         await volume.syncfs()
     assert len(world.ops(api.Rename)) == len(tops)
+
+
+@pytest.mark.parametrize("through", [False, True])
+async def test_one_chunk_is_crowded_and_another_mount_has_filled_the_next(
+    through: bool, autojump_clock: object
+) -> None:
+    world = World()
+    async with world.mount(write_through=through) as volume, world.mount() as other:
+        handle, _ = await volume.create(ROOT_INO, b"image", 0o600, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"o" * 2 * BLOCK_BYTES_MAX)
+        await volume.fsync(handle)
+        theirs = await other.open(handle.ino, os.O_RDWR)
+        for number in range(CHUNK_EXTENTS_MAX - 1):
+            await other.allocate(theirs, PUNCH, BLOCK_BYTES_MAX + (2 * number + 4) * SECTOR, SECTOR)
+        for number in range(47):
+            await volume.write(handle, (2 * number + 1) * SECTOR, b"n" * SECTOR)
+        await volume.fsync(handle)
+        await other.allocate(theirs, PUNCH, BLOCK_BYTES_MAX // 2, SECTOR)
+        await volume.write(handle, BLOCK_BYTES_MAX - SECTOR, b"n" * 2 * SECTOR)
+        await volume.fsync(handle)
+        assert (await contents(other, handle.ino))[BLOCK_BYTES_MAX - SECTOR :][: 2 * SECTOR] == b"n" * 2 * SECTOR
