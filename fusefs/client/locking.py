@@ -35,7 +35,7 @@ from fusefs.client.writeback import WriteBack
 from metadata import api
 from metadata.api import Held, lockset
 from node.wire.errors import Code, FsError
-from node.wire.limits import LOCK_ALONE_ASK_S, LOCK_ASK_S
+from node.wire.limits import LOCK_ALONE_ASK_S, LOCK_ASK_S, SUBMIT_OPS_MAX
 
 log = logging.getLogger(__name__)
 
@@ -438,6 +438,11 @@ class Locking:
         deadline = max(deadline, trio.current_time() + TELL_S)
         left = set() if known is None else set(known.left)
         await self._session.shut_out(deadline)  # or a request comes after its withdrawal, an unlock after the next lock
+        while known is not None and len(left) + len(ops) > SUBMIT_OPS_MAX:  # each wait that has failed leaves one
+            some = {left.pop() for _ in range(SUBMIT_OPS_MAX // 2)}
+            cancels = [api.CancelLock(handle.ino, ticket) for ticket in some]
+            await self._session.submit(*cancels, incarnation=handle.file.incarnation, deadline=deadline)
+            known.left -= some
         ops = (*[api.CancelLock(handle.ino, ticket) for ticket in left], *ops)
         results = await self._session.submit(*ops, incarnation=handle.file.incarnation, deadline=deadline)
         if known is not None:

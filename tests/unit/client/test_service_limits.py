@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 
 import pytest
 import trio
 
 from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
 from metadata import api
-from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, MOVED_NAMES_MAX, SUBMIT_BASES_MAX
+from metadata.server.service import FREEING
+from node.wire.errors import Code, FsError
+from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, MOVED_NAMES_MAX, SUBMIT_BASES_MAX, SUBMIT_OPS_MAX
 from node.wire.types import ROOT_INO
 
 from .world import Gate, World, contents, own_directory
@@ -144,3 +147,25 @@ async def test_one_chunk_is_crowded_and_another_mount_has_filled_the_next(
         await volume.write(handle, BLOCK_BYTES_MAX - SECTOR, b"n" * 2 * SECTOR)
         await volume.fsync(handle)
         assert (await contents(other, handle.ino))[BLOCK_BYTES_MAX - SECTOR :][: 2 * SECTOR] == b"n" * 2 * SECTOR
+
+
+async def test_many_waits_for_a_lock_have_failed(autojump_clock: object) -> None:
+    """Each leaves a ticket to be withdrawn, and these are more than a Submit may have."""
+    world = World()
+
+    def full(request: object) -> None:  # as the leader does while its disk is
+        if isinstance(request, api.Submit) and not all(type(op) in FREEING for op in request.ops):
+            raise FsError(Code.NO_SPACE, "the disk of the metadata leader is full")
+
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"db", 0o600, os.O_RDWR, 0, 0)
+        lock = partial(volume.locking.lock, handle, 7, flock=False, exclusive=True, pid=1)
+        await lock(low=0, high=0, wait=None)
+        world.member.before.append(full)
+        for _ in range(SUBMIT_OPS_MAX + 1):
+            with pytest.raises(FsError):
+                await lock(low=1, high=1, wait=trio.CancelScope())
+        world.member.before.remove(full)
+        await trio.sleep(120.0)
+        await volume.locking.unlock(handle, 7, flock=False, low=0, high=0)
+        await lock(low=1, high=1, wait=trio.CancelScope())
