@@ -184,12 +184,16 @@ class Hours(Schedule):
                 store.cut = ""
 
     def _dispensable(self, store: Chunk) -> bool:
-        """Whether the loss of this disk is one that the cluster promises to outlive."""
+        """Whether the loss of this disk is one that the cluster promises to outlive. A copy outside its row does not
+        count: the order to drop it may be on its way."""
         world = self.world
-        others = [other for other in world.chunks.values() if other is not store]
+
+        def elsewhere(block: bytes) -> bool:
+            row = map(world.chunk, world.machine.table[group_of(block, GROUPS)])
+            return any(other.has(block) for other in row if other is not store)
+
         needed = world.rotted & world.referenced()
-        only_here = any(not any(other.has(block) for other in others) for block in needed)
-        return not only_here and not any(world.lost(row) for row in world.machine.table)
+        return all(map(elsewhere, needed)) and not any(world.lost(row) for row in world.machine.table)
 
     async def _rot(self) -> None:
         """Of some blocks one copy does, or all but one where the row is as it should be."""
