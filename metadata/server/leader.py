@@ -127,11 +127,7 @@ class Leader:
         here = {server.name: server.address for server in self._config.servers if server.address.startswith("ipc://")}
         for old in self._machine.servers():
             if not old.note and old.address.startswith("ipc://") and here.get(old.name, old.address) != old.address:
-                moved = RegisterServer(
-                    old.uuid, old.name, here[old.name], old.host, old.rack, old.weight, old.capacity_bytes, old.state,
-                    old.public_key,
-                )
-                self._propose(("register", old.uuid), CommandKind.REGISTER_SERVER, moved)
+                self._register_at(old, old, here[old.name])
 
     def look_after(self) -> None:
         """Do what is due."""
@@ -302,11 +298,15 @@ class Leader:
         for other in self._machine.servers():
             if other.server != record.server and not other.note and _place(other) == _place(wanted):
                 log.warning("chunk servers have changed places", server=record.server, other=other.server)
-                there = RegisterServer(
-                    other.uuid, record.name, record.address, record.host, record.rack, other.weight,
-                    other.capacity_bytes, other.state, record.public_key,
-                )
-                self._propose(("register", other.uuid), CommandKind.REGISTER_SERVER, there)
+                self._register_at(other, record, record.address)
+
+    def _register_at(self, store: ServerRecord, place: ServerRecord, address: str) -> None:
+        """Without a word of its own a known store gets this address, and name, domains and key of ``place``."""
+        there = RegisterServer(
+            store.uuid, place.name, address, place.host, place.rack, store.weight, store.capacity_bytes, store.state,
+            place.public_key,
+        )
+        self._propose(("register", store.uuid), CommandKind.REGISTER_SERVER, there)
 
     def _registration(self, status: ServerStatus, record: Optional[ServerRecord]) -> RegisterServer:
         """Name, key, weight and failure domains are as the server says: our cluster.toml may be an old one."""
