@@ -241,8 +241,7 @@ class KernelCache:
     def marked(self, attr: Attr) -> Attr | None:
         """What is told for no time at all to who reads a file that others have cut and left its mtime, so that the
         kernel takes the size and drops the pages. None: the truth."""
-        mtime_ns = None if self._shown is None else self._view.marked_ns(attr)
-        return None if mtime_ns is None else replace(attr, mtime_ns=mtime_ns)
+        return None if self._shown is None else self._view.marked(attr)
 
     def made_s(self, parent: int, name: bytes, attr: Attr, thread: int = 0, *, new: bool) -> tuple[float, float]:
         """How long it may believe attributes and name of what was just made, ``new`` to it: where others look at the

@@ -7,6 +7,8 @@ import math
 import stat
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from fusefs.mount.arrival import LOOK_S, LOOKS_MAX
 from fusefs.mount.crossing import Crossings
 from fusefs.mount.sizes import Sizes
@@ -324,15 +326,15 @@ class KernelView:
         known.since = since
         return None
 
-    def marked_ns(self, attr: Attr) -> int | None:
-        """An mtime that the kernel does not have, for a file that has other data and may be shorter than it believes.
-        It might find nothing new in the true attributes; and to drop the pages for it would make the size void.
+    def marked(self, attr: Attr) -> Attr | None:
+        """These with an mtime that the kernel does not have, for a file that has other data and may be shorter than it
+        believes. It might find nothing new in the true ones; and to drop the pages for it would make the size void.
 
         None: it is to be told the truth."""
         known = self._inodes.get(attr.ino)
         if known is None or attr.size >= known.shown or known.version == attr.data_version or _notices(known, attr):
             return None
-        return attr.mtime_ns ^ next(self._findings)
+        return replace(attr, mtime_ns=attr.mtime_ns ^ next(self._findings))
 
     def grown(self, ino: int, end: int, *, paged: bool = True) -> None:
         """A change was answered that lets the kernel believe that a file reaches up to here. ``paged``: it has what was

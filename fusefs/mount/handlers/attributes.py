@@ -9,7 +9,6 @@ from functools import partial
 from typing import TypeVar
 
 import pyfuse3
-from msgspec.structs import replace
 
 from fusefs.client.fileio import CAPABILITY, is_setid
 from fusefs.mount.attributes import entry_of, permitted, storable_time
@@ -46,8 +45,8 @@ class AttributeHandlers(Handlers):
             if cache is None:
                 self.doubt(inode)
                 # Only the extension tells readers from those who want to know the time
-                if of_reader and self.paged is not None and (mtime_ns := self.kernel.marked_ns(attr)) is not None:
-                    attr = replace(attr, mtime_ns=mtime_ns)
+                if of_reader and self.paged is not None and (marked := self.kernel.marked(attr)) is not None:
+                    attr = marked
             elif of_reader and (kept := cache.kept(attr)) is not None:
                 return entry_of(kept)
             elif of_reader and (marked := cache.marked(attr)) is not None:
