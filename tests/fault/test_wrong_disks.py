@@ -119,13 +119,9 @@ def test_a_copy_of_a_cluster_that_lacks_a_disk_does_not_read_from_the_original(t
         store(made, tmp_path / "mnt")
         shutil.copytree(made.directory, tmp_path / "copy", ignore=shutil.ignore_patterns("storage-2", "*.sock"))
         made.up()
-        copy = Cluster(tmp_path / "copy")
-        copy.audited = False  # it has lost blocks
-        try:
-            copy.up()
+        with cluster(tmp_path / "copy") as copy:
+            copy.audited = False  # it has lost blocks
             assert copy.command("fsck", copy.directory).returncode == 3
-        finally:
-            copy.clean()
 
 
 def test_what_the_only_member_of_a_backup_needs_comes_out_of_quarantine(tmp_path: Path) -> None:

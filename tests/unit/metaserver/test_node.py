@@ -123,7 +123,7 @@ def test_entries_that_are_dear_to_apply_leave_time_for_ticks(start: Callable[...
     one, answered, read_at = start(), list[int](), list[int]()
     one.lead()
     node, first = one.node, one.stable.applied
-    node._clock = lambda: len(answered) * APPLYING_S
+    one.slow()
     for number in range(10):
         node.propose(b"", lambda outcome, error, number=number: answered.append(number))
     one.confirm()
