@@ -14,12 +14,12 @@ Pages that programs have mapped for writing may hold bytes that we know nothing 
 for reading and writing, which mapping takes, the pages go too when their lease is recalled: the kernel writes back what
 is dirty, and is answered at once. That waits for pages that are locked, and not for ever (``pages``). Who reads such a
 page does not wait for the recall, is answered again by the service until a lease covers what it has read
-(``Session.read``, ``held``), and where the recall has met it the pages go once more. Who has mapped a file for reading
-never asks us again, so pages of what is mapped so (``mappings``) go, too.
+(``Session.read``, ``held``), and where the recall has met it the pages go once more.
 
-Pages of other open files go with the recall where attributes are believed. Else, and where they are locked for too
-long, they stay in doubt (``KernelView.doubt``), and go before anybody is told of new data: the kernel would take the
-new size first, and who reads meanwhile would see zeros behind the old end.
+Pages of files that are open for reading go with the recall as well, whether or not attributes are believed: read(2)
+would ask for those first, but mappings, sendfile(2) and splice(2) take the pages that are there. Where they are locked
+for too long they stay in doubt (``KernelView.doubt``), and go before anybody is told of new data: the kernel would take
+the new size first, and who reads meanwhile would see zeros behind the old end.
 
 Void means also that who had asked goes on with the attributes that were there before. So those that were sent a moment
 ago are given time to arrive before they are recalled, and those whose time is over, with the margin, are not recalled
@@ -441,20 +441,9 @@ class KernelCache:
         # Where there are none nothing is told: that would make answers void for nothing
         await self._drop(self._mapped.filled(self._mapped.changeable(inos)), CHANGED)
         await self._forget_attrs(told)
-        await self._forget_read(inos, told)
+        await self._drop(self._readers(inos), READ)
         if self._open:
             await self.pages.drop([ino for ino in inos if ino in self._open], READ)
-
-    async def _forget_read(self, inos: Collection[int], told: Collection[int] = ()) -> None:
-        """Drop pages that no program can have changed. Where attributes are not believed the kernel asks before it
-        shows them to who reads, so they are left until then: a reader and a writer do not wait for each other. But it
-        does not ask for who has mapped them, so these are looked for; nor before a write here makes the file longer."""
-        readers = self._readers(inos)
-        if readers:
-            self._view.doubt(readers)
-            left = {ino for ino in readers if ino not in told and not self._mapped.written(ino)}
-            left.difference_update(await self._mapped.mapped(left))
-            await self._drop([ino for ino in readers if ino not in left], READ)
 
     async def _drop(self, inos: Collection[int], patience: Patience) -> None:
         """Drop pages of open files; what is left stays in doubt. Others keep theirs until somebody opens them."""
@@ -479,7 +468,7 @@ class KernelCache:
         self._view.doubt(told)  # and no others: what nobody tells of them is compared
         await self._forget_attrs(told)
         await self._drop([*self._mapped.filled(self._mapped.changeable()), *self._open], CHANGED)
-        await self._forget_read(self._mapped.read_only())
+        await self._drop(self._mapped.filled(self._mapped.read_only()), READ)
 
     def _take(self, inos: Iterable[int]) -> dict[int, _Told]:
         """What the kernel was told of some inodes, and will not believe any more."""

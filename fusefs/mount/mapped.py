@@ -12,12 +12,11 @@ import mmap
 import os
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
 
 import trio
 
-from fusefs.mount.mappings import mapped
+from fusefs.mount.mappings import any_mapped
 from fusefs.mount.names import Busy
 from node.threads import in_thread
 
@@ -25,8 +24,7 @@ if TYPE_CHECKING:
     from fusefs.client.handles import Handle
 
 
-MAPS_S = 0.1  # to look at lists of mappings
-LAST_MAPS_S = 2.0  # and when the mount has gone: no request waits for it then
+MAPS_S = 2.0  # to look at lists of mappings: what a process waits for may hold its list up
 
 _NOTHING = nullcontext()
 
@@ -195,23 +193,10 @@ class Mappable:
     async def still_mapped(self) -> bool:
         """Whether a program is seen to have pages mapped that it may have changed. To be open is not enough: the
         kernel does not tell of the last closes before an unmount."""
-        if openers := self._openers(self._read_write):
-            with trio.move_on_after(LAST_MAPS_S):
-                look = partial(mapped, openers, self.device, if_unseen=False)
-                return bool(await in_thread(look, abandon_on_cancel=True))
+        if openers := {ino: frozenset(self._readable[ino].values()) for ino in self._read_write}:
+            with trio.move_on_after(MAPS_S):
+                return await in_thread(any_mapped, openers, self.device, abandon_on_cancel=True)
         return False
-
-    async def mapped(self, inos: Collection[int]) -> list[int]:
-        """Those of these open inodes that are mapped, as far as it can be told."""
-        if not inos or not self.device:
-            return list(inos)
-        found = list(inos)
-        with trio.move_on_after(MAPS_S):  # what a process waits for may hold its list up, and may be us
-            found = await in_thread(mapped, self._openers(inos), self.device, abandon_on_cancel=True)
-        return found
-
-    def _openers(self, inos: Collection[int]) -> dict[int, frozenset[int]]:
-        return {ino: frozenset(self._readable[ino].values()) for ino in inos if ino in self._readable}
 
     def truncating(self, ino: int, really: bool) -> AbstractContextManager[None]:
         """While a request is answered that may truncate a file: the kernel writes no pages of it back."""

@@ -7,6 +7,7 @@ at those who have opened it; what they have handed on to others, who map it, is 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 
 
 def device_of(number: str) -> str:
@@ -15,25 +16,18 @@ def device_of(number: str) -> str:
     return f"{major:02x}:{minor:02x}"
 
 
-def mapped_by(thread: int, device: str) -> frozenset[int] | None:
-    """The inodes of a device that a thread's process has mapped. None: nobody knows, it has gone or cannot be seen."""
+def mapped_by(thread: int, device: str) -> frozenset[int]:
+    """The inodes of a device that a thread's process has mapped; none if it has gone or cannot be seen."""
     found = set()
-    try:
-        with open(f"/proc/{thread}/maps", "rb") as file:
-            for line in file:
-                fields = line.split(None, 5)
-                if fields[3] == device.encode():
-                    found.add(int(fields[4]))
-    except (OSError, ValueError, IndexError):
-        return None
+    with suppress(OSError, ValueError, IndexError), open(f"/proc/{thread}/maps", "rb") as file:
+        for line in file:
+            fields = line.split(None, 5)
+            if fields[3] == device.encode():
+                found.add(int(fields[4]))
     return frozenset(found)
 
 
-def mapped(openers: Mapping[int, Collection[int]], device: str, *, if_unseen: bool = True) -> list[int]:
-    """Those of some inodes that are mapped by one of the threads that have opened them. ``if_unseen``: whether a thread
-    that has gone or cannot be seen counts as mapping what it has opened."""
+def any_mapped(openers: Mapping[int, Collection[int]], device: str) -> bool:
+    """Whether one of some inodes is seen to be mapped by one of the threads that have opened it."""
     seen = {thread: mapped_by(thread, device) for thread in set().union(*openers.values())}
-    return [
-        ino for ino, threads in openers.items()
-        if any(if_unseen if (inos := seen[thread]) is None else ino in inos for thread in threads)
-    ]  # fmt: skip
+    return any(ino in seen[thread] for ino, threads in openers.items() for thread in threads)

@@ -43,7 +43,7 @@ def test_the_reader_sees_no_zeros_where_the_file_has_grown(mounts: tuple[Path, P
         descriptor = file.fileno()
         for round_ in range(ROUNDS):
             log.write(RECORD)
-            os.pread(descriptor, 2 * SIZE, 0)  # the size is not believed, so the next recall leaves these pages
+            os.pread(descriptor, 2 * SIZE, 0)  # so that the next recall has pages to drop
             log.write(RECORD)
             looking = other.submit(LOOKS[look], read, descriptor)
             time.sleep(0.001 * (1 + round_))
@@ -111,6 +111,34 @@ def test_each_way_to_ask_is_told_at_once_while_pages_are_in_doubt(mounts: tuple[
             there.chmod(mode)
             os.pwrite(writer.fileno(), b"x", there.stat().st_size)
             assert os.access(f"/proc/self/fd/{reader.fileno()}", os.X_OK) == (mode == 0o755)
+
+
+def sent(descriptor: int) -> bytes:
+    """What sendfile(2) finds in a small file."""
+    out, into = os.pipe()
+    with open(out, "rb") as pipe:
+        with open(into, "wb"):
+            os.sendfile(into, descriptor, 0, 4 * mmap.PAGESIZE)
+        return pipe.read()
+
+
+@pytest.mark.parametrize("reads", [False, True], ids=["alone", "between reads"])
+def test_sendfile_sends_what_another_mount_has_written_or_left(mounts: tuple[Path, Path], reads: bool) -> None:
+    """As a web server that keeps files open. It takes the pages that are there, and asks for no attributes."""
+    there, here = (mount / f"sent-{reads}" for mount in mounts)
+    content = bytearray(b"x" * 3 * mmap.PAGESIZE)
+    here.write_bytes(content)
+    with open(here, "rb", buffering=0) as reader, open(there, "r+b", buffering=0) as writer:
+        for number in range(4 * ROUNDS):
+            assert sent(reader.fileno()) == content
+            if reads:
+                assert os.pread(reader.fileno(), MIB, 0) == content
+            if number % 3 == 2:
+                del content[-1000:]
+                writer.truncate(len(content))
+            else:
+                content[:8] = b"%8d" % number
+                os.pwrite(writer.fileno(), content[:8], 0)
 
 
 def test_all_can_be_mapped_that_a_file_is_said_to_have(mounts: tuple[Path, Path], tmp_path: Path) -> None:

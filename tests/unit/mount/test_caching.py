@@ -309,21 +309,18 @@ async def test_pages_that_nobody_has_open_go_at_the_next_opening(leased: Leased,
     mapped.released(handle)
 
 
-async def test_pages_that_are_only_read_stay_in_doubt_where_the_reader_asks_anyway(
-    leased: Leased, kernel: Kernel, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_pages_of_open_files_go_whether_or_not_attributes_are_believed(leased: Leased, kernel: Kernel) -> None:
+    """Mappings and sendfile(2) do not ask for those."""
     cache, view, mapped, notifier = with_pages(leased)
-    mapped.device = "00:01"
-    monkeypatch.setattr("fusefs.mount.mapped.mapped", lambda openers, device: [ino for ino in openers if ino == 7])
-    for ino in (5, 6, 7):
+    for ino in (5, 6):
         opened(mapped, view, ino, os.O_RDONLY)
     cache.attr_s(attr_of(6))
-    await cache.forget([5, 6, 7])
-    assert sorted(notifier.dropped) == [6, 7], "what is believed, and what is mapped"
-    assert [ino for ino in (5, 6, 7) if view.told(attr_of(ino, version=2, size=9))] == [5]
-    mapped.fill(6)
+    await cache.forget([5, 6])
+    assert sorted(notifier.dropped) == [5, 6]
+    assert not any(view.told(attr_of(ino, version=2, size=9)) for ino in (5, 6)), "none is left in doubt"
+    mapped.fill(5)
     await cache.forget_all()
-    assert view.told(attr_of(6, version=3, size=10))
+    assert notifier.dropped[2:] == [5], "only what has been filled since"
 
 
 async def test_a_recall_lets_replies_arrive(leased: Leased, kernel: Kernel, autojump_clock: object) -> None:

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from fusefs.mount.mapped import Mappable
-from fusefs.mount.mappings import device_of, mapped, mapped_by
+from fusefs.mount.mappings import any_mapped, device_of, mapped_by
 from tests.unit.mount.attrs import Opened
 
 
@@ -41,40 +41,32 @@ def test_what_a_process_has_mapped(tmp_path: Path) -> None:
     with open(paths[0], "rb") as file, open(paths[2], "rb"):
         mapping = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     found = mapped_by(os.getpid(), where)
-    assert found is not None and one in found and other not in found and open_only not in found
+    assert one in found and other not in found and open_only not in found
     assert mapped_by(os.getpid(), "ff:ff") == frozenset()
     me, dead = os.getpid(), gone()
-    assert mapped_by(dead, where) is None
-    assert mapped({one: [me], other: [me], 7: [dead], 8: []}, where) == [one, 7], "who cannot be seen may have it"
-    assert mapped({other: [me, dead]}, where) == [other]
-    assert mapped({one: [dead, me], other: [me, dead]}, where, if_unseen=False) == [one]
+    assert mapped_by(dead, where) == frozenset()
+    assert any_mapped({other: [me], one: [dead, me]}, where)
+    assert not any_mapped({other: [me, dead], one: [dead], 8: []}, where)
     mapping.close()
-    assert mapped({one: [me]}, where) == []
+    assert not any_mapped({one: [me]}, where)
 
 
-async def test_only_what_is_mapped_and_nobody_can_change_is_named(
+async def test_only_a_mapping_that_programs_can_store_to_counts_at_the_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "f"
     path.write_bytes(bytes(mmap.PAGESIZE))
-    ino = path.stat().st_ino
-    files = Mappable()
-    handles = [Opened(ino=number, flags=os.O_RDONLY) for number in (ino, ino + 1)]
-    for handle in handles:
-        files.opened(handle, os.getpid())
-    files.opened(Opened(ino=ino + 2, flags=os.O_RDWR), os.getpid())
-    assert files.read_only() == [ino, ino + 1] == files.read_only([ino + 2, ino, ino + 1, ino + 3])
-    assert await files.mapped([ino, ino + 1]) == [ino, ino + 1], "nobody can tell"
+    ino, files = path.stat().st_ino, Mappable()
     files.device = device(tmp_path)
-    assert await files.mapped([ino, ino + 1]) == [] == await files.mapped([])
-    fd = os.open(path, os.O_RDONLY)
-    with mmap.mmap(fd, 0, access=mmap.ACCESS_READ):
-        assert await files.mapped([ino, ino + 1, ino + 9]) == [ino]
-        files.released(handles[0])
-        assert await files.mapped([ino, ino + 1]) == []
-    os.close(fd)
+    files.opened(Opened(ino=ino, flags=os.O_RDONLY), os.getpid())
+    with open(path, "r+b") as file, mmap.mmap(file.fileno(), 0):
+        assert files.read_only() == [ino] == files.read_only([ino, ino + 1]) and not await files.still_mapped()
+        files.opened(Opened(ino=ino, flags=os.O_RDWR), os.getpid())
+        assert not files.read_only() and await files.still_mapped()
+    assert not await files.still_mapped()
     blocked = threading.Event()
-    monkeypatch.setattr("fusefs.mount.mapped.mapped", lambda openers, device: blocked.wait(60))
+    monkeypatch.setattr("fusefs.mount.mapped.MAPS_S", 0.01)
+    monkeypatch.setattr("fusefs.mount.mapped.any_mapped", lambda openers, device: blocked.wait(60))
     began = trio.current_time()
-    assert await files.mapped([ino + 1]) == [ino + 1] and trio.current_time() - began < 10, "nobody waits for ever"
+    assert not await files.still_mapped() and trio.current_time() - began < 10, "nobody waits for ever"
     blocked.set()
