@@ -390,6 +390,8 @@ async def test_health_over_http(nursery: trio.Nursery) -> None:
         assert b" 404 " in await fetch(port, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
         assert b" 405 " in await fetch(port, b"POST /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n")
         assert await fetch(port, b"nonsense\r\n\r\n") == b""
+        # More digits than int() takes: h11 0.14 lets that ValueError through, which would end the process.
+        assert await fetch(port, b"GET / HTTP/1.1\r\nHost: x\r\nContent-Length: %s\r\n\r\n" % (b"9" * 5000)) == b""
         assert b" 200 " in await fetch(port, b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
     for address in ("", "nowhere", "host:port", "a:99999"):
         with pytest.raises(UsageError):
