@@ -335,7 +335,9 @@ class MetadataMember:
             return "waiting for the other members"
         if self.node.full:
             return "the disk is full"
-        return None if self.node.leader else "no leader"
+        core = self.node.core  # a learner never campaigns, so it remembers a leader however long that one is silent
+        silent = self.node.role is not Role.LEADER and core.election_elapsed > core.election_timeout + core.patience
+        return "no leader" if silent or not self.node.leader else None
 
     def statistics(self) -> dict[str, float]:
         """Counters and gauges of all parts."""

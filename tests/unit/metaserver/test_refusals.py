@@ -59,6 +59,25 @@ async def test_no_learner_is_promoted_that_has_died(
             await made.call(1, api.ChangeMembers("promote", "metadata-2"))
 
 
+async def test_a_learner_is_not_ready_while_nobody_leads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """Its connection to the former leader stands, and it never campaigns, by which a voter forgets that one."""
+    monkeypatch.setattr(trio.to_thread, "run_sync", without_a_thread)
+    async with world(tmp_path, 2) as made:
+        await made.add(3)
+        await made.start(3)
+        await trio.sleep(5)
+        assert made[3].unready() is None
+        other = 3 - await made.leader()
+        await made.running[other].crash()
+        await trio.sleep(10)
+        assert made[3].unready() == "no leader"
+        await made.start(other)
+        await trio.sleep(10)
+        assert made[3].unready() is None
+
+
 async def test_no_voter_is_removed_while_one_that_is_needed_is_dead(tmp_path: Path, autojump_clock: object) -> None:
     """Although it has every entry. Nor is the number of who is removed given again."""
     async with world(tmp_path, 3) as made:
