@@ -13,7 +13,7 @@ from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Output, count, missing_copies
 from fusefs.cli.query import Answers, ask_all
 from fusefs.cli.remains import why_unfit
-from fusefs.cli.rows import DOWN, member_rows, troubles, uncompared
+from fusefs.cli.rows import DOWN, member_rows, refusals, troubles, uncompared
 from metadata.api import ServerRecord, StatusReply
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.exitcodes import Exit
@@ -40,14 +40,14 @@ def status(context: click.Context, cluster: str, key: Path | None) -> None:
     path = config_path_of(cluster)
     config = load_cluster(path)
     answers = trio.run(_ask, config, client_keys(config, path, key))
-    if answers.refusal is not None:
-        raise answers.refusal
+    if refusal := answers.refusal or answers.refusal_by_members:
+        raise refusal
     report = report_of(config, answers)
     output = output_of(context)
     output.document(report)
     if not output.as_json:
         _print(output, report)
-        for trouble in troubles(answers):
+        for trouble in troubles(answers) + refusals(answers):
             output.line(trouble)
         for row in report["members"]:
             if row["role"] == DOWN and (why := why_unfit(layout_of(path.parent).data(row["name"]))):

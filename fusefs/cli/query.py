@@ -51,10 +51,21 @@ class Answers:
     @property
     def refusal(self) -> FsError | None:
         """Return why this client is not let in, when somebody said so and nobody let it in."""
-        everyone = [*self.members.values(), *self.servers.values()]
-        if any(not isinstance(answer, FsError) for answer in everyone):
+        if any(not isinstance(answer, FsError) for answer in (*self.members.values(), *self.servers.values())):
             return None
-        return next((a for a in everyone if isinstance(a, FsError) and a.code in REFUSALS), None)
+        return next(iter(self.refused.values()), None)
+
+    @property
+    def refusal_by_members(self) -> FsError | None:
+        """Return why this client is not let in, when all members said so: whether one leads is not known then."""
+        refused = self.refused
+        return next(iter(refused.values())) if self.members and self.members.keys() <= refused.keys() else None
+
+    @property
+    def refused(self) -> dict[str, FsError]:
+        """Return who does not let this client in, members first, and why."""
+        everyone = [*self.members.items(), *self.servers.items()]
+        return {name: a for name, a in everyone if isinstance(a, FsError) and a.code in REFUSALS}
 
 
 async def ask_all(config: ClusterConfig, keys: CurveKeys | None, timeout_s: float = ASK_TIMEOUT_S) -> Answers:

@@ -52,6 +52,11 @@ def troubles(answers: Answers) -> list[str]:
     return found + too_few_servers(answers) + _unreached(answers) + uncompared(answers)
 
 
+def refusals(answers: Answers) -> list[str]:
+    """A line for each process that is shown as down because of a key, a cluster id or a release: it may be well."""
+    return [f"{name} could not be asked: {error.detail}" for name, error in sorted(answers.refused.items())]
+
+
 def _behind(answers: Answers) -> list[str]:
     """A line for each follower that lags far: if another member failed, commits would wait until it has caught up."""
     leader = answers.leader

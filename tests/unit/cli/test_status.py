@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from fusefs.cli.cmd_status import report_of
 from fusefs.cli.output import Output
 from fusefs.cli.query import ASK_TIMEOUT_S, Answers, ask_all, ask_one
-from fusefs.cli.rows import member_rows, troubles
+from fusefs.cli.rows import member_rows, refusals, troubles
 from metadata.api import MemberAddress, MemberStatus, ServerRecord, SessionStatus, StatusReply, VolumeStat
 from node.host.cluster import ChunkServer, ClusterConfig, Member
 from node.wire.errors import Code, FsError
@@ -157,6 +157,16 @@ def test_nobody_lets_us_in() -> None:
     answers = healthy()
     answers.servers["storage-1"] = denied
     assert answers.refusal is None, "somebody did"
+
+
+def test_members_that_all_refuse_us_are_not_down() -> None:
+    """As when a client's key was added or taken away, and only some processes were restarted since."""
+    denied, answers = FsError(Code.UNAUTHORIZED, "wrong key"), healthy()
+    answers.members = {"metadata-1": denied, "metadata-2": denied}
+    assert answers.refusal_by_members is denied
+    answers.members["metadata-2"] = GONE
+    assert answers.refusal_by_members is None
+    assert refusals(answers) == ["metadata-1 could not be asked: wrong key"]
 
 
 def test_a_member_that_was_only_written_into_the_file_is_none() -> None:
