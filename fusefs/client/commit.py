@@ -510,14 +510,27 @@ class Committer:
         attr = (await self._session.query(GetAttr(file.ino), AttrResult, deadline, journal=True)).attr
         if not attr.size % BLOCK_BYTES_MAX:
             return True
-        chunk = chunking.chunk_of(attr.size)
-        attr, mark, whole = await self._whole(file, chunk, (), deadline)
-        if not whole.parts:  # it was cut meanwhile
+        commit = await self.as_one_block(file, chunking.chunk_of(attr.size), deadline)
+        if commit is None:
             return True
+        first = (await self.execute(file, (commit,), deadline))[0]
+        if isinstance(first, Failed):
+            if first.code not in (Code.VERSION_MISMATCH, Code.STALE_EPOCH):
+                raise_failed(first)
+            await self.put_again((), Code(first.code), deadline)  # learns the epochs
+        file.extents.clear()
+        return not isinstance(first, Failed)
+
+    async def as_one_block(self, file: File, chunk: int, deadline: float) -> Optional[Commit]:
+        """Put all that the service has of a chunk as one block; return the commit of that, which is refused where the
+        chunk has changed since. None: it was cut off."""
+        attr, mark, whole = await self._whole(file, chunk, (), deadline)
+        if not whole.parts:
+            return None
         encoded = await self._codec.encode([whole.parts])
         touched = await self._writer.put(encoded, deadline)
         self.rewrites += 1
-        commit = Commit(
+        return Commit(
             file.ino,
             tuple(chunking.extents_of(whole.start, whole.end, encoded[0].block, encoded[0].length)),
             whole.end,
@@ -527,13 +540,6 @@ class Committer:
             pg_epoch=touched.pg_epoch,
             base_marks=((chunk, mark),),
         )
-        first = (await self.execute(file, (commit,), deadline))[0]
-        if isinstance(first, Failed):
-            if first.code not in (Code.VERSION_MISMATCH, Code.STALE_EPOCH):
-                raise_failed(first)
-            await self.put_again((), Code(first.code), deadline)  # learns the epochs
-        file.extents.clear()
-        return not isinstance(first, Failed)
 
     def forget(self, file: File) -> None:
         """Nothing of the file will be appended again, or its session has ended: no matter what became of it."""

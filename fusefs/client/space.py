@@ -11,8 +11,12 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import Optional
 
+import trio
+
 from fusefs.client.blocks import SMALL_BLOCK_BYTES
+from fusefs.client.chunking import chunk_of
 from fusefs.client.closing import Closing
+from fusefs.client.commit import Committer
 from fusefs.client.dirty import Piece
 from fusefs.client.files import File
 from fusefs.client.handles import Handle
@@ -61,9 +65,11 @@ class Space:
         reader: Reader,
         local: Local,
         closing: Closing,
+        committer: Committer,
         now_ns: Callable[[], int],
     ) -> None:
         self._closing = closing
+        self._committer = committer
         self._session = session
         self._writeback = writeback
         self._reader = reader
@@ -94,9 +100,25 @@ class Space:
         except FsError as error:
             if error.code is not Code.TOO_BIG or not mode & (PUNCH_HOLE | ZERO_RANGE) or length >= BLOCK_BYTES_MAX:
                 raise
-            # It would split an extent of a chunk that has all it may. A write makes one block of that
-            await self._writeback.write(handle, offset, bytes(length))
-            await self._writeback.flush(handle.file)
+            await self._punch_crowded(handle.file, chunk_of(offset), ops)
+
+    async def _punch_crowded(self, file: File, chunk: int, ops: list[Op]) -> None:
+        """A hole would split an extent of a chunk that has all it may: make one block of that in the same step. To
+        write zeros instead would make the file longer again where another mount has just cut it."""
+        deadline = self._session.deadline()
+        while trio.current_time() < deadline:
+            whole = await self._committer.as_one_block(file, chunk, deadline)
+            # Who has changed the chunk meanwhile may have made room, and may never leave it alone for long enough
+            for attempt in [ops] if whole is None else [[whole, *ops], ops]:
+                try:
+                    await self._change(file, *attempt)
+                    return
+                except FsError as error:
+                    if (code := error.code) not in (Code.VERSION_MISMATCH, Code.TOO_BIG, Code.STALE_EPOCH):
+                        raise
+                if code is Code.STALE_EPOCH:
+                    await self._session.learn_epochs(deadline)
+        raise FsError(Code.TIMEOUT, "the file was changed again and again while a hole was made")
 
     async def _allocate_here(self, handle: Handle, mode: int, offset: int, length: int) -> bool:
         """The same, where nobody needs to be asked."""

@@ -141,7 +141,7 @@ class Volume:
         self._directories = Directories(
             self._session, self._files, ahead, coming, trails, self._namespace.getattr, self._neighbours.listed
         )
-        self._space = Space(self._session, self._writeback, reader, self._local, self._closing, now_ns)
+        self._space = Space(self._session, self._writeback, reader, self._local, closing, committer, now_ns)
         self.locking = Locking(self._session, self._writeback, now_ns)
         self._session.guess = self._holds.hinted
         self._session.written, self._session.doubt = self._files.written, self._files.doubt

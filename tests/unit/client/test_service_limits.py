@@ -15,7 +15,7 @@ from node.wire.errors import Code, FsError
 from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, MOVED_NAMES_MAX, SUBMIT_BASES_MAX, SUBMIT_OPS_MAX
 from node.wire.types import ROOT_INO
 
-from .world import Gate, World, contents, own_directory
+from .world import Gate, World, contents, own_directory, submits
 
 SECTOR = 512
 PUNCH = PUNCH_HOLE | KEEP_SIZE
@@ -56,6 +56,38 @@ async def test_every_other_sector_is_discarded(way: str, flags: int, autojump_cl
         assert not volume._session.journal.statistics()["lost"]
     async with world.mount() as other:
         assert await contents(other, handle.ino) == data
+
+
+@pytest.mark.parametrize("change", ["cut", "write", "epochs"])
+async def test_one_hole_too_many_beside_a_change(change: str, autojump_clock: object) -> None:
+    """It takes a commit, which must neither make the file longer again nor bring back what was replaced."""
+    world = World()
+    data = bytearray(b"o" * 2 * SECTOR * (CHUNK_EXTENTS_MAX + 1))
+    *holes, last = range(SECTOR, 2 * SECTOR * CHUNK_EXTENTS_MAX, 2 * SECTOR)
+    async with world.mount() as volume, world.mount() as other:
+        handle, _ = await volume.create(ROOT_INO, b"image", 0o600, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, bytes(data))
+        for offset in holes:
+            await volume.allocate(handle, PUNCH, offset, SECTOR)
+        for offset in *holes, last:
+            data[offset : offset + SECTOR] = bytes(SECTOR)
+        world.member.before.append(gate := Gate(submits(api.Commit)))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(volume.allocate, handle, PUNCH, last, SECTOR)
+            await gate.reached.wait()
+            world.member.before.clear()
+            if change == "cut":
+                await other.setattr(handle.ino, size=100)
+                del data[100:]
+            elif change == "write":
+                await other.write(await other.open(handle.ino, os.O_RDWR | os.O_DSYNC), 0, b"n" * SECTOR)
+                data[:SECTOR] = b"n" * SECTOR
+            else:
+                world.advance_epoch()
+                world.advance_epoch()
+            gate.opened.set()
+        assert await contents(other, handle.ino) == data
+    world.check()
 
 
 @pytest.mark.parametrize("writes", [60, 120, 127, 250])
