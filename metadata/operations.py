@@ -556,7 +556,7 @@ class Walk(msgspec.Struct, frozen=True, array_like=True, tag=9):
 
 class GetBlock(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
     """The bytes of a block that came with a Commit and is not on chunk servers yet. Result: Value, or Failed
-    MISSING_BLOCK: it is there by now, or nothing references it any more."""
+    STALE: nothing references it any more; MISSING_BLOCK: it is there by now, or is not known."""
 
     block: bytes
 

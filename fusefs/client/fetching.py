@@ -108,7 +108,8 @@ class Fetcher:
 
     async def fetch(self, wanted: Wanted, deadline: float) -> Buffer:
         """Return verified plaintext. IO, with a log line that names the block, when no server has it intact; TIMEOUT
-        when those that might did not answer in time."""
+        when those that might did not answer in time. MISSING_BLOCK, at once, when it is part of no file any more: if it
+        came with a log entry, no server may ever have had it."""
         plain = await self.short.read(wanted.block, wanted.offset, wanted.length)
         if plain is not None:
             return plain
@@ -140,6 +141,8 @@ class Fetcher:
         try:
             plain = await self._logged(wanted.block, deadline)
         except FsError as error:
+            if error.code is Code.MISSING_BLOCK:
+                raise
             log.info("whether block %s is in the log is not known: %s", wanted.block.hex(), error)
             return None
         if plain is None or len(plain) != wanted.block_length or name_block(plain) != wanted.block:

@@ -18,7 +18,8 @@ import trio
 from fusefs.client.groups import Group, Offer
 from fusefs.client.pace import Pace
 from fusefs.client.session import Session
-from metadata.api import GetBlock, Value
+from metadata.api import Failed, GetBlock, Value
+from node.wire.errors import Code, FsError
 from node.wire.limits import LOG_DATA_FLYING_BYTES
 
 COMMIT_S = 1.0  # as the time of a request for ``Pace``: more goes this way while commits take half of it at most
@@ -66,10 +67,13 @@ class LogData:
         self._session.log_room_bytes = min(self._session.log_room_bytes, 0)
 
     async def block(self, block: bytes, deadline: float) -> Optional[bytes]:
-        """The bytes of a block, where the service still has them itself. Waits for nothing else."""
+        """The bytes of a block, where the service still has them itself. Waits for nothing else.
+        MISSING_BLOCK: nothing references it any more."""
         if self._session.log_room_bytes < 0:
             return None  # it does not know the question
         (result,) = await self._session.read(GetBlock(block), deadline=deadline, journal=True)
+        if isinstance(result, Failed) and result.code == Code.STALE:
+            raise FsError(Code.MISSING_BLOCK, f"block {block.hex()} is part of no file any more")
         return result.value if isinstance(result, Value) else None
 
     def statistics(self) -> dict[str, Any]:

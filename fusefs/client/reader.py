@@ -54,6 +54,11 @@ class Missed(Exception):
         self.error = error
         self.extents = extents
 
+    def is_lost(self, extents: list[Extent]) -> bool:
+        """Whether that is final, where the range consists of these now. Not where the block was said to be part of no
+        file: then the same bytes were written again since."""
+        return self.error.code is Code.IO and extents == self.extents
+
 
 class Overtaken(Exception):
     """What was dirty when a read began may have been cut off by the time that it was told of the rest; or it has to
@@ -146,7 +151,7 @@ class Reader:
             attr, extents = await self.extents(file.ino, offset, end, deadline, ahead=ahead, wide=True, held=held)
         else:
             attr, extents = await self.committed(file.ino, offset, end, deadline, held=held)
-            if [extent for extent in extents if extent.offset < end] == missed.extents:
+            if missed.is_lost([extent for extent in extents if extent.offset < end]):
                 raise missed.error.anew()
         if len(extents) >= COMPACT_EXTENTS_MIN:
             self._tell_fragmented(file.ino, extents)
@@ -169,7 +174,7 @@ class Reader:
             with killable():
                 return join(await self._gather(segments, whole, deadline))
         except FsError as error:
-            if error.code is not Code.IO:
+            if error.code not in (Code.IO, Code.MISSING_BLOCK):
                 raise
             raise Missed(error, near) from None
         finally:
@@ -363,6 +368,8 @@ class Reader:
             try:
                 return attr, mark(chunk, extents, attr.size), await self.assemble(pieces, extents, start, end, deadline)
             except FsError as error:
+                if error.code is Code.MISSING_BLOCK:
+                    continue
                 if error.code is not Code.IO or extents == missed:
                     raise
                 missed = extents

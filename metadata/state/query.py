@@ -257,9 +257,13 @@ class Queries:
 
     def get_block(self, query: GetBlock) -> Value:
         self._check_budget()
-        plain = self._shard.logged.get(query.block) if len(query.block) == BLOCK_ID_BYTES else None
+        block = query.block
+        if len(block) != BLOCK_ID_BYTES:
+            raise FsError(Code.MISSING_BLOCK, block.hex())
+        plain = self._shard.logged.get(block)
         if plain is None:
-            raise FsError(Code.MISSING_BLOCK, query.block.hex())
+            unused = self._shard.blocks.knows(block) and not self._shard.blocks.count(block)
+            raise FsError(Code.STALE if unused else Code.MISSING_BLOCK, block.hex())
         self._spend(len(plain))
         return Value(plain)
 

@@ -13,9 +13,12 @@ from fusefs.client.reader import Reader
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
+from storage.api import Get
 
 from .test_giving_back import lose, made, never
 from .test_leases import Truth, with_two_mounts
+from .test_log_data import reader_at_gate, written
+from .world import Gate, World, always, contents
 
 
 def test_it_is_not_shown_an_append_where_that_was_believed_to_land(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -69,3 +72,41 @@ def test_it_hears_of_a_lost_block_at_once_beside_who_writes_on_and_on(monkeypatc
             await second.read(two, 0, 3)
 
     with_two_mounts(play)
+
+
+async def test_it_waits_for_no_server_where_the_block_is_replaced(
+    autojump_clock: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The one that is away never had it."""
+    world = World(servers=3, replicas=3, log_data=True)
+    async with world.mount() as volume, world.mount(cache_bytes_max=0) as other:
+        handle = await written(volume, b"f", b"first", os.O_RDWR | os.O_DSYNC)
+        world.stores[3].before.append(always(Get, Code.UNREACHABLE))
+        world.store.before.append(asked := Gate(lambda request: isinstance(request, Get)))
+        with trio.fail_after(1):
+            async with reader_at_gate(other, handle.ino, asked) as found:
+                await volume.write(handle, 0, b"other")
+        assert found == [b"other"]
+    assert "cannot be read" not in caplog.text
+
+
+@pytest.mark.parametrize("rewriting", [False, True])
+async def test_a_block_that_is_replaced_and_comes_back_is_not_lost(rewriting: bool, autojump_clock: object) -> None:
+    """As a flag that is set and cleared: the file consists of the same block at both looks, and did not between."""
+    world = World(log_data=True)
+    async with world.mount() as volume, world.mount(cache_bytes_max=0) as other:
+        handle = await written(volume, b"f", b"A", os.O_RDWR | os.O_DSYNC)
+        coming = [b"B", b"A"] * (2 if rewriting else 1)  # a rewrite tries the same extents twice
+
+        async def replace(request: Any) -> None:
+            due = api.GetExtents if len(coming) % 2 else api.GetBlock
+            if coming and isinstance(request, api.Read) and isinstance(request.queries[0], due):
+                await volume.write(handle, 0, coming.pop(0))
+
+        world.member.before.append(replace)
+        if rewriting:
+            _, _, parts = await other._fileio._reader.overlaid(handle.ino, 0, (), trio.current_time() + 30)
+            assert parts == [b"A"]
+        else:
+            assert await contents(other, handle.ino) == b"A"
+        assert not coming
