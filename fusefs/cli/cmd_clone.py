@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import stat
 import time
 from pathlib import Path
@@ -19,6 +20,7 @@ from fusefs.client.options import ClientOptions
 from fusefs.mount import syncing, table
 from fusefs.mount.plan import cluster_for_client
 from node.host.cluster import load_cluster
+from node.host.identity import own_identity
 from node.host.units import format_size
 from node.wire.errors import Code, FsError
 
@@ -50,7 +52,7 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
         progress.update(f"cloned {count(cloned.files, 'file')}, {format_size(cloned.bytes)}")
 
     async def run() -> Cloned:
-        options = ClientOptions(leases=False)
+        options = ClientOptions(leases=False, host=socket.gethostname(), process=own_identity())
         async with open_volume(cluster_for_client(config), keys=keys, mount="fusefs clone", options=options) as volume:
             return await volume.clone(source_ino, parent_ino, os.fsencode(name), told, _user())
 

@@ -10,7 +10,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
-from tests.harness import FUSEFS, Cluster, refused, run
+from tests.harness import FUSEFS, Cluster, refused, run, wait_for
 
 
 def test_a_tree_costs_nothing_twice(volume: Cluster, work: Path) -> None:
@@ -74,3 +74,12 @@ def test_a_clone_that_is_overtaken_or_interrupted_says_so(volume: Cluster, work:
     (work / "taken").mkdir()
     assert "taken exists" in clone("cmd_clone._check = lambda *_: None", "taken")
     assert "half is not complete" in clone("Cloner._tree = lambda *_: signal.default_int_handler(2, None)", "half")
+
+
+def test_a_clone_that_is_killed_leaves_no_session(volume: Cluster, work: Path) -> None:
+    """Each new leader would wait for it, and have all mounts wait."""
+    imports = "import os\nfrom fusefs.cli import main\nfrom fusefs.client.cloning import Cloner"
+    program = f"{imports}\nCloner._tree = lambda *_: os._exit(9)\nmain.main()"
+    (work / "d").mkdir()
+    assert subprocess.run([sys.executable, "-c", program, "clone", work / "d", work / "e"], timeout=120).returncode == 9
+    wait_for(lambda: all(one["mount"] != "fusefs clone" for one in volume.status()["sessions"]), 15, "its end")
