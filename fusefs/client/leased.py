@@ -68,6 +68,11 @@ class Leased:
         """Whether nobody else sees this inode before this mount was asked back."""
         return self._session.leases.alone(ino, self._session.now_s())
 
+    def busy(self, ino: int) -> bool:
+        """Whether this inode has been changed here again and again under its exclusive lease. Only for speed."""
+        record = self._session.leases.facts.peek(ino)
+        return record is not None and record.busy
+
     def owned_since(self, attr: Attr) -> int:
         """``alone_since`` of the inode, if these attributes are still the cached ones; else 0."""
         record = self._session.leases.facts.peek(attr.ino)

@@ -92,6 +92,8 @@ class Leased(LeasedNames, Protocol):
 
     def alone(self, ino: int) -> bool: ...
 
+    def busy(self, ino: int) -> bool: ...
+
     def owned_since(self, attr: Attr) -> int: ...
 
 
@@ -138,7 +140,7 @@ class KernelCache:
         self._clock_s = clock_s
         self._attrs: OrderedDict[int, _Told] = OrderedDict()  # inodes whose attributes the kernel may believe, by age
         self._tidy_at_s = -math.inf
-        self._wanted = Wanted()
+        self._wanted = Wanted(leased.busy)
         self.names = KernelNames(leased, notifier, clock_s, busy, self._wanted.now, names_bytes_max)
         self._recalled: OrderedDict[int, float] = OrderedDict()  # inodes by the time when they were recalled last
         self._wake = trio.Event()
@@ -161,7 +163,7 @@ class KernelCache:
     def _attr_s(self, attr: Attr, leased_s: float, thread: int = 0) -> float:
         left_s, now_s = leased_s - MARGIN_S, self._clock_s()
         older = self._attrs.pop(attr.ino, None)
-        if left_s <= 0 or self._wanted.now(attr.ino, now_s) or self._acls_lag(attr, older, now_s):
+        if left_s <= 0 or self._wanted.asks(attr.ino, now_s) or self._acls_lag(attr, older, now_s):
             left_s = 0.0
         until_s = now_s + left_s + MARGIN_S if left_s else now_s
         if older is not None:
@@ -211,7 +213,7 @@ class KernelCache:
         if shown is None or attr is None:
             return
         now_s, older = self._clock_s(), self._attrs.get(ino)
-        if self._wanted.now(ino, now_s):
+        if self._wanted.asks(ino, now_s):
             return
         if older is None or older.until_s - MARGIN_S < now_s + SHOWN_S:
             left_s = self._leased.attr_left_s(attr) - MARGIN_S
@@ -246,7 +248,7 @@ class KernelCache:
     def made_s(self, parent: int, name: bytes, attr: Attr, thread: int = 0, *, new: bool) -> tuple[float, float]:
         """How long it may believe attributes and name of what was just made, ``new`` to it: where others look at the
         directory they are likely to come for that next, and would have to wait for its being taken back."""
-        if not self._leased.alone(parent) or self._wanted.now(parent, self._clock_s()):
+        if not self._leased.alone(parent) or self._wanted.asks(parent, self._clock_s()):
             self._wanted.note((attr.ino,), self._clock_s())
             return 0.0, 0.0
         attr_s = self.attr_s(attr, thread) if new else 0.0
@@ -391,10 +393,9 @@ class KernelCache:
 
     async def ask_again(self, ino: int) -> None:
         """Return when the kernel asks for the attributes of a directory each time that it needs them, for a moment."""
-        asks = self._wanted.now(ino, self._clock_s())
-        self._wanted.note((ino,), self._clock_s())
+        self._wanted.insist(ino, self._clock_s())
         self.changed((ino,))
-        if not asks and ino in self._attrs:  # and stays: a recall must not take it for forgotten meanwhile
+        if ino in self._attrs:  # and stays: a recall must not take it for forgotten meanwhile
             await self._forget_attrs(self._believed({ino: self._attrs[ino]}))
 
     def yields(self, ino: int) -> bool:

@@ -1,12 +1,14 @@
-"""Inodes that other mounts are likely to want at any moment. Pure; only speed depends on it.
+"""Inodes that other mounts are likely to want at any moment. Pure; only speed depends on it, but for ``insist``.
 
-The kernel is told nothing of these: to be asked each time costs less than to make it forget.
+The kernel is told nothing of these: to be asked each time costs less than to make it forget. That is not so for the
+attributes of one that this mount is busy with, as in its time slice: the kernel asks for them several times in each
+call, and forgets them without a lock. Names stay untold, for a recall would find their directory locked.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from fusefs.client.newest import keep_newest
 
@@ -16,16 +18,23 @@ INODES_MAX = 4096
 
 
 class Wanted:
-    """Those of one mount."""
+    """Those of one mount. ``busy`` is that of ``Leased``."""
 
-    def __init__(self) -> None:
+    def __init__(self, busy: Callable[[int], bool]) -> None:
+        self._busy = busy
         self._noted: OrderedDict[int, float] = OrderedDict()  # until when
+        self._insisted: OrderedDict[int, float] = OrderedDict()  # the same, of some of them
         self._changed: OrderedDict[int, tuple[float, bool]] = OrderedDict()  # the same, and whether once more then
 
     def note(self, inos: Iterable[int], now_s: float) -> None:
         """Others want these, or are about to."""
         for ino in inos:
             keep_newest(self._noted, ino, now_s + WANTED_S, INODES_MAX)
+
+    def insist(self, ino: int, now_s: float) -> None:
+        """As ``note``, however busy this mount gets with it."""
+        self.note((ino,), now_s)
+        keep_newest(self._insisted, ino, now_s + WANTED_S, INODES_MAX)
 
     def changed(self, ino: int, now_s: float, *, alone: bool) -> None:
         """An inode was changed from here. Unless this mount has it ``alone`` now, others keep looking at it: whenever
@@ -46,3 +55,7 @@ class Wanted:
         if once_more and now_s >= until_s:
             self._changed[ino] = now_s + CALL_S, False
         return once_more or now_s < until_s
+
+    def asks(self, ino: int, now_s: float) -> bool:
+        """The same for its attributes alone."""
+        return self.now(ino, now_s) and (not self._busy(ino) or now_s < self._insisted.get(ino, now_s))

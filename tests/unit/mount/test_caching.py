@@ -48,6 +48,7 @@ class Leased:
     def __init__(self) -> None:
         self.now_s = 0.0
         self.shared: set[int] = set()
+        self.worked_on: set[int] = set()
 
     def directory(self, ino: int) -> tuple[Attr | None, dict[bytes, int] | None]:
         return (attr_of(ino), {b"n": ino}) if self.attrs else (None, None)
@@ -66,6 +67,9 @@ class Leased:
 
     def alone(self, ino: int) -> bool:
         return ino not in self.shared
+
+    def busy(self, ino: int) -> bool:
+        return ino in self.worked_on
 
     def owned_since(self, attr: Attr) -> int:
         return 0

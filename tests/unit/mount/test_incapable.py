@@ -19,6 +19,8 @@ from fusefs.mount.notify import Notifier
 from fusefs.mount.operations import Operations
 from node.wire.errors import Code, FsError
 
+from .test_caching import Leased
+
 CTX = SimpleNamespace(uid=1000, gid=100, pid=1, umask=0o22)
 
 
@@ -99,8 +101,7 @@ async def test_a_recall_and_the_end_of_all_leases_take_it_back() -> None:
     _, table, volume = made()
     volume.all_known = True
     incapable = Incapable(table, volume.lacks_s)
-    leased: Any = None
-    cache = KernelCache(leased, KernelView(), Notifier(None), lambda: 0.0, Busy(), incapable=incapable)
+    cache = KernelCache(Leased(), KernelView(), Notifier(None), lambda: 0.0, Busy(), incapable=incapable)
     for ino in (5, 6):
         incapable.look(ino)
     await cache.forget([5])
@@ -114,8 +115,7 @@ def test_a_change_that_goes_to_the_service_takes_it_back() -> None:
     _, table, volume = made()
     volume.all_known = True
     incapable = Incapable(table, volume.lacks_s)
-    leased: Any = None
-    cache = KernelCache(leased, KernelView(), Notifier(None), lambda: 0.0, Busy(), incapable=incapable)
+    cache = KernelCache(Leased(), KernelView(), Notifier(None), lambda: 0.0, Busy(), incapable=incapable)
     incapable.look(5)
     cache.expire([5])
     assert table.left_s == {5: 0.0}

@@ -98,6 +98,25 @@ async def test_what_is_promised_is_recalled(leased: Leased, kernel: Kernel, auto
     assert sorted(kernel.forgot) == [5, 5, 6] and not table.shown
 
 
+async def test_attributes_are_believed_in_a_turn_and_names_are_not(
+    leased: Leased, kernel: Kernel, autojump_clock: object
+) -> None:
+    """Mounts that take turns in a directory have it recalled more often than it stops being wanted."""
+    table = Table()
+    cache = KernelCache(leased, KernelView(), Notifier(3), lambda: leased.now_s, Busy(), shown=table)
+    await cache.forget([5])
+    assert not cache.attr_s(attr(5)) and cache.made_s(5, b"first", attr(6), new=True) == (0, 0)
+    leased.worked_on.add(5)
+    cache.show(5)
+    assert 5 in table.shown and cache.attr_s(attr(5))
+    assert cache.made_s(5, b"fourth", attr(7), new=True) == (leased.until_s - MARGIN_S, 0)
+    await cache.ask_again(5)
+    cache.show(5)
+    assert kernel.forgot == [5] and not table.shown and not cache.attr_s(attr(5)), "a refused rename depends on it"
+    leased.now_s = WANTED_S
+    assert cache.attr_s(attr(5)) and cache.names.name_s(5, b"fourth", 7)
+
+
 async def test_all_is_hidden_before_names_are_waited_for(leased: Leased, kernel: Kernel) -> None:
     table = Table()
     cache = made(leased, table)
