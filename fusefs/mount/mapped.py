@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 
 MAPS_S = 2.0  # to look at lists of mappings: what a process waits for may hold its list up
+PART_BYTES_MIN = 256 * 512  # of a direct write that Linux splits, but for its last: as many buffers of one sector
+PARTS_MAX = 2048  # of such a write, where each is full
 
 _NOTHING = nullcontext()
 
@@ -64,11 +66,13 @@ class Piece(NamedTuple):
 
 
 class _Fills(NamedTuple):
-    """Pages from ``start`` to ``end`` were filled, or some of them. ``thread``: for this one only; 0: not known."""
+    """Pages from ``start`` to ``end`` were filled, or some of them. ``thread``: for this one only; 0: not known.
+    ``writes``: how many have come since."""
 
     start: int
     end: int
     thread: int
+    writes: int = 0
 
 
 class Mappable:
@@ -80,7 +84,7 @@ class Mappable:
         self._handed: dict[int, int] = {}  # of those: requests that have brought mapped pages
         self._readable: dict[int, dict[Handle, int]] = {}  # inode -> handles for reading, and who has opened them
         self._written: dict[int, dict[Handle, int]] = {}  # inode -> handles for writing, and who has used them last
-        self._refilled: dict[int, _Fills] = {}  # of those: what was filled since the last write to pages
+        self._refilled: dict[int, _Fills] = {}  # of those: what was filled, maybe behind a write still to come
         self._held: dict[int, list[Held]] = {}
         self._filled: set[int] = set()  # open inodes of which the kernel may have pages
         self._emptying = Busy()  # those of which it is dropping them
@@ -246,8 +250,12 @@ class Mappable:
     def refills(self, ino: int, held: Held, thread: int) -> None:
         """These pages are filled now, for this thread."""
         if ino in self._written:
-            start, end, before = self._refilled.get(ino, (held.start, held.end, thread))
+            start, end, before, _ = self._refilled.get(ino, (held.start, held.end, thread, 0))
             self._refilled[ino] = _Fills(min(start, held.start), max(end, held.end), thread if thread == before else 0)
+
+    def refilled(self, ino: int) -> bool:
+        """Whether ``wrote`` has to hear of the next write."""
+        return ino in self._refilled
 
     def wrote(self, handle: Handle, held: Held, thread: int, *, waits: bool) -> bool:
         """What this thread has written to these pages is taken. Return whether the kernel may have them without that.
@@ -255,7 +263,7 @@ class Mappable:
         It puts the bytes into a page that it has, and lets go of it before we hear of them: meanwhile that page may be
         dropped, and filled for somebody else, as may those that it has dropped for direct I/O. What is still being
         filled is read anew. Unless the thread ``waits`` for its write, which io_submit(2) does not,
-        it may be that one."""
+        it may be that one; and more parts of a large write may follow, whose pages were dropped before the first."""
         ino = handle.ino
         if handle in self._written.get(ino, ()):
             self._written[ino][handle] = thread
@@ -265,6 +273,11 @@ class Mappable:
         fills = self._refilled.pop(ino, None)
         if fills is None or (waits and thread and thread == fills.thread):
             return False
+        if not waits and held.end - held.start >= PART_BYTES_MIN and fills.writes < PARTS_MAX:
+            start = held.end if held.start <= fills.start < held.end else fills.start  # the caller has these dropped
+            end = held.start if held.start < fills.end <= held.end else fills.end
+            if start < end:
+                self._refilled[ino] = _Fills(start, end, fills.thread, fills.writes + 1)
         return fills.start < held.end and held.start < fills.end
 
     def read(self, ino: int) -> bool:

@@ -235,7 +235,8 @@ class FileHandlers(Handlers):
         self.profile.operations["write"].bytes += written
         if self.follow is not None and not paged and handle not in self._appends and self.volume.follows(handle, flags):
             ino = handle.ino
-            if not (self._passes_stores(handle) or self._clearings.impend(ino) or self._hides_bytes(ino)):
+            drops = self._hides_bytes(ino) or self.mappable.refilled(ino)
+            if not (self._passes_stores(handle) or self._clearings.impend(ino) or drops):
                 self.follow(fh, uid, flags)
         return written
 

@@ -19,6 +19,7 @@ from trio.testing import wait_all_tasks_blocked
 from fusefs.client.space import KEEP_SIZE
 from fusefs.mount.errors import Complaints
 from fusefs.mount.handlers.files import OUTGROWN_MAX
+from fusefs.mount.mapped import PART_BYTES_MIN, PARTS_MAX
 from fusefs.mount.operations import Operations
 from fusefs.mount.profile import Profile
 from fusefs.mount.requests import KernelRequests
@@ -244,6 +245,28 @@ async def test_a_page_that_may_have_been_filled_behind_a_write_goes(
     await file.write(offset, thread)
     asynchronous = bool(flags) and thread == 7  # as by io_submit(2), for all that the mount knows
     assert file.heard == [("forgot", 0, 4096)] * (forgets or asynchronous)
+
+
+@pytest.mark.parametrize(
+    ("parts", "size", "forgets"),
+    [(1, PART_BYTES_MIN, True), (3, PART_BYTES_MIN, True), (PARTS_MAX + 1, PART_BYTES_MIN, False), (1, 4096, False)],
+)
+async def test_a_page_goes_that_was_filled_behind_a_later_part_of_a_direct_write(
+    parts: int, size: int, forgets: bool, file: Followed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Until then the extension, which drops no pages, must not answer any."""
+    await file.open_for_writing(os.O_DIRECT)
+    followed: list[int] = []
+    monkeypatch.setattr(file.volume, "follows", lambda handle, flags: True, raising=False)
+    file.operations.follow = lambda fh, uid, flags: followed.append(fh)
+    await file.read(thread=7)
+    file.volume.answers["write"] = size
+    for _ in range(parts):
+        await file.write(4096, 8, bytes(size))
+    assert bool(followed) != forgets
+    file.volume.answers["write"] = 1
+    await file.write(10, 8)
+    assert file.heard == [("forgot", 0, 4096)] * forgets
 
 
 @pytest.mark.parametrize("call", ["flush", "fsync"])
