@@ -114,7 +114,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, omit_defaults=False)
     commit: int = 0
     entries: tuple[Entry, ...] = ()
     reject: bool = False
-    hint_index: int = 0  # a rejection's hint
+    hint_index: int = 0  # a rejection's hint; HEARTBEAT_REPLY: the driver's, see ``Node.backlog``
     hint_term: int = 0
     session: int = 0  # replication session: replies of an earlier one cannot move progress
     # HEARTBEAT and its reply: number of a round of reads; READ_INDEX and its reply: the follower's number for the read

@@ -193,13 +193,13 @@ class Membership:
     # --- leadership -------------------------------------------------------------------------------------------
 
     def heir(self) -> int:
-        """The living voter that knows most besides this leader, 0 where there is none."""
+        """The living voter that could serve soonest besides this leader, 0 where there is none."""
         node = self._node
         if node.role is not Role.LEADER:
             return 0
         progress = node.core.progress
         able = [
-            (progress[voter].match, voter)
+            (progress[voter].match - node.backlog(voter), voter)
             for voter in node.stable.conf.voters
             if voter != node.member and voter in progress and self._lives(voter)
         ]
@@ -221,6 +221,8 @@ class Membership:
             raise FsError(Code.INVALID, f"{member.name} is a learner: promote it first")
         if not self._lives(member.id):
             raise FsError(Code.BUSY, f"{member.name} does not answer")
+        if backlog := self._node.backlog(member.id):
+            raise FsError(Code.RETRY, f"{member.name} has {backlog} entries yet to apply: let it catch up first")
         self._node.core.transfer_leader(member.id)
         self._node.wake()
         self._moving.append((call, member.id, self._node.running_s + TRANSFER_WAIT_S))

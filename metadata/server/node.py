@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from typing import Optional
 
 import trio
+from msgspec.structs import replace
 
 from metadata.raft.core import VOTE_REQUESTS, ProposalDropped, RawNode, Ready, Role, StorageAppend, StorageApply
 from metadata.raft.log import LogCut, LogDamaged, LogForked
@@ -36,8 +37,8 @@ from metadata.state.machine import Machine, Outcome
 from node.host.logging import get_logger
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import (
-    APPLYING_S, RAFT_PATIENCE_S_MAX, RAFT_PATIENCE_SYNCS, RAFT_SYNC_SLOW_S, RAFT_TICK_S, READ_ROUND_PATIENCE_S,
-    READ_ROUNDS_MAX, READING_S, RESIGNED_TICKS, UNAPPLIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX,
+    APPLYING_S, HEIR_UNAPPLIED_MAX, RAFT_PATIENCE_S_MAX, RAFT_PATIENCE_SYNCS, RAFT_SYNC_SLOW_S, RAFT_TICK_S,
+    READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX, READING_S, RESIGNED_TICKS, UNAPPLIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX,
 )
 
 log = get_logger(__name__)
@@ -102,6 +103,7 @@ class Node:
         self.apply_s = 0.0  # how long the last entry took to apply
         self.refusals = 0  # times that somebody was told to ask the leader
         self.seeking: set[int] = set()  # who has asked for pre-votes since this was emptied
+        self._backlogs: dict[int, int] = {}  # of the others, as each has last told it
         self._hooks = hooks
         self._proposals: Proposals[Outcome] = Proposals()
         self._reads = Reads(READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX)
@@ -214,6 +216,8 @@ class Node:
         """Take a message from a peer."""
         if message.kind == Kind.PRE_VOTE:
             self.seeking.add(message.sender)
+        elif message.kind == Kind.HEARTBEAT_REPLY:
+            self._backlogs[message.sender] = message.hint_index
         if message.kind in VOTE_REQUESTS and (message.log_term, message.index) < self.stable.store.lost:
             return  # a member that has lost entries votes as it would with them (section 5.4.1)
         try:
@@ -241,6 +245,14 @@ class Node:
         """How many entries a member lacks, as far as this one knows by leading it; else 0."""
         progress = self.core.progress.get(peer) if self.role is Role.LEADER else None
         return 0 if progress is None else self.core.log.last - progress.match
+
+    def backlog(self, member: int) -> int:
+        """How many committed entries a member has yet to apply, 0 where they are few; of others only the leader knows.
+        Entries arrive far faster than they are applied, and a new leader serves nobody until they are."""
+        if member != self.member:
+            return self._backlogs.get(member, 0)
+        entries = self.core.log.committed - self.stable.applied
+        return entries if entries > HEIR_UNAPPLIED_MAX else 0
 
     def entries_lost(self, peer: int) -> None:
         """``peer``'s disk lost entries that it had acknowledged: what it acknowledged counts for nothing from here on.
@@ -434,6 +446,8 @@ class Node:
                     self._held[message.to] = message
                     continue
                 self._held.pop(message.to, None)
+            elif message.kind == Kind.HEARTBEAT_REPLY and (backlog := self.backlog(self.member)):
+                message = replace(message, hint_index=backlog)
             now.append(message)
         if now:
             self._hooks.send(now)

@@ -47,7 +47,8 @@ class Succession:
             self._stays_s = now_s
         elif now_s > self._stays_s:
             self._stays_s = now_s + FULL_LEADER_S
-            if others := self._others():
+            living = self._others()
+            if others := [voter for voter in living if not node.backlog(voter)] or living:
                 following = next((voter for voter in others if voter > node.member), others[0])
                 log.warning("the disk is full: handing leadership over", to=following)
                 node.core.transfer_leader(following)
@@ -82,7 +83,8 @@ class Succession:
         follows = node.role is Role.FOLLOWER and node.leader and node.core.term == term and node.member in voters
         reached = {node.member, *self._others()}
         misses = not reached.issuperset(voters)
-        fit = not node.full and 2 * len(reached) > len(voters)  # else it would serve nobody
+        # Else it would serve nobody
+        fit = not node.full and not node.backlog(node.member) and 2 * len(reached) > len(voters)
         cut = follows and fit and seeking and reached >= {node.leader, *seeking} and node.refusals > refusals
         self._cut_looks = self._cut_looks + 1 if cut else 0
         if not seeking and not misses:

@@ -298,6 +298,7 @@ INODES_SKIPPED = 1_000_000_000
 VOTERS_BEHIND_S = 10.0  # of most of those that a removal or a promotion would leave as voters
 PROMOTE_LAG_MAX = 1000  # entries that a learner may lack and still become a voter
 FOLLOWER_LAG_MAX = 1000  # and that a follower of a healthy cluster may: more than are ever just on their way
+HEIR_UNAPPLIED_MAX = 64  # committed entries that one who is to lead may have left to apply: each may be 10 ms of work
 STUCK_LEADER_S = 10.0  # a leader whose entries reach nobody for so long, although the others answer, resigns
 RESIGNED_TICKS = 100  # and does not campaign for so long: its log is the longest
 CUT_LOOK_S = 1.5  # in such a time a voter without a leader seeks votes once at least

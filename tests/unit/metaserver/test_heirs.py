@@ -1,0 +1,44 @@
+"""Leadership is not handed to a follower that has the whole log, and is far from having applied it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from metadata import api
+from node.wire.errors import Code, FsError
+from node.wire.limits import HEIR_UNAPPLIED_MAX
+from tests.unit.metaserver.world import Session, World, make, world
+
+
+async def one_behind(made: World, patch: pytest.MonkeyPatch) -> tuple[int, int, int]:
+    """Return the leader, a follower that keeps up, and one that does not apply, and would be the heir by its number."""
+    session, leader = await Session.open(made), await made.leader()
+    quick, slow = sorted({1, 2, 3} - {leader})
+    patch.setattr(made.parts(slow).node, "_catch_up", lambda: None)
+    for number in range(2 * HEIR_UNAPPLIED_MAX):
+        await session.do(make(b"%d" % number))
+    await made.caught_up(slow)
+    await trio.sleep(0.5)
+    return leader, quick, slow
+
+
+async def test_a_leader_that_stops_hands_over_to_who_can_serve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with world(tmp_path, 3) as made:
+        leader, quick, _ = await one_behind(made, monkeypatch)
+        await made.running[leader].stop()
+        await made.until(lambda: made.parts(quick).node.settled, 0.3)
+
+
+async def test_a_transfer_waits_until_the_heir_has_applied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with world(tmp_path, 3) as made:
+        with monkeypatch.context() as patch:
+            leader, _, slow = await one_behind(made, patch)
+            request = api.ChangeMembers("transfer", f"metadata-{slow}")
+            with pytest.raises(FsError) as refused:
+                await made.call(leader, request)
+            assert refused.value.code is Code.RETRY and made.parts(leader).node.settled
+        await made.ask(request)
+        assert await made.leader() == slow
