@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Optional, Union
@@ -41,11 +42,22 @@ from storage.store import BlockStore
 
 _WINDOW_BYTES = 2 * MIB
 _RECHECKS_MAX = 64  # in one step
+_SEARCHED_MAX = 16_384  # entries of the catalog, in one step
 _ALL_BYTES = 1 << 32  # no segment is longer
 _IDLE = (0, 0)
 _log = logging.getLogger(__name__)
 
 Item = tuple[Union[Found, Damage], Buffer]
+
+
+@dataclass
+class _Mending:
+    """Stretches of the segment at the cursor whose records are not to be read. The cursor stays until that is done."""
+
+    stretches: list[tuple[int, int]]
+    then: Optional[int] = None  # the offset at which the pass goes on; None: with the next segment
+    read_bytes: int = 0  # up to there
+    after: bytes = b""  # how far the catalog was searched
 
 
 class _Rechecks:
@@ -109,6 +121,7 @@ class Scrubber:
         self._segments = store.journal.segments
         self._clock = clock
         self._reading: tuple[int, Iterator[Item]] = (0, iter(()))
+        self._mending: Optional[_Mending] = None
         self._restart = False
         self._rechecks = _Rechecks(store, clock)
         self._totals = dict.fromkeys(("verified", "verified_bytes", "damaged", "rewritten", "passes"), 0)
@@ -151,6 +164,8 @@ class Scrubber:
         number, offset = state.place
         if number not in self._segments.lengths():
             return self._next(state)
+        if self._mending is not None:
+            return self._mend(state, self._mending)
         try:
             self._segments.check_there(number)
             if offset == SEGMENT_HEADER_BYTES:
@@ -171,7 +186,8 @@ class Scrubber:
         with self._journal.writing:
             if number == self._segments.active:
                 self._segments.seal()
-        return self._next(replace(state, damaged=state.damaged + self._one_by_one(number, [(offset, _ALL_BYTES)])))
+        self._mending = _Mending([(offset, _ALL_BYTES)])
+        return 1
 
     def _uncache(self, number: int) -> None:
         """Drop a segment from the page cache: before it is verified, so that the disk is read and not the memory; and
@@ -179,7 +195,7 @@ class Scrubber:
         self._segments.uncache(number, _ALL_BYTES, 0)
 
     def _begin(self, state: ScrubState) -> ScrubState:
-        self._reading = (0, iter(()))
+        self._reading, self._mending = (0, iter(())), None
         first = min(self._segments.numbers)
         begun = replace(
             state, place=(first, SEGMENT_HEADER_BYTES), until=self._journal.end(), damaged=0, done_bytes=0,
@@ -195,7 +211,7 @@ class Scrubber:
     def _next(self, state: ScrubState) -> int:
         """Go on with the next segment, or end the pass."""
         self._uncache(state.place[0])
-        self._reading = (0, iter(()))
+        self._reading, self._mending = (0, iter(())), None
         behind = [number for number in self._segments.numbers if state.place[0] < number <= state.until[0]]
         if behind:
             self._set(replace(state, place=(behind[0], SEGMENT_HEADER_BYTES)))
@@ -226,16 +242,22 @@ class Scrubber:
                 damaged += not self._good(number, item, payload)
             if read_bytes >= SCRUB_STEP_BYTES:
                 break
-        if stretches:
-            damaged += self._one_by_one(number, stretches)
-        state = replace(
-            state, place=(number, offset), done_bytes=state.done_bytes + read_bytes, damaged=state.damaged + damaged
-        )
+        state = replace(state, damaged=state.damaged + damaged)
         self._totals["verified_bytes"] += read_bytes
-        if read_bytes < SCRUB_STEP_BYTES:
-            return self._next(state) + read_bytes
+        then = offset if read_bytes >= SCRUB_STEP_BYTES else None
+        if not stretches:
+            return self._go_on(state, then, read_bytes) + read_bytes
+        self._mending = _Mending(stretches, then, read_bytes)
         self._set(state)
         return read_bytes
+
+    def _go_on(self, state: ScrubState, offset: Optional[int], read_bytes: int) -> int:
+        """Move the cursor to an offset, or (None) to the next segment."""
+        state = replace(state, done_bytes=state.done_bytes + read_bytes)
+        if offset is None:
+            return self._next(state)
+        self._set(replace(state, place=(state.place[0], offset)))
+        return 0
 
     def _good(self, number: int, item: Found, payload: Buffer) -> bool:
         """Whether a block is as it should be, or is not here (any more) at all."""
@@ -260,51 +282,78 @@ class Scrubber:
         self._totals["damaged"] += 1
         self._store.condemn(block, entry, f"found by scrubbing: {detail}")
 
-    def _one_by_one(self, number: int, stretches: list[tuple[int, int]]) -> int:
-        """Look at every block that the catalog has in stretches whose records are not to be read; return how many were
-        damaged. Reads the whole catalog."""
-        damaged = 0
-        for block, entry in self._journal.catalog.scan():
+    def _mend(self, state: ScrubState, mending: _Mending) -> int:
+        """Look at the next blocks that the catalog has in the stretches; return how many bytes were read, plus one.
+
+        That takes a search of the whole catalog, and a whole segment may be written anew: in one step it would keep the
+        disk from writers, and the server from stopping, for minutes."""
+        number, read_bytes, after, more = state.place[0], 0, mending.after, False
+        whole: list[tuple[bytes, Entry, bytes]] = []
+        for seen, (block, entry) in enumerate(self._journal.catalog.scan(after)):
+            if seen == _SEARCHED_MAX or read_bytes >= SCRUB_STEP_BYTES:
+                more = True
+                break
+            after = block
             if entry.segment != number or entry.state == State.DAMAGED:
                 continue
-            if not any(start <= entry.offset < end for start, end in stretches):
+            if not any(start <= entry.offset < end for start, end in mending.stretches):
                 continue
-            try:
-                payload = self._segments.read(number, entry.stored, entry.offset)
-                blocks.verify(payload, block, entry.plain)
-            except FileNotFoundError:
-                now = self._journal.catalog.get(block)
-                if now is not None and now[:2] == entry[:2]:  # else compacted meanwhile
-                    self._bad(block, now, "segment file is missing")
-                    damaged += 1
-            except (FsError, OSError) as error:
-                if isinstance(error, OSError) and error.errno in PASSING:
-                    raise
-                self._bad(block, entry, str(error))
-                damaged += 1
-            else:
-                self._rewrite(block, entry, payload)
-        return damaged
+            if (payload := self._whole_payload(block, entry)) is not None:
+                whole.append((block, entry, payload))
+            read_bytes += RECORD_HEADER_BYTES + entry.stored
+        self._rewrite(whole)
+        mending.after = after
+        if not more:
+            self._mending = None
+            self._go_on(self.state, mending.then, mending.read_bytes)
+        return read_bytes + 1
 
-    def _rewrite(self, block: bytes, entry: Entry, payload: bytes) -> None:
-        """Write a block anew whose record is bad though its bytes are not."""
-        with self._journal.writing:
+    def _whole_payload(self, block: bytes, entry: Entry) -> Optional[bytes]:
+        """Read a block without its record. None where it has moved; or is damaged, and counts as that from now on."""
+        try:
+            payload = self._segments.read(entry.segment, entry.stored, entry.offset)
+            blocks.verify(payload, block, entry.plain)
+            return payload
+        except FileNotFoundError:
             now = self._journal.catalog.get(block)
-            if now is None or now[:2] != entry[:2] or now.state != State.LIVE:
-                return
-            if self._segments.free_bytes() - len(payload) < self._store.options.reserve_bytes:
-                return  # the reserve is for deletions and the catalog; the next pass finds it again
-            record = Record(
-                int(Kind.MOVE), block, now.stored, now.plain, now.epoch, now.time_s, self._journal.at.sequence + 1,
-                payload_checksum(payload), FIRST_OF_GROUP,
-            )
+            if now is None or now[:2] != entry[:2]:
+                return None  # compacted meanwhile
+            self._bad(block, now, "segment file is missing")
+        except (FsError, OSError) as error:
+            if isinstance(error, OSError) and error.errno in PASSING:
+                raise
+            self._bad(block, entry, str(error))
+        self._set(replace(self.state, damaged=self.state.damaged + 1))
+        return None
+
+    def _rewrite(self, whole: list[tuple[bytes, Entry, bytes]]) -> None:
+        """Write blocks anew whose records are bad though their bytes are not. The next pass finds those again for which
+        there is no room."""
+        if not whole:
+            return
+        with self._journal.writing:
+            # The reserve is for deletions and the catalog
+            room_bytes = self._segments.free_bytes() - self._store.options.reserve_bytes
+            group: list[tuple[Record, Buffer]] = []
+            for block, entry, payload in whole:
+                now, size_bytes = self._journal.catalog.get(block), RECORD_HEADER_BYTES + len(payload)
+                if now is None or now[:2] != entry[:2] or now.state != State.LIVE or size_bytes > room_bytes:
+                    continue
+                room_bytes -= size_bytes
+                record = Record(
+                    int(Kind.MOVE), block, now.stored, now.plain, now.epoch, now.time_s,
+                    self._journal.at.sequence + len(group) + 1, payload_checksum(payload),
+                    0 if group else FIRST_OF_GROUP,
+                )
+                group.append((record, payload))
             try:
-                self._journal.append([(record, payload)])
+                if group:
+                    self._journal.append(group)
             except OSError as error:
                 if error.errno not in FULL:
                     raise
-                return  # the next pass finds it again
-        self._totals["rewritten"] += 1
+                return
+        self._totals["rewritten"] += len(group)
 
     def statistics(self) -> dict[str, int]:
         """Return counters since the start."""

@@ -195,6 +195,34 @@ def test_a_segment_that_was_removed_and_is_still_open_is_written_anew() -> None:
     assert all(read(again, name) for name in names)
 
 
+@pytest.mark.parametrize("searched", [3, 1000])
+@pytest.mark.parametrize("crashes", [False, True])
+def test_a_segment_is_written_anew_in_steps_that_count_against_the_rate(
+    monkeypatch: pytest.MonkeyPatch, searched: int, crashes: bool
+) -> None:
+    monkeypatch.setattr("storage.scrubbing._SEARCHED_MAX", searched, raising=False)
+    disk, catalog = FaultDisk(), MemoryCatalog()
+    store = open_store(disk, catalog)
+    names = fill(store)
+    store.checkpoint()
+    for at in (20, 84):
+        disk.flip(segment_name(1), 8 * at)
+    store = open_store(disk, catalog)
+    scrubber = Scrubber(store, clock=Clock())
+    while not scrubber.state.passes:
+        before_bytes = store.journal.needed(1)
+        counted_bytes = scrubber.step()
+        moved_bytes = before_bytes - store.journal.needed(1)
+        assert moved_bytes <= min(counted_bytes, 20_000 + 2 * SIZE)
+        if crashes and moved_bytes:
+            store.checkpoint()
+            store = open_store(disk, catalog)
+            scrubber = Scrubber(store, clock=Clock())
+    assert not store.journal.needed(1) and not scrubber.state.damaged
+    again = open_store(disk, MemoryCatalog())
+    assert all(read(again, name) for name in names)
+
+
 def test_a_put_does_not_rest_on_a_segment_that_was_removed() -> None:
     """Somebody notices the mistake, and copies the files in again before a scrub."""
     disk = FaultDisk()
