@@ -42,6 +42,7 @@ STUCK_LOOKS = 2  # in a row, at which all threads are seen to wait for pages tha
 DOUBLINGS_MAX = 16  # of the wait for a read: beyond PAGES_S in any case, and far from what a float cannot hold
 TRIES_MAX = 5  # each time other pages may be locked
 THREADS_MAX = 128  # each waits for a page; in them go at once all pieces of a file
+FILES_MAX = 8  # at a time: each is looked at every LOOK_S, and a loop that does nothing else starves their threads
 
 WHOLE = Piece(0, None, False)
 
@@ -110,13 +111,19 @@ class Pages:
 
     async def drop(self, inos: Collection[int], patience: Patience) -> None:
         """Return when the pages of these are written back and dropped, as far as it can be waited for. What is not done
-        stays in doubt. No file waits for another one."""
+        stays in doubt. No file waits for another one, unless there are more than ``FILES_MAX``."""
         if not inos:
             return
+        waiting = iter(list(inos))
+
+        async def one_by_one() -> None:
+            for ino in waiting:
+                await self._drop(ino, patience)
+
         with self.admitting() if patience is CHANGED else nullcontext():
             async with trio.open_nursery() as nursery:
-                for ino in inos:
-                    nursery.start_soon(self._drop, ino, patience)
+                for _ in range(min(len(inos), FILES_MAX)):
+                    nursery.start_soon(one_by_one)
 
     async def _let_read(self, ino: int, patience: Patience) -> Patience:
         """Return when what is being read now has arrived, as far as it can be waited for, and what is left for that."""

@@ -15,7 +15,7 @@ import trio
 from fusefs.mount.kernel import KernelView
 from fusefs.mount.mapped import Mappable, Piece
 from fusefs.mount.notify import Notifier
-from fusefs.mount.pages import CHANGED, LOCKED_S, PAGES_S, READ, Pages, Patience
+from fusefs.mount.pages import CHANGED, LOCKED_S, PAGES_S, READ, THREADS_MAX, Pages, Patience
 from tests.harness import wait_for
 
 from .attrs import Opened
@@ -218,3 +218,18 @@ async def test_a_write_that_waits_ends_no_drop_that_gets_on() -> None:
                     await trio.lowlevel.checkpoint()
             assert mapped.filled([5]), "who else wants them gone has to wait too"
     assert not kernel.shown[5] and not any(pages.counts.values()) and not mapped.filled([5])
+
+
+async def test_of_many_files_few_are_looked_after_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the time grows with their square; and one that has waited too long for a thread keeps its pages."""
+    inos = range(5, 5 + THREADS_MAX)
+    pages, kernel, mapped = made(*inos)
+    forget, at_once = kernel.forget_pages, []
+
+    def counted(ino: int, start: int, end: Optional[int]) -> None:
+        at_once.append(len(mapped.filled(inos)))
+        forget(ino, start, end)
+
+    monkeypatch.setattr(kernel, "forget_pages", counted)
+    await pages.drop(inos, Patience(60, 60, 60))
+    assert not any(kernel.shown.values()) and max(at_once) <= THREADS_MAX / 2
