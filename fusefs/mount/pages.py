@@ -106,6 +106,7 @@ class Pages:
         self._mapped = mapped
         self._notifier = notifier
         self._threads = trio.CapacityLimiter(THREADS_MAX)
+        self._begun: set[tuple[int, Piece]] = set()  # held pieces that a thread is dropping, or waits for
         self.admitting: Callable[[], AbstractContextManager[None]] = nullcontext  # as ``Loop.admitting``
         self.counts = {"pages_around": 0, "pages_late": 0}
 
@@ -202,7 +203,15 @@ class Pages:
     async def _in_thread(self, ino: int, one: _Drop, drops: _Drops) -> None:
         def forget() -> None:
             one.thread = threading.get_native_id()
-            self._notifier.forget_pages(ino, one.piece.start, one.piece.end)
+            if one.piece.held:
+                self._begun.add((ino, one.piece))
+            try:
+                self._notifier.forget_pages(ino, one.piece.start, one.piece.end)
+            finally:
+                self._begun.discard((ino, one.piece))
 
-        await in_thread(forget, abandon_on_cancel=True, limiter=self._threads)
+        # A read has all its pages locked, maybe for as long as a chunk server is away. With one more thread for each
+        # recall none would be left for other files
+        if (ino, one.piece) not in self._begun or self._mapped.locked(ino):
+            await in_thread(forget, abandon_on_cancel=True, limiter=self._threads)
         drops.ended(one)

@@ -233,3 +233,16 @@ async def test_of_many_files_few_are_looked_after_at_a_time(monkeypatch: pytest.
     monkeypatch.setattr(kernel, "forget_pages", counted)
     await pages.drop(inos, Patience(60, 60, 60))
     assert not any(kernel.shown.values()) and max(at_once) <= THREADS_MAX / 2
+
+
+async def test_a_read_that_lasts_does_not_use_up_the_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As while a chunk server is away, and the file is recalled again and again."""
+    monkeypatch.setattr("fusefs.mount.pages.THREADS_MAX", 8)
+    pages, kernel, mapped = made(5, 6)
+    mapped.holds(5, PAGE, 2 * PAGE, fills=True)
+    with kernel.locking(5, 1):
+        for _ in range(10):
+            await pages.drop([5], READ)
+        await pages.drop([6], CHANGED)
+        assert not kernel.shown[6] and kernel.shown[5] == {1}
+    assert wait_for(lambda: not kernel.shown[5], 10, "they go as soon as they are unlocked")
