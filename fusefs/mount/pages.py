@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
-from fusefs.mount.arrival import ARRIVAL_S
+from fusefs.mount.arrival import ARRIVAL_S, run_ns
 from fusefs.mount.kernel import KernelView
 from fusefs.mount.mapped import Mappable, Piece
 from fusefs.mount.notify import Notifier
@@ -96,6 +96,11 @@ class _Drops:
     def only_held(self) -> bool:
         """Whether all is done that is not held."""
         return all(one.done or one.piece.held for one in self.each)
+
+    @property
+    def at_work(self) -> bool:
+        """Whether the kernel is busy with what is not held, and waits for nothing: a gigabyte takes it 0.3 s."""
+        return any(not (one.done or one.piece.held or run_ns(one.thread) is None) for one in self.each)
 
 
 class Pages:
@@ -175,6 +180,7 @@ class Pages:
         drops = _Drops([_Drop(piece) for piece in sorted(pieces, key=lambda piece: piece.held)])
         held_s = UNLOCKED_S + LOCKED_S * self._mapped.only_written(ino)  # unless that is seen, no less time in all
         held, stuck = Patience(held_s, held_s, held_s), 0
+        latest_s = trio.current_time() + PAGES_S
         async with trio.open_nursery() as nursery:
             for one in drops.each:
                 nursery.start_soon(self._in_thread, ino, one, drops)
@@ -186,7 +192,8 @@ class Pages:
                 stands = handed == self._mapped.handed_over(ino)  # else it waits for no lock, whatever is held
                 locked, read = stands and self._mapped.locked(ino), stands and self._mapped.read(ino)
                 if not counted.spend(trio.current_time() - began, locked=locked, read=read):
-                    break
+                    if began >= latest_s or not drops.at_work:
+                        break
                 stuck = stuck + 1 if (first or drops.only_held) and self._stuck(ino, drops) else 0
                 if stuck == STUCK_LOOKS:
                     break

@@ -246,3 +246,15 @@ async def test_a_read_that_lasts_does_not_use_up_the_threads(monkeypatch: pytest
         await pages.drop([6], CHANGED)
         assert not kernel.shown[6] and kernel.shown[5] == {1}
     assert wait_for(lambda: not kernel.shown[5], 10, "they go as soon as they are unlocked")
+
+
+async def test_the_kernel_is_waited_for_while_it_works(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pages of a large file take it longer than it may wait for a lock, and mappings show the last ones so long."""
+    pages, kernel, _ = made(5)
+    monkeypatch.setattr("fusefs.mount.pages.run_ns", lambda thread: 1, raising=False)
+    monkeypatch.setattr("fusefs.mount.pages.PAGES_S", 60.0)
+    async with trio.open_nursery() as nursery:
+        with kernel.locking(5, 3):
+            nursery.start_soon(pages.drop, [5], READ)
+            await trio.sleep(5 * READ.all_s)
+    assert not kernel.shown[5] and not any(pages.counts.values())
