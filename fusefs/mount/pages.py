@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Collection
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, field, replace
 
 import trio
@@ -42,7 +42,7 @@ STUCK_LOOKS = 2  # in a row, at which all threads are seen to wait for pages tha
 DOUBLINGS_MAX = 16  # of the wait for a read: beyond PAGES_S in any case, and far from what a float cannot hold
 TRIES_MAX = 5  # each time other pages may be locked
 THREADS_MAX = 128  # each waits for a page; in them go at once all pieces of a file
-FILES_MAX = 8  # at a time: each is looked at every LOOK_S, and a loop that does nothing else starves their threads
+FEW = 8  # files that are each looked after by a task; thousands of those would leave their threads no time to run
 
 WHOLE = Piece(0, None, False)
 
@@ -117,19 +117,45 @@ class Pages:
 
     async def drop(self, inos: Collection[int], patience: Patience) -> None:
         """Return when the pages of these are written back and dropped, as far as it can be waited for. What is not done
-        stays in doubt. No file waits for another one, unless there are more than ``FILES_MAX``."""
+        stays in doubt, and so does most where they are many. No file waits long for another one that is locked."""
         if not inos:
             return
-        waiting = iter(list(inos))
-
-        async def one_by_one() -> None:
-            for ino in waiting:
-                await self._drop(ino, patience)
-
-        with self.admitting() if patience is CHANGED else nullcontext():
+        with self.admitting() if patience is CHANGED else nullcontext(), ExitStack() as emptying:
             async with trio.open_nursery() as nursery:
-                for _ in range(min(len(inos), FILES_MAX)):
-                    nursery.start_soon(one_by_one)
+                free = []
+                for ino in inos:
+                    if len(inos) <= FEW or self._mapped.read(ino) or self._mapped.locked(ino):
+                        nursery.start_soon(self._drop, ino, patience)
+                    else:
+                        free.append(ino)
+                        emptying.enter_context(self._mapped.emptying(ino))
+                while free and (left := await self._sweep(free)):
+                    slow, *free = left
+                    nursery.start_soon(self._drop, slow, patience)
+
+    async def _sweep(self, inos: list[int]) -> list[int]:
+        """Drop the pages of one file after the other, until one takes long. Return that one and those behind it."""
+        done, over = 0, False
+
+        def forget() -> None:
+            nonlocal done
+            while done < len(inos) and not over:
+                self._notifier.forget_pages(inos[done])
+                done += 1
+
+        async def watch() -> None:
+            nonlocal over
+            while not over:
+                before = done
+                await trio.sleep(UNLOCKED_S)
+                over = before == done
+            nursery.cancel_scope.cancel()  # the thread goes on with that one, for nobody
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            await in_thread(forget, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))
+            nursery.cancel_scope.cancel()
+        return inos[done:]
 
     async def _let_read(self, ino: int, patience: Patience) -> Patience:
         """Return when what is being read now has arrived, as far as it can be waited for, and what is left for that."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Optional
 
@@ -15,7 +15,8 @@ import trio
 from fusefs.mount.kernel import KernelView
 from fusefs.mount.mapped import Mappable, Piece
 from fusefs.mount.notify import Notifier
-from fusefs.mount.pages import CHANGED, LOCKED_S, PAGES_S, READ, THREADS_MAX, Pages, Patience
+from fusefs.mount.pages import CHANGED, LOCKED_S, PAGES_S, READ, Pages, Patience
+from node.threads import in_thread
 from tests.harness import wait_for
 
 from .attrs import Opened
@@ -220,19 +221,22 @@ async def test_a_write_that_waits_ends_no_drop_that_gets_on() -> None:
     assert not kernel.shown[5] and not any(pages.counts.values()) and not mapped.filled([5])
 
 
-async def test_of_many_files_few_are_looked_after_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else the time grows with their square; and one that has waited too long for a thread keeps its pages."""
-    inos = range(5, 5 + THREADS_MAX)
+async def test_many_files_share_few_threads_and_wait_for_none_that_is_locked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a task for each the time would grow with their square. Of 7 nobody has told us that it is locked."""
+    inos = range(5, 205)
     pages, kernel, mapped = made(*inos)
-    forget, at_once = kernel.forget_pages, []
+    hops = []
 
-    def counted(ino: int, start: int, end: Optional[int]) -> None:
-        at_once.append(len(mapped.filled(inos)))
-        forget(ino, start, end)
+    async def counted(work: Callable[[], None], **options: object) -> None:
+        hops.append(work)
+        await in_thread(work, **options)
 
-    monkeypatch.setattr(kernel, "forget_pages", counted)
-    await pages.drop(inos, Patience(60, 60, 60))
-    assert not any(kernel.shown.values()) and max(at_once) <= THREADS_MAX / 2
+    monkeypatch.setattr("fusefs.mount.pages.in_thread", counted)
+    mapped.holds(9, PAGE, 2 * PAGE, fills=True)
+    with kernel.locking(7, PAGES - 1), kernel.locking(9, 1):
+        await pages.drop(inos, CHANGED)
+        assert {ino: shown for ino, shown in kernel.shown.items() if shown} == {7: {PAGES - 1}, 9: {1}}
+    assert len(hops) < len(inos) / 4
 
 
 async def test_a_read_that_lasts_does_not_use_up_the_threads(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -251,7 +255,7 @@ async def test_a_read_that_lasts_does_not_use_up_the_threads(monkeypatch: pytest
 async def test_the_kernel_is_waited_for_while_it_works(monkeypatch: pytest.MonkeyPatch) -> None:
     """The pages of a large file take it longer than it may wait for a lock, and mappings show the last ones so long."""
     pages, kernel, _ = made(5)
-    monkeypatch.setattr("fusefs.mount.pages.run_ns", lambda thread: 1, raising=False)
+    monkeypatch.setattr("fusefs.mount.pages.run_ns", lambda thread: 1)
     monkeypatch.setattr("fusefs.mount.pages.PAGES_S", 60.0)
     async with trio.open_nursery() as nursery:
         with kernel.locking(5, 3):
