@@ -79,7 +79,7 @@ class Mappable:
     """Files that are open, so that programs may have mapped them."""
 
     def __init__(self) -> None:
-        self.device = ""  # of the mount, as in a process's list of mappings; "": not known
+        self.device = ""  # of the mount, as in a process's list of mappings
         self._read_write: dict[int, int] = {}  # inode -> how many handles are open with O_RDWR
         self._handed: dict[int, int] = {}  # of those: requests that have brought mapped pages
         self._readable: dict[int, dict[Handle, int]] = {}  # inode -> handles for reading, and who has opened them

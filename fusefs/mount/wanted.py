@@ -2,7 +2,7 @@
 
 The kernel is told nothing of these: to be asked each time costs less than to make it forget. That is not so for the
 attributes of one that this mount is busy with, as in its time slice: the kernel asks for them several times in each
-call, and forgets them without a lock. Names stay untold, for a recall would find their directory locked.
+call, and forgets them without a lock. Names in it stay untold, for a recall would find the directory locked.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Wanted:
             keep_newest(self._changed, ino, (now_s + CALL_S, True), INODES_MAX)
 
     def now(self, ino: int, now_s: float) -> bool:
-        """Whether the kernel, which asks now, had better believe nothing of this."""
+        """Whether the kernel, which asks now, had better believe no name in this."""
         if now_s < self._noted.get(ino, now_s):
             return True
         if ino not in self._changed:
@@ -57,5 +57,5 @@ class Wanted:
         return once_more or now_s < until_s
 
     def asks(self, ino: int, now_s: float) -> bool:
-        """The same for its attributes alone."""
+        """Whether it had better not believe the attributes of this either."""
         return self.now(ino, now_s) and (not self._busy(ino) or now_s < self._insisted.get(ino, now_s))

@@ -200,7 +200,7 @@ def test_a_segment_that_was_removed_and_is_still_open_is_written_anew() -> None:
 def test_a_segment_is_written_anew_in_steps_that_count_against_the_rate(
     monkeypatch: pytest.MonkeyPatch, searched: int, crashes: bool
 ) -> None:
-    monkeypatch.setattr("storage.scrubbing._SEARCHED_MAX", searched, raising=False)
+    monkeypatch.setattr("storage.scrubbing._SEARCHED_MAX", searched)
     disk, catalog = FaultDisk(), MemoryCatalog()
     store = open_store(disk, catalog)
     names = fill(store)
