@@ -320,7 +320,7 @@ class LocksGranted(msgspec.Struct, frozen=True, array_like=True):
 
     session: int
     tickets: tuple[int, ...]
-    turn: tuple[int, ...] = ()  # its time slice of these files begins: if it asks, it may decide about their locks
+    turn: tuple[int, ...] = ()  # its time slice of these begins: it is worth asking for them, their locks and files
 
 
 class Elected(msgspec.Struct, frozen=True, array_like=True):

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Optional
 
@@ -79,6 +79,12 @@ class Claims:
         """This name could not be changed here. Return whether that may be tried again: others have given up their
         leases on what it means, and on the directory."""
         return await self._from(parent, name, (parent,))
+
+    def resume(self, inos: Iterable[int]) -> None:
+        """This mount's time slice of these begins. Claims in it are granted, however they fared before; and if it made
+        none, the leader would take slices to be of no use."""
+        for directory in filter(None, map(self._directories.get, inos)):
+            directory.entry, directory.paused_s, self._paused_s = None, -math.inf, -math.inf
 
     async def _from(self, parent: int, name: bytes, needed: tuple[int, ...]) -> bool:
         """Ask for a file and those that follow it. Without what else is ``needed`` that counts as denied."""

@@ -559,9 +559,10 @@ class Volume:
         self._tell_end = tell
 
     def pushed(self, member: int, message: object) -> None:
-        """Handle a message that a metadata member sent unasked: granted locks, an election or a recall."""
+        """Handle a message that a metadata member sent unasked: locks or a turn, an election or a recall."""
         if isinstance(message, LocksGranted):
             self.locking.pushed(message)
+            self._claims.resume(message.turn)
         elif isinstance(message, Elected):
             self._session.elected(member, message.term)
         else:

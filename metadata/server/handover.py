@@ -31,7 +31,6 @@ class Handover:
         return not (table.debts.unsaid(inos, session) or self._machine.locked(inos, but=session))
 
     def vacate(self, inos: Sequence[int], locked: Sequence[int], session: int) -> None:
-        if locked:
-            self._push(session, LocksGranted(session, (), tuple(locked)))
+        self._push(session, LocksGranted(session, (), tuple({*inos, *locked})))
         for recall in self._table.vacate(inos, session):
             self._send(*recall)

@@ -52,7 +52,7 @@ class Handover(Protocol):
         """Whether certainly no other does. Who decides about that by himself is asked back."""
 
     def vacate(self, inos: Sequence[int], locked: Sequence[int], session: int) -> None:
-        """Recall these from all others, and tell the session that it is worth asking for those that are ``locked``."""
+        """Recall these from all others, and tell the session that its turn at them and the ``locked`` ones begins."""
 
 
 @dataclass(slots=True)

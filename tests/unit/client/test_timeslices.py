@@ -95,7 +95,9 @@ def test_two_count_under_a_lock_with_few_entries_of_the_log(timed: None, electio
     with_locks(scene)
 
 
-def test_two_take_the_jobs_of_a_spool_with_few_entries_of_the_log(timed: None) -> None:
+@pytest.mark.parametrize(("denied", "entries_max"), [(0, LINES // 3), (4, LINES // 2)])
+def test_two_take_the_jobs_of_a_spool_with_few_entries_of_the_log(timed: None, denied: int, entries_max: int) -> None:
+    """Also where their claims have been ``denied`` so often before turns begin."""
     jobs, got = [b"%04d" % number for number in range(LINES)], list[bytes]()
 
     async def take(volume: Volume, waiting: int, taken: int) -> None:
@@ -116,12 +118,14 @@ def test_two_take_the_jobs_of_a_spool_with_few_entries_of_the_log(timed: None) -
         for name in jobs:
             await first.mknod(waiting, name, 0o100644, 0, 0, 0)
         await second.readdir(second.opendir(waiting), 0)
+        for volume in (first, second) * denied:
+            volume._claims._denied()
         before = truth.world.machine.applied
         async with trio.open_nursery() as nursery:
             for volume in (first, second):
                 nursery.start_soon(take, volume, waiting, taken)
         assert sorted(got) == jobs
-        assert truth.world.machine.applied - before < LINES // 3
+        assert truth.world.machine.applied - before < entries_max
 
     with_locks(scene)
 
