@@ -110,8 +110,9 @@ class Pages:
         self._view = view
         self._mapped = mapped
         self._notifier = notifier
-        self._threads = trio.CapacityLimiter(THREADS_MAX)
+        self._threads = trio.CapacityLimiter(THREADS_MAX)  # for files for which one waits already
         self._begun: set[tuple[int, Piece]] = set()  # held pieces that a thread is dropping, or waits for
+        self._calling: dict[_Drop, int] = {}  # the file for which each thread is in the kernel
         self.admitting: Callable[[], AbstractContextManager[None]] = nullcontext  # as ``Loop.admitting``
         self.counts = {"pages_around": 0, "pages_late": 0}
 
@@ -182,8 +183,11 @@ class Pages:
     async def _empty(self, ino: int, patience: Patience, left: Patience) -> None:
         in_vain = self._mapped.overtaken(ino) or self._mapped.only_written(ino)
         pieces = self._mapped.overtake(ino) if self._notifier.pieces and in_vain else [WHOLE]
+        # Of a read that the kernel has not sent yet we know nothing, and each recall leaves a thread waiting for it.
+        # Those must not keep other files from having one
+        threads = self._threads if ino in self._calling.copy().values() else trio.CapacityLimiter(THREADS_MAX)
         for tries in range(TRIES_MAX):
-            if await self._pieces(ino, pieces, left, first=not tries):
+            if await self._pieces(ino, pieces, left, threads, first=not tries):
                 self._view.emptied(ino)
                 if len(pieces) > 1:
                     self._mapped.fill(ino)  # with what is locked
@@ -200,7 +204,9 @@ class Pages:
         if patience is CHANGED and left.all_s <= 0:
             log.warning("what programs have stored to mapped pages may come late", ino=ino)
 
-    async def _pieces(self, ino: int, pieces: list[Piece], left: Patience, *, first: bool) -> bool:
+    async def _pieces(
+        self, ino: int, pieces: list[Piece], left: Patience, threads: trio.CapacityLimiter, *, first: bool
+    ) -> bool:
         """Drop all pieces at once; return whether what is not locked of them is gone. Only the ``first`` try fails
         before its time: a program that writes on must not use them all up."""
         drops = _Drops([_Drop(piece) for piece in sorted(pieces, key=lambda piece: piece.held)])
@@ -209,7 +215,7 @@ class Pages:
         latest_s = trio.current_time() + PAGES_S
         async with trio.open_nursery() as nursery:
             for one in drops.each:
-                nursery.start_soon(self._in_thread, ino, one, drops)
+                nursery.start_soon(self._in_thread, ino, one, drops, threads)
             while not drops.all_done.is_set():
                 began, handed = trio.current_time(), self._mapped.handed_over(ino)
                 with trio.move_on_after(LOOK_S):
@@ -233,18 +239,20 @@ class Pages:
         crossings = self._notifier.crossings
         return all([one.done or crossings.waits(one.thread) for one in drops.each]) and crossings.idle()
 
-    async def _in_thread(self, ino: int, one: _Drop, drops: _Drops) -> None:
+    async def _in_thread(self, ino: int, one: _Drop, drops: _Drops, threads: trio.CapacityLimiter) -> None:
         def forget() -> None:
             one.thread = threading.get_native_id()
+            self._calling[one] = ino
             if one.piece.held:
                 self._begun.add((ino, one.piece))
             try:
                 self._notifier.forget_pages(ino, one.piece.start, one.piece.end)
             finally:
+                del self._calling[one]
                 self._begun.discard((ino, one.piece))
 
         # A read has all its pages locked, maybe for as long as a chunk server is away. With one more thread for each
         # recall none would be left for other files
         if (ino, one.piece) not in self._begun or self._mapped.locked(ino):
-            await in_thread(forget, abandon_on_cancel=True, limiter=self._threads)
+            await in_thread(forget, abandon_on_cancel=True, limiter=threads)
         drops.ended(one)

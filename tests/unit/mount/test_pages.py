@@ -262,3 +262,16 @@ async def test_the_kernel_is_waited_for_while_it_works(monkeypatch: pytest.Monke
             nursery.start_soon(pages.drop, [5], READ)
             await trio.sleep(5 * READ.all_s)
     assert not kernel.shown[5] and not any(pages.counts.values())
+
+
+async def test_a_read_that_has_not_reached_us_leaves_threads_for_other_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    """While a dozen reads wait for a chunk server the kernel keeps further ones to itself, with their pages locked."""
+    monkeypatch.setattr("fusefs.mount.pages.THREADS_MAX", 2)
+    pages, kernel, _ = made(5, 6)
+    with kernel.locking(5, 1):
+        for _ in range(6):
+            await pages.drop([5], READ)
+        assert len(kernel.at) <= 3
+        await pages.drop([6], CHANGED)
+        assert not kernel.shown[6]
+    assert wait_for(lambda: not kernel.shown[5], 10, "they go as soon as they are unlocked")
