@@ -166,14 +166,19 @@ def test_the_catalog_is_read_once_for_bad_headers_that_lie_together() -> None:
     assert scan.call_count == 1
 
 
-def test_a_segment_whose_headers_are_bad_is_written_anew() -> None:
-    disk, catalog = FaultDisk(), MemoryCatalog()
+def with_bad_headers(disk: FaultDisk, catalog: MemoryCatalog) -> tuple[BlockStore, list[bytes]]:
+    """A filled store, opened again after both headers of its first segment went bad; and its blocks."""
     store = open_store(disk, catalog)
     names = fill(store)
     store.checkpoint()
     for at in (20, 84):
         disk.flip(segment_name(1), 8 * at)
-    store = open_store(disk, catalog)
+    return open_store(disk, catalog), names
+
+
+def test_a_segment_whose_headers_are_bad_is_written_anew() -> None:
+    disk, catalog = FaultDisk(), MemoryCatalog()
+    store, names = with_bad_headers(disk, catalog)
     inside = [name for name in names if store.locate(name).segment == 1]
     assert inside
     scrub(store)
@@ -202,12 +207,7 @@ def test_a_segment_is_written_anew_in_steps_that_count_against_the_rate(
 ) -> None:
     monkeypatch.setattr("storage.scrubbing._SEARCHED_MAX", searched)
     disk, catalog = FaultDisk(), MemoryCatalog()
-    store = open_store(disk, catalog)
-    names = fill(store)
-    store.checkpoint()
-    for at in (20, 84):
-        disk.flip(segment_name(1), 8 * at)
-    store = open_store(disk, catalog)
+    store, names = with_bad_headers(disk, catalog)
     scrubber = Scrubber(store, clock=Clock())
     while not scrubber.state.passes:
         before_bytes = store.journal.needed(1)
