@@ -452,8 +452,8 @@ class KernelCache:
             self._view.doubt(inos)
             await self.pages.drop(inos, patience)
 
-    def _readers(self, inos: Collection[int]) -> list[int]:
-        """Those of these that may be mapped for reading, and may have pages."""
+    def _readers(self, inos: Collection[int] | None = None) -> list[int]:
+        """Those of these, or of all, that may be mapped for reading, and may have pages."""
         return self._mapped.filled(self._mapped.read_only(inos))
 
     async def forget_all(self) -> None:
@@ -469,7 +469,7 @@ class KernelCache:
         self._view.doubt(told)  # and no others: what nobody tells of them is compared
         await self._forget_attrs(told)
         await self._drop([*self._mapped.filled(self._mapped.changeable()), *self._open], CHANGED)
-        await self._drop(self._mapped.filled(self._mapped.read_only()), READ)
+        await self._drop(self._readers(), READ)
 
     def _take(self, inos: Iterable[int]) -> dict[int, _Told]:
         """What the kernel was told of some inodes, and will not believe any more."""

@@ -111,7 +111,6 @@ class Pages:
         self._mapped = mapped
         self._notifier = notifier
         self._threads = trio.CapacityLimiter(THREADS_MAX)  # for files for which one waits already
-        self._begun: set[tuple[int, Piece]] = set()  # held pieces that a thread is dropping, or waits for
         self._calling: dict[_Drop, int] = {}  # the file for which each thread is in the kernel
         self.admitting: Callable[[], AbstractContextManager[None]] = nullcontext  # as ``Loop.admitting``
         self.counts = {"pages_around": 0, "pages_late": 0}
@@ -185,7 +184,7 @@ class Pages:
         pieces = self._mapped.overtake(ino) if self._notifier.pieces and in_vain else [WHOLE]
         # Of a read that the kernel has not sent yet we know nothing, and each recall leaves a thread waiting for it.
         # Those must not keep other files from having one
-        threads = self._threads if ino in self._calling.copy().values() else trio.CapacityLimiter(THREADS_MAX)
+        threads = self._threads if self._begun(ino) else trio.CapacityLimiter(THREADS_MAX)
         for tries in range(TRIES_MAX):
             if await self._pieces(ino, pieces, left, threads, first=not tries):
                 self._view.emptied(ino)
@@ -239,20 +238,21 @@ class Pages:
         crossings = self._notifier.crossings
         return all([one.done or crossings.waits(one.thread) for one in drops.each]) and crossings.idle()
 
+    def _begun(self, ino: int) -> list[Piece]:
+        """The pieces of a file that threads are dropping, or wait for."""
+        return [one.piece for one, of in self._calling.copy().items() if of == ino]
+
     async def _in_thread(self, ino: int, one: _Drop, drops: _Drops, threads: trio.CapacityLimiter) -> None:
         def forget() -> None:
             one.thread = threading.get_native_id()
             self._calling[one] = ino
-            if one.piece.held:
-                self._begun.add((ino, one.piece))
             try:
                 self._notifier.forget_pages(ino, one.piece.start, one.piece.end)
             finally:
                 del self._calling[one]
-                self._begun.discard((ino, one.piece))
 
         # A read has all its pages locked, maybe for as long as a chunk server is away. With one more thread for each
         # recall none would be left for other files
-        if (ino, one.piece) not in self._begun or self._mapped.locked(ino):
+        if not (one.piece.held and one.piece in self._begun(ino)) or self._mapped.locked(ino):
             await in_thread(forget, abandon_on_cancel=True, limiter=threads)
         drops.ended(one)
