@@ -247,6 +247,7 @@ async def test_a_read_that_lasts_does_not_use_up_the_threads(monkeypatch: pytest
     with kernel.locking(5, 1):
         for _ in range(10):
             await pages.drop([5], READ)
+        assert list(kernel.at.values()).count((5, 1)) <= 2, "one for the whole file, one for the piece"
         await pages.drop([6], CHANGED)
         assert not kernel.shown[6] and kernel.shown[5] == {1}
     assert wait_for(lambda: not kernel.shown[5], 10, "they go as soon as they are unlocked")
