@@ -8,15 +8,19 @@ import pytest
 import trio
 
 from metadata import api
+from metadata.server.node import Node
 from node.wire.errors import Code, FsError
 from node.wire.limits import HEIR_UNAPPLIED_MAX
+from tests.unit.metaserver.test_group import cut_off, keep_asking
 from tests.unit.metaserver.world import Session, World, make, world
 
 
-async def one_behind(made: World, patch: pytest.MonkeyPatch) -> tuple[int, int, int]:
-    """Return the leader, a follower that keeps up, and one that does not apply, and would be the heir by its number."""
+async def one_behind(made: World, patch: pytest.MonkeyPatch, *, following: bool = False) -> tuple[int, int, int]:
+    """Return the leader, a follower that keeps up, and one that does not apply, and would be the heir by its number:
+    the highest, or that ``following`` the leader's."""
     session, leader = await Session.open(made), await made.leader()
-    quick, slow = sorted({1, 2, 3} - {leader})
+    slow = leader % 3 + 1 if following else max({1, 2, 3} - {leader})
+    [quick] = {1, 2, 3} - {leader, slow}
     patch.setattr(made.parts(slow).node, "_catch_up", lambda: None)
     for number in range(2 * HEIR_UNAPPLIED_MAX):
         await session.do(make(b"%d" % number))
@@ -42,3 +46,25 @@ async def test_a_transfer_waits_until_the_heir_has_applied(tmp_path: Path, monke
             assert refused.value.code is Code.RETRY and made.parts(leader).node.settled
         await made.ask(request)
         assert await made.leader() == slow
+
+
+async def test_a_leader_whose_disk_is_full_makes_way_for_who_can_serve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    async with world(tmp_path, 3) as made:
+        leader, quick, _ = await one_behind(made, monkeypatch, following=True)
+        monkeypatch.setattr(Node, "full", property(lambda node: node.member == leader))
+        await made.until(lambda: made.parts(leader).node.leader not in (0, leader))
+        assert made.parts(leader).node.leader == quick
+
+
+async def test_who_has_much_to_apply_does_not_ask_to_lead_across_a_cut(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    async with world(tmp_path, 3) as made:
+        leader, apart, between = await one_behind(made, monkeypatch)
+        term = made.parts(leader).node.core.term
+        cut_off(made, [leader], apart)
+        cut_off(made, [apart], leader)
+        await keep_asking(made, [apart, between], 15)
+        assert made.parts(leader).node.leads(term)
