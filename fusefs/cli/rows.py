@@ -58,13 +58,17 @@ def refusals(answers: Answers) -> list[str]:
 
 
 def _behind(answers: Answers) -> list[str]:
-    """A line for each follower that lags far: if another member failed, commits would wait until it has caught up."""
+    """A line for each follower that lacks many entries, or has many to apply: if another member failed, mounts might
+    wait until it has caught up. Each difference is between two numbers of one answer, so of one moment."""
     leader = answers.leader
     if leader is None:
         return []
-    others = [one for one in leader.members if isinstance(answers.members.get(one.name), StatusReply)]
-    return [f"{one.name} is catching up with the leader" for one in others
-            if one.role == "follower" and leader.status.commit - one.commit > FOLLOWER_LAG_MAX]
+    own = {name: reply.status for name, reply in answers.members.items() if isinstance(reply, StatusReply)}
+    lags = {
+        one.name: max(leader.status.commit - one.commit, own[one.name].commit - own[one.name].applied)
+        for one in leader.members if one.role == "follower" and one.name in own
+    }
+    return [f"{name} is catching up with the leader" for name, lag in lags.items() if lag > FOLLOWER_LAG_MAX]
 
 
 def _unreached(answers: Answers) -> list[str]:

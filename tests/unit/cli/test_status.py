@@ -18,6 +18,7 @@ from fusefs.cli.rows import member_rows, refusals, troubles
 from metadata.api import MemberAddress, MemberStatus, ServerRecord, SessionStatus, StatusReply, VolumeStat
 from node.host.cluster import ChunkServer, ClusterConfig, Member
 from node.wire.errors import Code, FsError
+from node.wire.limits import FOLLOWER_LAG_MAX
 from storage.api import ServerStatus
 
 CONFIG = ClusterConfig(
@@ -183,6 +184,17 @@ def test_a_member_that_answers_and_does_not_follow_is_not_well() -> None:
         answers = healthy()
         answers.members["metadata-2"] = StatusReply(msgspec.structs.replace(member(2, "follower").status, **changes))
         assert report_of(CONFIG, answers)["health"] == "degraded" and said in troubles(answers)[0]
+
+
+@pytest.mark.parametrize(("lacks", "unapplied"), [(0, 0), (FOLLOWER_LAG_MAX + 1, 0), (0, FOLLOWER_LAG_MAX + 1)])
+def test_a_follower_has_caught_up_when_it_has_applied_the_log(lacks: int, unapplied: int) -> None:
+    answers, commit = healthy(), 5 * FOLLOWER_LAG_MAX
+    follower = replace(member(2, "follower").status, commit=commit - lacks, applied=commit - lacks - unapplied)
+    leader = replace(member(1, "leader").status, commit=commit, applied=commit)
+    seen = replace(follower, applied=follower.commit)  # the leader knows only what was acknowledged
+    answers.members["metadata-1"] = replace(answers.leader, status=leader, members=(leader, seen))
+    answers.members["metadata-2"] = StatusReply(follower)
+    assert troubles(answers) == (["metadata-2 is catching up with the leader"] if lacks or unapplied else [])
 
 
 def test_too_few_servers_for_any_write_are_told_also_where_no_copy_is_missing() -> None:
