@@ -18,7 +18,7 @@ from node.rpc.context import Transport
 from node.rpc.names import Name, host_name
 from node.rpc.security import CurveKeys
 from node.wire.catalogue import Catalogue
-from node.wire.errors import Code, FsError
+from node.wire.errors import REFUSALS, Code, FsError
 from storage.api import CATALOGUE as STORAGE
 from storage.api import GetServerStatus, ServerStatus
 
@@ -26,8 +26,6 @@ ASK_TIMEOUT_S = 2.0
 ROLES_TIMEOUT_S = 0.5  # ``down`` waits so long for a member that is dead
 REACHED_TIMES = 2.5  # as long where somebody is there: connection, handshake and question take seven round trips
 NAME_S = 12.0  # a resolver waits 5 s for each name server that is dead
-# What a peer says of us rather than of itself: the same will be true of the next attempt.
-REFUSALS = frozenset({Code.UNAUTHORIZED, Code.FOREIGN_CLUSTER, Code.UNSUPPORTED_VERSION})
 
 
 @dataclass(slots=True)

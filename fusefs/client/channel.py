@@ -1,4 +1,4 @@
-"""How the journal reaches the service: through the session, retrying while the service is away or full."""
+"""How the journal reaches the service: through the session, retrying while the service is away, full or refuses us."""
 
 from __future__ import annotations
 
@@ -11,14 +11,12 @@ from fusefs.client.leader import PAUSE_S_MAX
 from fusefs.client.mutation import Mutation
 from metadata import api
 from node.host.sparing import Sparing, and_more
-from node.wire.errors import Code, FsError
+from node.wire.errors import UNDECIDED, FsError
 
 if TYPE_CHECKING:
     from fusefs.client.session import Session
 
 log = logging.getLogger(__name__)
-
-_AGAIN = frozenset({Code.TIMEOUT, Code.NO_SPACE, Code.OVERLOADED})
 
 
 class SessionChannel:
@@ -53,10 +51,10 @@ class SessionChannel:
                 try:
                     return await session.finish(mutation, session.deadline())
                 except FsError as error:
-                    if error.code not in _AGAIN:
-                        raise
                     if (more := self._sparing.ask(error.code)) is not None:
                         log.warning("changes made here do not reach the metadata service: %s%s", error, and_more(more))
+                    if error.code not in UNDECIDED:
+                        raise
                     session.journal.refused(error)
                 await trio.sleep(PAUSE_S_MAX)
         finally:

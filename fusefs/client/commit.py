@@ -30,13 +30,12 @@ from fusefs.client.session import Session
 from fusefs.client.tasks import together
 from fusefs.client.writer import Writer
 from metadata.api import Attr, AttrResult, Commit, Committed, Extent, Failed, GetAttr, Op, Result
-from node.wire.errors import Code, FsError
+from node.wire.errors import UNDECIDED, Code, FsError
 from node.wire.limits import (
     BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, COMPACT_EXTENTS_MIN, EXTENTS_PER_CHUNK_MAX, REWRITTEN_CHUNKS_MAX,
 )
 
 BOUNDS_KEPT_MAX = 65_536  # chunks of one file whose extents are counted: 64 GiB of it
-_UNDECIDED = frozenset({Code.TIMEOUT, Code.NO_SPACE})  # another try may tell what became of the tries before
 
 
 class Committer:
@@ -313,7 +312,7 @@ class Committer:
         try:
             results = await self._session.finish(mutation, deadline)
         except FsError as error:
-            if error.code not in _UNDECIDED:
+            if error.code not in UNDECIDED:
                 self.forget(file)
             raise
         self._doubtful.pop(file, None)
@@ -380,7 +379,7 @@ class Committer:
             try:
                 return await self._session.finish(mutation, deadline)
             except FsError as error:
-                if file.dirty and error.code in _UNDECIDED and mutation.doubtful:
+                if file.dirty and error.code in UNDECIDED and mutation.doubtful:
                     self._doubtful[file] = mutation, groups
                 raise
             finally:

@@ -24,7 +24,7 @@ from fusefs.client.newest import keep_newest
 from fusefs.client.session import Session
 from fusefs.client.unwritten import Unwritten
 from metadata.api import Attr, AttrResult, GetAttr, Release
-from node.wire.errors import Code, FsError
+from node.wire.errors import UNDECIDED, Code, FsError
 
 log = logging.getLogger(__name__)
 
@@ -96,7 +96,7 @@ class Holds:
         try:
             yield (ino,) if vouches else ()
         except BaseException as error:
-            if vouches and (not isinstance(error, FsError) or error.code in (Code.TIMEOUT, Code.NO_SPACE)):
+            if vouches and (not isinstance(error, FsError) or error.code in UNDECIDED):
                 keep_newest(self._doubted, ino, None, RELEASED_MAX)
             raise
         finally:

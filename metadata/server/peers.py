@@ -39,12 +39,12 @@ from node.host.logging import get_logger
 from node.host.tasks import Tasks
 from node.rpc.client import Connection
 from node.rpc.server import Call, Server
-from node.wire.errors import Code, FsError, ProtocolError
+from node.wire.errors import REFUSALS, Code, FsError, ProtocolError
 from node.wire.limits import PEER_GREET_RETRY_S, RAFT_ENVELOPE_BYTES_MAX
 
 log = get_logger(__name__)
 
-_REFUSALS = frozenset({Code.FOREIGN_CLUSTER, Code.UNAUTHORIZED, Code.UNSUPPORTED_VERSION, Code.NOT_FOUND})
+_REFUSALS = REFUSALS | {Code.NOT_FOUND}
 _WORKER_KINDS_FROM = Kind.APPEND_DONE
 
 

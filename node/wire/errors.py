@@ -110,6 +110,10 @@ _RETRYABLE = frozenset({Code.NOT_LEADER, Code.OVERLOADED, Code.RETRY, Code.UNREA
 TRANSIENT = frozenset(
     {Code.UNREACHABLE, Code.TIMEOUT, Code.OVERLOADED, Code.SHUTTING_DOWN, Code.RETRY, Code.STALE_EPOCH}
 )
+# What a peer says of us rather than of itself: the same will be true of the next attempt, until somebody mends it
+REFUSALS = frozenset({Code.UNAUTHORIZED, Code.FOREIGN_CLUSTER, Code.UNSUPPORTED_VERSION})
+# A mutation that fails so may have been executed, by this try or one before: only its own number finds that out
+UNDECIDED = REFUSALS | {Code.TIMEOUT, Code.NO_SPACE, Code.OVERLOADED, Code.IO, Code.PROTOCOL}
 
 
 class FsError(Exception):

@@ -490,25 +490,26 @@ async def test_a_doubtful_append_is_made_once(autojump_clock: object) -> None:
     world.check()
 
 
-async def test_an_append_in_doubt_is_made_once_also_when_the_leader_is_full_then(autojump_clock: object) -> None:
+@pytest.mark.parametrize("code", [Code.NO_SPACE, Code.UNAUTHORIZED, Code.UNSUPPORTED_VERSION, Code.FOREIGN_CLUSTER])
+async def test_an_append_in_doubt_is_made_once_also_when_it_is_refused_then(code: Code, autojump_clock: object) -> None:
     world = World()
     async with world.mount() as volume:
         handle, attr = await volume.create(ROOT_INO, b"log", 0o644, os.O_WRONLY | os.O_APPEND, 0, 0)
         await volume.write(handle, 0, b"one\n")
-        full = always(api.Submit, Code.NO_SPACE)
+        refusal = always(api.Submit, code)
 
         def lost(request: object) -> None:
             if submits(api.Commit)(request):
                 world.member.after.remove(lost)
-                world.member.before.append(full)
+                world.member.before.append(refusal)
                 raise FsError(Code.UNREACHABLE, "executed, and the answer is lost")
 
         world.member.after.append(lost)
         for _ in range(2):
             with pytest.raises(FsError) as raised:
                 await volume.fsync(handle)
-            assert raised.value.code is Code.NO_SPACE
-        world.member.before.remove(full)
+            assert raised.value.code is code
+        world.member.before.remove(refusal)
         await volume.write(handle, 0, b"two\n")
         await volume.fsync(handle)
         await volume.release(handle)

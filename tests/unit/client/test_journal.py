@@ -25,7 +25,7 @@ from node.wire.limits import BATCH_ORPHANS_MAX, MIB
 from node.wire.types import ROOT_INO
 
 from .test_leases import Truth, with_two_mounts
-from .world import World, own_directory
+from .world import World, once, own_directory
 
 
 class Channel:
@@ -400,3 +400,30 @@ async def test_who_syncs_everything_does_not_wait_for_what_is_written_later(auto
         with trio.fail_after(12 * step_s):
             await volume.syncfs()
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("code", [Code.UNAUTHORIZED, Code.UNSUPPORTED_VERSION, Code.FOREIGN_CLUSTER, Code.IO])
+async def test_a_batch_keeps_its_number_whatever_is_refused(
+    code: Code, autojump_clock: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A member has executed it and dies. It is started with a wrong key, release or directory, and then as it was."""
+    world = World(alone=True)
+
+    def dies(request: object) -> None:
+        if isinstance(request, api.Submit):
+            world.member.after.clear()
+            world.member.before.append(once(api.Submit, code))
+            raise FsError(Code.UNREACHABLE, "injected")
+
+    async with world.mount() as volume:
+        top = await own_directory(volume)
+        handle, _ = await volume.create(top, b"log", 0o644, os.O_RDWR, 0, 0)
+        await volume.syncfs()
+        world.member.after.append(dies)
+        await volume.rename(top, b"log", top, b"log.1")
+        await volume.mkdir(top, b"log", 0o755, 0, 0)
+        await volume.syncfs()
+        await volume.write(handle, 0, b"its session lasts")
+        await volume.flush(handle)
+        assert (await volume.lookup(top, b"log.1")).ino == handle.ino
+    assert [one for one in caplog.records if one.levelname == "WARNING" and "do not reach" in one.getMessage()]
