@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shlex
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -93,7 +94,8 @@ def end(path: str) -> None:
     """End the mount at an absolute path; return when everything is durable. Failure where that cannot be said."""
     entry = table.mounted_at(path)
     if entry is None or entry.type != table.FUSE_TYPE:
-        raise Failure(f"{path} is not a fusefs mount")
+        _wait_unmounted(path)
+        return
     mount = _local(entry)
     if table.is_dead(path):
         detach(mount)
@@ -103,6 +105,20 @@ def end(path: str) -> None:
             warn_of_dead_servers(Layout(table.cluster_of(entry.source).parent), Output())
     with synced(mount):
         unmount(mount)
+
+
+def _wait_unmounted(path: str) -> None:
+    """Wait for a mount that has left this place and still flushes, as after a command that was interrupted. Who is only
+    told that nothing is mounted switches the host off."""
+    mounts = [LocalMount(path, "", "", state, state.receipt()) for state in table.claims_on(path)]
+    if not mounts:
+        raise Failure(f"{path} is not a fusefs mount")
+    for mount in mounts:
+        process = mount.process()
+        if mount.receipt is not None and mount.receipt.blank:
+            raise Failure(f"{path} is not a fusefs mount, but {process_named(process.pid)} runs for it and may not "
+                          "have flushed: it is still used, is mounted elsewhere, or is only starting")
+        _wait_flushed(mount, process)
 
 
 def warn_of_dead_servers(layout: Layout, output: Output) -> None:
@@ -232,8 +248,13 @@ def _ends(process: Ending, receipt: Receipt | None) -> bool:
 
 def _wait_flushed(mount: LocalMount, process: Ending) -> None:
     """Wait until the process has ended. Failure when it does not, or when it said that something was not flushed."""
-    with Progress(f"flushing {mount.path}"):
-        ended = _ends(process, mount.receipt)
+    try:
+        with Progress(f"flushing {mount.path}"):
+            ended = _ends(process, mount.receipt)
+    except KeyboardInterrupt:
+        again = shlex.join(["fusefs", "umount", mount.path])
+        Output().warning(f"interrupted: {mount.path} may still be flushing; that is waited for by: {again}")
+        raise
     if not ended:
         raise Failure(f"{mount.path}: {process_named(process.pid)} has not ended in time; it may be flushing")
     if mount.state is None:

@@ -186,6 +186,7 @@ async def _serve_volume(
                 await kernel.serve(serving, state.socket_path)
                 served.cancel()
                 life.ending = True
+                receipt.begin()
                 log.info("unmounted, flushing", mount=plan.mount)
                 await flush(volume)
                 prolonging.cancel_scope.cancel()

@@ -23,7 +23,7 @@ from node.wire.limits import SOCKET_PATH_BYTES_MAX
 
 LABEL_MAX = 150
 FILE_BYTES_MAX = 65_536
-_BLANK, _SIGNED = b"-", b"+"  # one replaces the other, for which a full disk has room
+_BLANK, _FLUSHING, _SIGNED = b"-", b"~", b"+"  # one replaces the other, for which a full disk has room
 _PLAIN = frozenset(string.ascii_letters + string.digits + "_.")
 
 
@@ -111,6 +111,11 @@ class Receipt:
         return os.pread(self._descriptor, 1, 0) == _SIGNED
 
     @property
+    def blank(self) -> bool:
+        """Whether the last flush has not begun."""
+        return os.pread(self._descriptor, 1, 0) == _BLANK
+
+    @property
     def touched_ns(self) -> int:
         return os.fstat(self._descriptor).st_mtime_ns
 
@@ -118,6 +123,11 @@ class Receipt:
         """Data are still on their way: who waits for the process should go on."""
         with contextlib.suppress(OSError):
             os.utime(self._descriptor)
+
+    def begin(self) -> None:
+        """It is mounted nowhere any more: the process flushes and ends, so it is worth waiting for."""
+        with contextlib.suppress(OSError):
+            os.pwrite(self._descriptor, _FLUSHING, 0)
 
     def sign(self) -> None:
         """Everything is durable. Silence does not say so: a process that is killed is silent too."""

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from fusefs.mount.state import find_state
+from fusefs.mount.state import MountState, find_state, label_of
 from node.host.identity import is_ending
 from node.host.libc import LIBC, checked, syscall
 from node.host.paths import full_path
@@ -341,6 +341,15 @@ def users_of(path: str, users_max: int = 3) -> list[str]:
             if len(found) == users_max:
                 break
     return found
+
+
+def claims_on(path: str) -> list[MountState]:
+    """Return the state of the living processes that have claimed a mount point, as far as we may look. They are found
+    by the lock that they have open: once the mount has left the table, nothing else tells of which cluster it was."""
+    label = label_of(path)
+    links = (link for entry in filter(str.isdigit, os.listdir("/proc")) for link in _links(entry))
+    states = {MountState(Path(link).parent, label) for link in links if link.endswith(f"/{label}.lock")}
+    return [state for state in states if state.holder() is not None]
 
 
 def _links(pid: str) -> Iterator[str]:

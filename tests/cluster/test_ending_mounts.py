@@ -189,6 +189,38 @@ def test_ctrl_c_ends_commands_that_wait_for_a_mount(cluster: Cluster, mount: Pat
     assert table.mounted_at(str(mount)) is None
 
 
+@pytest.mark.parametrize("killed", [False, True])
+def test_umount_waits_for_the_flush_that_an_interrupted_one_has_left(
+    cluster: Cluster, mount: Path, killed: bool
+) -> None:
+    process = cluster.mount_pid(mount)
+    cluster.kill(cluster.server_pids()["storage-1"])
+    only_copy = take_photograph(mount)
+    with subprocess.Popen([FUSEFS, "umount", mount], stderr=subprocess.PIPE, text=True) as first:
+        wait_for(lambda: table.mounted_at(str(mount)) is None, SOON_S, "it to be unmounted")
+        time.sleep(1)
+        first.send_signal(signal.SIGINT)
+        said = first.communicate(timeout=SOON_S)[1]
+    with subprocess.Popen([FUSEFS, "umount", mount]) as second:
+        try:
+            with pytest.raises(subprocess.TimeoutExpired):
+                second.wait(3)
+        finally:
+            if killed:
+                cluster.kill(process)
+            cluster.start("storage-1")
+        assert second.wait(SOON_S) == int(killed) and not alive(process)
+    assert "may still be flushing" in said
+    assert (cluster.mount(mount) / "photograph").read_bytes() == (b"" if killed else only_copy)
+
+
+def test_umount_names_the_process_that_serves_on_after_a_lazy_one(cluster: Cluster, mount: Path) -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, cwd=mount):
+        table.unmount(str(mount), lazy=True)
+        done = run(FUSEFS, "umount", mount, check=False, timeout_s=SOON_S)
+        assert done.returncode == 1 and f"process {cluster.mount_pid(mount)} runs for it" in done.stderr
+
+
 def test_a_mount_that_is_told_to_stop_does_not_wait_for_a_container(running: Cluster, mounted: Path) -> None:
     """As by systemd, at a shutdown."""
     process = running.mount_pid(mounted)
