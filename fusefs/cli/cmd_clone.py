@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import stat
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import click
@@ -51,13 +54,17 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
         half_made = True
         progress.update(f"cloned {count(cloned.files, 'file')}, {format_size(cloned.bytes)}")
 
+    def warn() -> None:
+        if half_made:
+            output.warning(f"{target} is not complete: remove it before you clone again")
+
     async def run() -> Cloned:
         options = ClientOptions(leases=False, host=socket.gethostname(), process=own_identity())
         async with open_volume(cluster_for_client(config), keys=keys, mount="fusefs clone", options=options) as volume:
             return await volume.clone(source_ino, parent_ino, os.fsencode(name), told, _user())
 
     try:
-        with progress:
+        with _before_a_stop(warn), progress:
             done = trio.run(run)
         half_made = False
     except FsError as error:
@@ -65,14 +72,34 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
             raise Failure(f"{target} exists") from None
         raise
     finally:
-        if half_made:
-            output.warning(f"{target} is not complete: remove it before you clone again")
+        warn()
     output.document({
         "source": source, "target": target, "files": done.files, "directories": done.directories, "bytes": done.bytes,
         "seconds": round(time.monotonic() - begun, 3),
     })
     directories = f" in {count(done.directories, 'directory', 'directories')}" if done.directories else ""
     output.line(f"{target}: {count(done.files, 'file')}{directories}, {format_size(done.bytes)} shared")
+
+
+@contextmanager
+def _before_a_stop(say: Callable[[], None]) -> Iterator[None]:
+    """Meanwhile SIGTERM and SIGHUP let us have a last word. Then they end us at once, also where no server answers."""
+
+    def stop(number: int, _: object) -> None:
+        try:
+            say()
+        finally:
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+
+    numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
+    for number in numbers:
+        signal.signal(number, stop)
+    try:
+        yield
+    finally:
+        for number in numbers:
+            signal.signal(number, signal.SIG_DFL)
 
 
 def _prepare(source: str, target: str) -> tuple[Path, int, int, str]:
