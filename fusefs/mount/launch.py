@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -88,6 +89,15 @@ class Announcer:
 
     def __init__(self, fd: int | None) -> None:
         self._fd = fd
+
+    @property
+    def deserted(self) -> bool:
+        """Whether who was to be told has gone."""
+        if self._fd is None:
+            return False
+        poll = select.poll()
+        poll.register(self._fd, select.POLLERR)
+        return bool(poll.poll(0))
 
     def serving(self, warning: str = "") -> None:
         self._tell(SERVING + warning.encode(errors="replace"))

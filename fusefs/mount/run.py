@@ -108,6 +108,8 @@ async def serve(life: Lifecycle, plan: Plan, announcer: Announcer) -> None:
     state = await _claim(plan, life)
     receipt = state.own_receipt()
     try:
+        if announcer.deserted:  # asked after the claim: a ``down`` that has followed that end could not find us before
+            raise FsError(Code.INTERRUPTED, "the command that asked for this mount has ended")
         table.check_mount_point(plan.mount)
         with mount_lives(plan.config.cluster_id_bytes) as keep_servers, trio.CancelScope() as starting:
             await _serve_volume(life, plan, announcer, starting, state, receipt, keep_servers)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -42,6 +43,22 @@ def test_down_ends_a_mount_process_that_up_has_only_just_started(cluster: Cluste
         cluster.down()
         assert command.wait(10) == 1
     assert not cluster.pids()
+
+
+def test_a_mount_process_that_down_could_not_find_does_not_outlast_a_killed_up(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """It would wait for the servers, and mount unasked where they are started again."""
+    need_fuse()
+    (mount := tmp_path / "mnt").mkdir()
+    hook = "spawn = starting.spawn\n"
+    hook += "starting.spawn = lambda it: (os.kill(spawn(it)[0].pid, signal.SIGSTOP), os._exit(9))"
+    with hooked(f"import signal\n{hook}", "up", cluster.directory, "--mount", mount, "--detach") as command:
+        assert command.wait(SOON_S) == 9
+    process = cluster.mount_pid(mount)
+    cluster.down()
+    os.kill(process, signal.SIGCONT)
+    wait_for(lambda: not cluster.pids(), 10, "its end")
 
 
 def test_a_server_that_is_added_while_it_is_removed_is_in_the_file_if_it_serves(cluster: Cluster) -> None:
