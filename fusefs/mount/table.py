@@ -344,12 +344,20 @@ def users_of(path: str, users_max: int = 3) -> list[str]:
 
 
 def claims_on(path: str) -> list[MountState]:
-    """Return the state of the living processes that have claimed a mount point, as far as we may look. They are found
-    by the lock that they have open: once the mount has left the table, nothing else tells of which cluster it was."""
+    """Return the state of this user's living processes that have claimed a mount point. They are found by the lock that
+    they have open: once the mount has left the table, nothing else tells of which cluster it was. Another user may
+    open a file of that name anywhere, and root would go by what lies beside it."""
     label = label_of(path)
-    links = (link for entry in filter(str.isdigit, os.listdir("/proc")) for link in _links(entry))
+    links = (link for entry in os.listdir("/proc") if entry.isdigit() and _is_ours(entry) for link in _links(entry))
     states = {MountState(Path(link).parent, label) for link in links if link.endswith(f"/{label}.lock")}
     return [state for state in states if state.holder() is not None]
+
+
+def _is_ours(pid: str) -> bool:
+    try:
+        return os.stat(f"/proc/{pid}").st_uid == os.geteuid()
+    except OSError:
+        return False
 
 
 def _links(pid: str) -> Iterator[str]:

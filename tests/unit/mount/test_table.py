@@ -138,6 +138,20 @@ def test_users_of_a_directory_are_named(tmp_path: Path) -> None:
     assert not any(user.endswith(f"({os.getpid()})") for user in table.users_of(str(tmp_path)))
 
 
+def test_only_claims_of_this_user_are_found_without_the_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "run").mkdir()
+    mount, stranger = str(tmp_path / "mnt"), os.geteuid() + 1
+    state, lock = claim(tmp_path / "cluster.toml", mount, "")
+    try:
+        assert table.claims_on(mount) == [state]
+        monkeypatch.setattr(os, "geteuid", lambda: stranger)
+        assert not table.claims_on(mount)
+    finally:
+        lock.release()
+
+
 def test_a_user_is_named_whose_name_was_cut_within_a_letter(tmp_path: Path) -> None:
     name = Path("/proc/self/comm")
     before = name.read_bytes()
