@@ -406,8 +406,9 @@ class Healing:
             self._enqueue(key)
 
     def statistics(self) -> dict[str, int]:
-        """Return counters since the start."""
-        return {**self._totals, "orders": len(self._jobs), "orders_waiting": len(self._queue)}
+        """Return counters since the start, and how many orders are not done. Those that are done are remembered too."""
+        undone = sum(job.left > 0 if isinstance(job, _Drop) else not self._complete(job) for job in self._jobs.values())
+        return {**self._totals, "orders": undone, "orders_waiting": len(self._queue)}
 
 
 def _verified(pull: Pull, codes: Sequence[int], frames: Sequence[memoryview]) -> list[Operation]:

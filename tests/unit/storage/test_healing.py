@@ -89,6 +89,16 @@ async def test_an_empty_server_becomes_complete() -> None:
             assert (report.blocks, report.digest) == (digest.blocks, digest.digest)
 
 
+async def test_orders_that_are_done_are_not_counted() -> None:
+    async with chunk_servers(2) as (one, two):
+        await fill(one, [plain(seed) for seed in range(20)])
+        await sync_all(two, (1,))
+        assert not two.healing.statistics()["orders"]
+        two.healing.take(api.DropGroup(2, 0, GROUPS, 6))
+        assert two.healing.statistics()["orders"] == 1
+        await until(lambda: not two.healing.statistics()["orders"])
+
+
 async def test_what_was_pulled_is_durable() -> None:
     datas = [plain(seed) for seed in range(40)]
     async with chunk_servers(2) as (one, two):
