@@ -47,7 +47,6 @@ SUSPECTS_KEPT_MAX = 4096  # of them that are missing and wait for the next heart
 GROUP_DIGESTS_MAX = 4096  # groups in one request
 ORDERS_MAX = 256  # in one reply to a heartbeat
 REPORTS_MAX = 256  # in one heartbeat
-SYNC_SOURCES_MAX = 16  # of one order
 SYNC_GROUPS_MAX = 4  # that a chunk server makes complete at a time
 SYNC_PAGE_BLOCKS = 1024
 SYNC_WANTED_MAX = 4096  # blocks that a group is known to lack; then they are pulled before more are listed

@@ -18,7 +18,7 @@ from node.threads import in_thread
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
     DROP_BATCH_BLOCKS, DROP_PAUSE_S, SYNC_BYTES_PER_S, SYNC_CALL_S, SYNC_CALL_S_MAX, SYNC_GROUPS_MAX,
-    SYNC_PAGE_BLOCKS, SYNC_SOURCES_MAX, SYNC_UNASKED_ROUNDS_MAX,
+    SYNC_PAGE_BLOCKS, SYNC_UNASKED_ROUNDS_MAX,
 )
 from node.wire.types import BLOCK_ID_BYTES
 from storage import api
@@ -130,7 +130,7 @@ class Healing:
                 job.changed.set()
 
     def _sync(self, order: api.SyncGroup) -> _Sync:
-        sources = [server for server in order.sources[:SYNC_SOURCES_MAX] if server != self._own()]
+        sources = [server for server in order.sources if server != self._own()]
         return _Sync(order, GroupSync(sources), trio.Event())
 
     def _enqueue(self, key: Key) -> None:

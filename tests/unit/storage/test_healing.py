@@ -99,6 +99,14 @@ async def test_orders_that_are_done_are_not_counted() -> None:
         await until(lambda: not two.healing.statistics()["orders"])
 
 
+async def test_the_last_of_many_sources_is_read_too() -> None:
+    """The leader takes every source that it has named for read, and lets it drop the group."""
+    async with chunk_servers(20) as (first, *_, last):
+        await fill(last, [plain(seed) for seed in range(20)])
+        await sync_all(first, tuple(range(2, 21)))
+        assert first.store.block_count == 20
+
+
 async def test_what_was_pulled_is_durable() -> None:
     datas = [plain(seed) for seed in range(40)]
     async with chunk_servers(2) as (one, two):
