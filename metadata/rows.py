@@ -19,7 +19,8 @@ A member leaves in three steps, each an entry that names the group's epoch:
 Where a member fails during step 3 there may be too few others to read, and nobody to join. Then the leaving one is the
 substitute, filling: it has missed writes, and what it alone has stays in the row, which is all that step 3 asks.
 
-A substitute that cannot finish, because it is out or has run full, leaves by step 3 as well: it has taken writes.
+A substitute that cannot finish, because it is out or has run full, leaves by step 3 as well: it has taken writes. So
+does one that is needed no more.
 """
 
 from __future__ import annotations

@@ -15,7 +15,9 @@ from msgspec.structs import replace
 from metadata.api import HealingReply, ServerHealing, ServerRecord
 from metadata.balance import Move, slots
 from metadata.placement import Candidate
-from metadata.rows import DRAINING, OUT, Read, View, joined, live_copies, readings, settled, stand_in, vacancies
+from metadata.rows import (
+    DRAINING, OUT, Read, View, joined, live_copies, readings, settled, stand_in, vacancies, withdrawn,
+)
 from metadata.server.census import Census
 from metadata.server.fleet import Fleet, candidate_of
 from metadata.server.orders import OrderBook
@@ -128,6 +130,7 @@ class Healing:
                 gone = {(server, number) for server in group.servers if server not in after.servers}
                 self._left_read -= gone
                 self._left_read |= {key for key in gone if view.living(key[0])}
+        self._withdraw(volume, view, shares, changed)
         self._welcome(volume, view, changed, {server for server, known in view.servers.items() if known.note == "lost"})
         held_up = self._held_up(volume, view)
         moves = HEAL_MOVES_MAX - sum(g.changing for n, g in enumerate(volume.groups) if n not in held_up)
@@ -151,6 +154,16 @@ class Healing:
     def _shares(self, volume: Volume, view: View, candidates: Sequence[Candidate]) -> Shares:
         sizes, room = self.census.sizes(volume.groups), Room(volume.groups, view, self.census, self.orders)
         return Shares(volume.groups, volume.servers, volume.strategy, view, candidates, sizes, self._draws, room)
+
+    @staticmethod
+    def _withdraw(volume: Volume, view: View, shares: Shares, changed: dict[int, Group]) -> None:
+        """Let substitutes leave that are needed no more. Those who are back first after an outage stand in for all the
+        others, and would copy the whole volume, only to hand it back."""
+        for number, group in enumerate(volume.groups):
+            for server in shares.needless(number, group) if number not in changed else ():
+                without = withdrawn(changed.get(number, group), server, volume.pg_epoch + 1)
+                if not vacancies(without, view):
+                    changed[number] = without
 
     def _welcome(self, volume: Volume, view: View, changed: dict[int, Group], servers: Collection[int]) -> None:
         """Let these stores, such as were not lost after all, join the rows of all that they hold: each may have the

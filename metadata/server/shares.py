@@ -68,6 +68,7 @@ class Shares:
         self._sizes = relative(sizes) if sizes is not None and strategy == WEIGHTED else None
         rows = [prospects(group, view) for group in groups]
         self._loads = loads(rows, self._sizes)
+        self._coming = loads([group.filling for group in groups], self._sizes)  # of the loads: what is not there yet
         self._leavers: dict[int, set[int]] = {}
         for number, (group, row) in enumerate(zip(groups, rows)):
             for _ in range(len(row) - view.replicas):
@@ -77,8 +78,12 @@ class Shares:
                 if not old:
                     break
                 leaver = max(old, key=partial(self._dispensable, number, left))
+                if len(old) >= view.replicas and all(map(view.living, old)):
+                    leaver = self._rather(number, left, leaver, group.filling)
                 gone.add(leaver)
                 self._loads[leaver] -= self._size(number)
+                if leaver in group.filling:
+                    self._coming[leaver] -= self._size(number)
 
     def _size(self, number: int) -> float:
         return self._sizes[number] if self._sizes is not None else 1.0
@@ -89,6 +94,17 @@ class Shares:
         unfit = self.room.stalls(server, number), server in self._view.cramped, self._strays(server, number)
         return *unfit, *crowding, self.surplus(server), server
 
+    def _rather(self, number: int, row: Collection[int], leaver: int, filling: Collection[int]) -> int:
+        """Who goes where the row can do without its substitutes: one of these, if it is clearly worse than ``leaver``.
+        Else a move for balance could be taken back. What that one is still to copy elsewhere is not held against it."""
+        *unfit, surplus, _ = self._dispensable(number, row, leaver)
+        coming = 0.0 if self._strategy == RANDOM else self._coming.get(leaver, 0.0)
+        ranks = {leaver: (*unfit, surplus - coming, leaver)}
+        for server in set(filling).intersection(row):
+            *unfit, surplus, _ = self._dispensable(number, row, server)
+            ranks[server] = *unfit, surplus - self._size(number) - BYTES_SLACK, server
+        return max(ranks, key=ranks.__getitem__)
+
     def _strays(self, server: int, number: int) -> bool:
         """Whether a server has a group that others have drawn."""
         return self._strategy == RANDOM and server not in self._draws.of(number, self._able, self._view.replicas)
@@ -97,6 +113,10 @@ class Shares:
         """Who will have a group when everything under way is done."""
         gone = self._leavers.get(number, ())
         return tuple([server for server in prospects(group, self._view) if server not in gone])
+
+    def needless(self, number: int, group: Group) -> list[int]:
+        """The substitutes of a row that will not stay in it: those whom they stood in for are back."""
+        return [server for server in group.filling if server in self._leavers.get(number, ())]
 
     def preference(self, number: int) -> Callable[[int], float]:
         """Whom the row of this group gives up rather."""

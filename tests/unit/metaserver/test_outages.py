@@ -1,0 +1,33 @@
+"""Many chunk servers at once go, come back or run full: what is copied for that, and how long a decision takes."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.metaserver.test_healing import NOOUT_S, SILENT_S, World
+
+
+@pytest.mark.parametrize("away_s", [SILENT_S, SILENT_S + NOOUT_S], ids=["suspect", "out"])
+def test_those_who_are_back_first_do_not_copy_the_whole_volume(away_s: float) -> None:
+    world = World(12, 3)
+    world.write(1000)
+    world.settle()
+    for server in world.servers.values():
+        server.up = False
+    world.now_s += away_s
+    world.step()
+    first = world.servers[1]
+    share = len(first.blocks)
+    first.up = world.servers[2].up = True
+    world.step(working=False)
+    assert world.write(50) == 50
+    for server in world.servers.values():
+        server.up = True
+    copied: set[object] = set()
+    for _ in range(60):
+        world.step()
+        copied |= first.blocks
+        world.check_readable()
+    assert len(copied) < 1.5 * share
+    world.settle()
+    world.check()
