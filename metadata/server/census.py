@@ -150,21 +150,15 @@ class Census:
         """What the members lack, one compared with another."""
         members = [s for s in group.servers if s not in group.filling and view.living(s)]
         blocks = self.size(number, group)
-        return sum(sorted(self._gap(server, number, blocks, members) for server in members)[: view.replicas])
+        # Of those that have the most blocks, the first by number is taken as the one that has all.
+        fullest = min(members, key=lambda server: (-self.blocks(server, number), server), default=0)
+        whole = self._contents(fullest, number)[1]
+        return sum(sorted(self._gap(server, number, blocks, whole) for server in members)[: view.replicas])
 
-    def _gap(self, server: int, number: int, blocks: int, members: Sequence[int]) -> int:
+    def _gap(self, server: int, number: int, blocks: int, whole: bytes) -> int:
         """What one member lacks at least. As many blocks, but others: one each; the same, but other touches: none."""
         mine = self._contents(server, number)
-        theirs = {self._contents(member, number)[1] for member in members}
-        return max(blocks - mine[0], int(len(theirs) > 1 and mine[0] == blocks and not self._fullest(server, number)))
-
-    def _fullest(self, server: int, number: int) -> bool:
-        """Of those that have the most blocks, the first by number is taken as the one that has all."""
-        blocks = self.blocks(server, number)
-        return not any(
-            self.blocks(other, number) > blocks or (self.blocks(other, number) == blocks and other < server)
-            for other in self._held
-        )
+        return max(blocks - mine[0], int(mine[0] == blocks and mine[1] != whole))
 
     def strangers(self, groups: Sequence[Group]) -> Iterable[tuple[int, int]]:
         """(server, group) where a server holds blocks of a group that it is no member of."""

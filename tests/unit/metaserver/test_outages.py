@@ -31,3 +31,12 @@ def test_those_who_are_back_first_do_not_copy_the_whole_volume(away_s: float) ->
     assert len(copied) < 1.5 * share
     world.settle()
     world.check()
+
+
+def test_only_who_lacks_a_block_counts_as_missing_a_copy() -> None:
+    world = World(3, 3)
+    for number, server in world.servers.items():
+        server.blocks = {(0, 1)} if number == 3 else {(0, 1), (0, 2)}
+    for _ in range(3):
+        world.step(working=False)
+    assert world.healing.under_replicated(world.volume, world.view) == 1
