@@ -189,8 +189,9 @@ class Fleet:
         """The latest placement table that a chunk server has known."""
         return max([beat.status.pg_epoch for beat in self.beats.values()], default=0)
 
-    def stored_bytes(self) -> int:
-        return sum(beat.status.used_bytes for beat in self.beats.values())
+    def stored_bytes(self, servers: Sequence[ServerRecord]) -> int:
+        """What these store, as they told last. A lost one stores nothing, whatever it has told."""
+        return sum(self.used_bytes(record.server) for record in servers if record.note != "lost")
 
     # --- placement -------------------------------------------------------------------------------------------
 

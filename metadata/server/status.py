@@ -59,7 +59,7 @@ class Reporter:
             tuple([api.SessionStatus(s.id, s.host, s.mount, held(s.id), s.process) for s in machine.sessions()]),
             leader.fleet.records(machine.servers()),
             leader.volume(),
-            leader.fleet.stored_bytes(),
+            leader.fleet.stored_bytes(machine.servers()),
             machine.replicas,
             self.under_replicated(),
             self.roster(),

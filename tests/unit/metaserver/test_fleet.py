@@ -175,7 +175,14 @@ def test_heartbeats_fill_in_what_the_log_does_not_know() -> None:
     known, unknown = made.records([record(1), record(2)])
     assert (known.used_bytes, known.alive) == (7, True)
     assert (unknown.used_bytes, unknown.alive) == (0, False)
-    assert made.stored_bytes() == 7
+    assert made.stored_bytes([record(1), record(2)]) == 7
+
+
+def test_what_a_lost_store_had_is_not_stored() -> None:
+    made = fleet()
+    for server in (1, 2):
+        made.heard(server, status(server, used=7), 0.0)
+    assert made.stored_bytes([msgspec.structs.replace(record(1, "out"), note="lost"), record(2)]) == 7
 
 
 def test_what_was_written_since_a_heartbeat_counts() -> None:
