@@ -28,7 +28,9 @@ from metadata.state.command import SetServerState, SetTable, TableItem
 from metadata.state.records import Group
 from node.host.units import format_size
 from node.wire.errors import Code, FsError
-from node.wire.limits import HEAL_AGAIN_ASKS, HEAL_ASK_S, HEAL_MOVES_MAX, ROW_SERVERS_MAX, TABLE_ITEMS_MAX
+from node.wire.limits import (
+    HEAL_AGAIN_ASKS, HEAL_ASK_S, HEAL_DRAWS_MAX, HEAL_MOVES_MAX, ROW_SERVERS_MAX, TABLE_ITEMS_MAX,
+)
 
 
 @dataclass(frozen=True)
@@ -183,7 +185,10 @@ class Healing:
         """Let substitutes join where copies or living members lack; those with the fewest living copies first. For a
         drain in so many rows at most."""
         order = sorted(range(len(volume.groups)), key=lambda n: (live_copies(volume.groups[n], view), n))
+        draws = 0
         for number in order:
+            if draws >= HEAL_DRAWS_MAX:
+                break
             group = changed.get(number, volume.groups[number])
             wanted = vacancies(group, view)
             if not wanted or len(group.servers) >= ROW_SERVERS_MAX:
@@ -202,6 +207,7 @@ class Healing:
                 group = changed[number] = joined(group, server, volume.pg_epoch + 1)
                 shares.takes(server, number)
                 self.counts["substitutes"] += 1
+                draws += len(shares.candidates)
 
     def _held_up(self, volume: Volume, view: View) -> set[int]:
         """The rows that do not get on: they are stuck, or all has been read and they wait for somebody who is away.

@@ -266,6 +266,7 @@ HEAL_GROUPS_MAX = 64  # reading orders under way in the whole cluster
 HEAL_GROUPS_PER_SERVER_MAX = 16
 HEAL_FILL_SHARE = 0.9  # of a server's capacity: no group moves there beyond it; the rest is for writers and garbage
 HEAL_CRAMPED_SHARE = 0.95  # beyond it a server gives groups to those that have room
+HEAL_DRAWS_MAX = 20_000  # servers ranked for substitutes in one decision, some 3 us each; other rows wait for the next
 HEAL_MOVES_MAX = 16  # groups that move for balance or a drain at the same time
 
 # The metadata leader

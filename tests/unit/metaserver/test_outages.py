@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
+from metadata import placement
+from node.wire.limits import HEAL_DRAWS_MAX
 from tests.unit.metaserver.test_healing import NOOUT_S, SILENT_S, World
 
 
@@ -40,3 +44,21 @@ def test_only_who_lacks_a_block_counts_as_missing_a_copy() -> None:
     for _ in range(3):
         world.step(working=False)
     assert world.healing.under_replicated(world.volume, world.view) == 1
+
+
+def draws(world: World) -> int:
+    """How often a server is ranked for a group in one step. The leader does nothing else meanwhile."""
+    with mock.patch("metadata.server.shares.score", wraps=placement.score) as score:
+        world.step(working=False)
+    return score.call_count
+
+
+def test_substitutes_for_half_of_a_large_fleet_are_chosen_in_several_turns() -> None:
+    world = World(100, 3)
+    for number, server in world.servers.items():
+        server.up = number > 50
+    world.now_s += SILENT_S + NOOUT_S
+    assert draws(world) < 1.1 * HEAL_DRAWS_MAX
+    for _ in range(5):
+        world.step(working=False)
+    assert all(sum(server > 50 for server in row) == 3 for row in world.table)
