@@ -28,6 +28,10 @@ class Room:
         """What a server would have to read to have all of a group."""
         return self._census.lacking_bytes(server, number, self._groups[number])
 
+    def spare_bytes(self, server: int) -> int:
+        """What it has room for."""
+        return self._spare_bytes.get(server, 0)
+
     def fits(self, server: int, number: int) -> bool:
         """Whether it has room for that."""
         return self.lacking_bytes(server, number) <= self._spare_bytes.get(server, 0)

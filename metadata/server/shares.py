@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 from typing import Optional
 
@@ -144,6 +144,22 @@ class Shares:
         one that has the least of its share. One that is leaving it, where there is nobody else."""
         return self._beside(prospects(group, self._view), number, group)
 
+    def fits_somewhere(self, number: int) -> bool:
+        """Whether it is worth asking for the ``best`` one that has room, which ranks all servers."""
+        return any(self.room.fits(candidate.server, number) for candidate in self._roomiest)
+
+    @cached_property
+    def _roomiest(self) -> list[Candidate]:
+        """Of each rack those with the most room, on as many hosts as there are copies. Where a group fits on none of
+        them, or none would make its row less crowded, no other server will do."""
+        racks: dict[str, dict[object, Candidate]] = {}
+        for candidate in sorted(self.candidates, key=lambda c: -self.room.spare_bytes(c.server)):
+            hosts = racks.setdefault(candidate.rack, {})
+            if candidate.weight > 0.0 and self.room.spare_bytes(candidate.server) >= 0:
+                if len(hosts) < self._view.replicas:
+                    hosts.setdefault(candidate.host or candidate.server, candidate)
+        return [candidate for hosts in racks.values() for candidate in hosts.values()]
+
     def _beside(self, others: Collection[int], number: int, group: Group) -> int | None:
         domains = Domains([self.by_id[server] for server in others])
         able = [c for c in self.candidates if c.weight > 0.0]
@@ -183,8 +199,13 @@ class Shares:
                 yield move
 
     def _apart(self, number: int, group: Group, row: Collection[int]) -> Move | None:
+        roomy = [candidate for candidate in self._roomiest if self.room.fits(candidate.server, number)]
         for source in sorted(row, key=partial(self._dispensable, number, row), reverse=True):
             rest = [server for server in row if server != source]
+            domains = Domains([self.by_id[server] for server in rest])
+            crowding = domains.crowding(self.by_id[source])
+            if all(domains.crowding(candidate) >= crowding for candidate in roomy):
+                continue  # such a row is looked at in every decision, and the next line ranks all servers
             target = self._beside(rest, number, group)
             if target is not None and self.room.fits(target, number):
                 if self._crowding([*rest, target]) < self._crowding(row):

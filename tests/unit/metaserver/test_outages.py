@@ -62,3 +62,19 @@ def test_substitutes_for_half_of_a_large_fleet_are_chosen_in_several_turns() -> 
     for _ in range(5):
         world.step(working=False)
     assert all(sum(server > 50 for server in row) == 3 for row in world.table)
+
+
+def test_nobody_is_ranked_for_relief_where_all_are_nearly_full() -> None:
+    world = World(12, 3)
+    world.write(2000)
+    for server in world.servers.values():
+        server.room = len(server.blocks) + 5
+    assert not draws(world)
+
+
+def test_nobody_is_ranked_for_spreading_where_the_third_rack_has_no_room() -> None:
+    world = World(12, 3, place=lambda number: (f"h{number}", f"r{number % 2 if number <= 12 else 2}"))
+    world.write(4000)
+    world.settle()
+    world.servers[world.add()].room = 5
+    assert not draws(world)
