@@ -97,12 +97,12 @@ class Closing:
             file.since = self._journal.newest
         file.written = unsealed + count
 
-    def stamp(self, file: File) -> None:
-        """A file was written just now, and it is decided whether the bytes stay: this may fill the journal.
+    def stamp(self, file: File, time_ns: int) -> None:
+        """A file was written at ``time_ns`` (0: now), and it is decided whether the bytes stay: may fill the journal.
 
         A ctime from a clock that is ahead of ours would pass for that of a later change, and stay: who compares it, as
         backup tools do, would not find this one. The service is told, or its answers would undo it."""
-        file.mtime_ns, file.foretold = self._now_ns(), 0
+        file.mtime_ns, file.foretold = time_ns or self._now_ns(), 0
         record = self._session.leases.facts.peek(file.ino) if file.exclusive else None
         if record and record.attr and record.attr.ctime_ns > file.mtime_ns and not (file.committing or file.wishes):
             self._local.set_attr(SetAttr(file.ino, ctime_ns=TIME_NOW))

@@ -388,9 +388,9 @@ class Volume:
         acknowledged first and passed to ``take`` afterwards. Holds until another task runs."""
         return self._writeback.follows(handle, flags)
 
-    def take(self, handle: Handle, pieces: Sequence[tuple[int, bytes]], writes: int = 1) -> None:
+    def take(self, handle: Handle, pieces: Sequence[tuple[int, bytes]], writes: int = 1, time_ns: int = 0) -> None:
         """Buffer the (offset, bytes) of so many acknowledged writes, in order, without waiting. See ``follows``."""
-        self._writeback.take(handle.file, pieces, writes)
+        self._writeback.take(handle.file, pieces, writes, time_ns)
 
     def ends(self, handle: Handle, end: int) -> bool:
         """After a ``write`` with O_APPEND: whether its bytes end at offset ``end``, as the kernel assumes."""

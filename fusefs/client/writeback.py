@@ -142,15 +142,17 @@ class WriteBack:
         waits = file.late or file.recalls or self._unwritten.full or self._closing.ahead(file) or not file.placed
         return file.dead is None and not waits and not file.barriers
 
-    def take(self, file: File, pieces: Sequence[tuple[int, bytes]], writes: int = 1) -> None:
-        """Sync: the same as a ``write`` that ``follows``, or that it ``takes``."""
+    def take(self, file: File, pieces: Sequence[tuple[int, bytes]], writes: int = 1, time_ns: int = 0) -> None:
+        """Sync: the same as a ``write`` that ``follows``, or that it ``takes``. ``time_ns``: when it was; 0: now."""
         if file.append_base is not None:
             pieces = ((file.dirty.end or file.append_base, b"".join([data for _, data in pieces])),)
-        self._buffer(file, pieces, False, writes)
+        self._buffer(file, pieces, False, writes, time_ns)
         for offset, data in pieces:
             self._stream(file, offset, offset + len(data))
 
-    def _buffer(self, file: File, pieces: Sequence[tuple[int, bytes]], paged: bool, writes: int = 1) -> None:
+    def _buffer(
+        self, file: File, pieces: Sequence[tuple[int, bytes]], paged: bool, writes: int = 1, time_ns: int = 0
+    ) -> None:
         if not file.dirty:
             self._unwritten.begin(file)
         self._closing.written(file, sum([len(data) for _, data in pieces]), writes)
@@ -160,7 +162,7 @@ class WriteBack:
         file.exclusive = self.stays(file, paged)
         file.ledger.heard = False  # who writes on may have been given a short count instead
         self._unwritten.account(file)
-        self._closing.stamp(file)
+        self._closing.stamp(file, time_ns)
 
     def _stream(self, file: File, offset: int, end: int) -> None:
         """Have whole chunks go out while more is written."""

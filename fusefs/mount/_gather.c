@@ -30,6 +30,7 @@ static struct piece {
 } pieces[WRITES_MAX]; /* each reaches to the next one */
 static size_t count;
 static unsigned writes;
+static struct timespec written_at; /* the last one: by the time they are handed over, the program has gone on */
 static uint64_t taken;
 
 void gather_begin(void)
@@ -61,6 +62,7 @@ static bool takes(const struct fuse_in_header *header, size_t got)
     if (!count || write->offset != pieces[count - 1].offset + (used - pieces[count - 1].start))
         pieces[count++] = (struct piece){write->offset, used};
     memcpy(bytes + used, write + 1, size);
+    clock_gettime(CLOCK_REALTIME, &written_at);
     used += size;
     writes++;
     taken++;
@@ -131,6 +133,7 @@ void gather_end(void)
     PyGILState_STATE gil;
     PyObject *all, *result = NULL;
     unsigned answered = writes;
+    long long time_ns = written_at.tv_sec * 1000000000LL + written_at.tv_nsec;
 
     following = false;
     if (!count)
@@ -146,7 +149,7 @@ void gather_end(void)
     }
     used = count = writes = 0;
     if (all)
-        result = PyObject_CallFunction(taker, "KOI", (unsigned long long)file, all, answered);
+        result = PyObject_CallFunction(taker, "KOIL", (unsigned long long)file, all, answered, time_ns);
     if (!result)
         Py_FatalError("writes that were answered are lost"); /* the programs' next requests fail, as after any crash */
     Py_DECREF(result);

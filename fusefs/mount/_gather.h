@@ -39,8 +39,8 @@ PyObject *set_taker(PyObject *module, PyObject *callable);
 
 #define GATHER_METHODS \
     {"set_taker", set_taker, METH_O, \
-     "Have small writes handed over by taker(fh, pieces, count): offsets and bytes, in order, and how many writes " \
-     "they were; None: take none."}, \
+     "Have small writes handed over by taker(fh, pieces, count, time_ns): offsets and bytes, in order, how many " \
+     "writes they were, and when the last one was; None: take none."}, \
     {"follow", (PyCFunction)(void (*)(void))follow, METH_FASTCALL, \
      "Until anything else happens, writes to this open file are taken, of this user, with these flags of open(2)."},
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import time
 from pathlib import Path
 
 import pytest
@@ -84,3 +85,17 @@ def test_who_writes_and_reads_in_turns_reads_from_the_pages(volume: Cluster, wor
         assert os.pread(fd, len(truth), 0) == truth, "what others have written is not in the pages"
         turns(20)
     assert there.read_bytes() == truth
+
+
+def test_a_burst_has_the_time_of_its_last_write(volume: Cluster, work: Path) -> None:
+    """Not that of when Python hears of it: what the program writes elsewhere next would seem older, to make say."""
+    before = gathered(volume.mounts[0])
+    with open(work / "f", "wb", buffering=0) as f:
+        for _ in range(BURSTS):
+            for _ in range(5):
+                began_ns = time.time_ns()
+                f.write(b"line")
+            ended_ns = time.time_ns()
+            found = os.fstat(f.fileno())
+            assert began_ns <= found.st_mtime_ns <= ended_ns
+    assert gathered(volume.mounts[0]) > before

@@ -346,10 +346,10 @@ class FileHandlers(Handlers):
             self.grown(target.ino, target_offset + copied, thread)
         return copied
 
-    def take(self, fh: int, pieces: Sequence[tuple[int, bytes]], count: int) -> None:
+    def take(self, fh: int, pieces: Sequence[tuple[int, bytes]], count: int, time_ns: int = 0) -> None:
         """Apply ``count`` writes that the extension has gathered and acknowledged, as (offset, data) ``pieces``."""
         handle = self.files[fh]
-        self.volume.take(handle, pieces, count)
+        self.volume.take(handle, pieces, count, time_ns)
         if not handle.direct:
             self.mappable.fill(handle.ino)  # somebody may have opened it since the handled one began
         elif handle.flags & os.O_DIRECT:
