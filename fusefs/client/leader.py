@@ -9,7 +9,7 @@ import msgspec
 import trio
 
 from fusefs.client.caller import Answer, Caller
-from node.wire.errors import Code, FsError
+from node.wire.errors import REFUSALS, Code, FsError
 
 TRY_TIMEOUT_S = 5.0  # of one attempt; the next one, with the same sequence, may go to another member
 SLOW_BYTES_PER_S = 50_000  # and so much longer for a large request: its share of a slow line, beside puts
@@ -66,7 +66,7 @@ class Leader:
                 if error.code is Code.STATE_DIFFERS:  # it will catch up, and not be what it was
                     self.parted = error.detail
                     continue
-                if error.code is Code.UNAUTHORIZED and not self._stands(asked):  # another may have its address by now
+                if error.code in REFUSALS and (self.known or not self._stands(asked)):  # it may be another, or mended
                     refusals[asked], error = error, FsError(Code.UNREACHABLE, error.detail)
                 if error.code not in _AGAIN:
                     self._heard(asked)
@@ -97,9 +97,9 @@ class Leader:
             self.on_lost()
 
     def _is_shut_out(self, refusing: Container[int]) -> bool:
-        """Whether all members refuse this client's key, or all that answer where none has ever served it."""
-        others = [ident for ident in self._members if ident not in refusing]
-        return not (others if self.known else any(map(self._stands, others)))
+        """Whether all members that answer refuse this client, and none has ever served it. For one that was served they
+        are away, until they are started as they were: an error at once would cost what it has not stored."""
+        return not self.known and not any(self._stands(ident) for ident in self._members if ident not in refusing)
 
     def tell(self, message: msgspec.Struct) -> None:
         """Send a one-way message to whom we believe to lead, once. It may be lost."""
