@@ -106,12 +106,12 @@ _ERRNO: dict[Code, int] = {
 }
 
 _RETRYABLE = frozenset({Code.NOT_LEADER, Code.OVERLOADED, Code.RETRY, Code.UNREACHABLE, Code.SHUTTING_DOWN})
-# A chunk server that says one of these has not said no: the same request may succeed there in a moment
-TRANSIENT = frozenset(
-    {Code.UNREACHABLE, Code.TIMEOUT, Code.OVERLOADED, Code.SHUTTING_DOWN, Code.RETRY, Code.STALE_EPOCH}
-)
 # What a peer says of us rather than of itself: the same will be true of the next attempt, until somebody mends it
 REFUSALS = frozenset({Code.UNAUTHORIZED, Code.FOREIGN_CLUSTER, Code.UNSUPPORTED_VERSION})
+# A chunk server that says one of these has not said no to the data: the same request may succeed there later
+TRANSIENT = REFUSALS | {
+    Code.UNREACHABLE, Code.TIMEOUT, Code.OVERLOADED, Code.SHUTTING_DOWN, Code.RETRY, Code.STALE_EPOCH,
+}  # fmt: skip
 # A mutation that fails so may have been executed, by this try or one before: only its own number finds that out
 UNDECIDED = REFUSALS | {Code.TIMEOUT, Code.NO_SPACE, Code.OVERLOADED, Code.IO, Code.PROTOCOL}
 

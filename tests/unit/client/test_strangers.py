@@ -12,6 +12,7 @@ import trio
 from fusefs.client.locking import END
 from fusefs.client.volume import Volume
 from node.wire.errors import REFUSALS, Code, FsError
+from node.wire.limits import MIB
 from node.wire.types import ROOT_INO
 
 from .test_leases import Truth, with_two_mounts
@@ -48,5 +49,19 @@ def test_what_was_written_under_a_lock_outlasts_a_member_that_refuses(code: Code
         with refuse(truth.links[0], code):
             await first.locking.unlock(handle, 1, flock=True, low=0, high=END)
         assert await contents(second, ino) == b"written"
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("code", sorted(REFUSALS))
+def test_a_closed_file_outlasts_a_chunk_server_that_refuses(code: Code) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        data = truth.rng.randbytes(MIB)  # too much for the log
+        handle, attr = await first.create(ROOT_INO, b"f", 0o644, os.O_WRONLY, 0, 0)
+        with refuse(truth.world.stores[1], code):
+            await first.write(handle, 0, data)
+            await first.flush(handle)
+            await first.release(handle)
+            assert await contents(second, attr.ino) == data
 
     with_two_mounts(scene)
