@@ -20,7 +20,7 @@ from unittest import mock
 import trio
 
 from metadata import api
-from node.wire.errors import Code, FsError
+from node.wire.errors import REFUSALS, Code, FsError
 from tests.sim.mounts_kernel import Wire
 from tests.unit.client.test_leases import Truth
 from tests.unit.client.world import Reply
@@ -134,10 +134,46 @@ class Outages:
             yield
 
 
+class Refusals(Outages):
+    """Instead, a server dies at a message, and is first started with a wrong key, release or directory."""
+
+    def __init__(self, seed: int, brief: bool) -> None:
+        super().__init__(seed, brief)
+        self._spells: dict[object, tuple[float, Code]] = {}  # peer -> until when it refuses, and how
+
+    def _refusal(self, peer: object) -> Optional[Code]:
+        until_s, code = self._spells.get(peer, (0.0, None))
+        return code if trio.current_time() < until_s else None
+
+    async def _call(
+        self, truth: Truth, peer: object, call: Callable[..., Awaitable[Reply]], request: Any, *data: Any,
+        timeout_s: float, **to: int,
+    ) -> Reply:  # fmt: skip
+        code = self._refusal(peer)
+        if code is None:
+            outage = self._hits(peer, request)
+            if outage is None:
+                return await call(request, *data, timeout_s=timeout_s, **to)
+            self._going.clear()
+            if outage.fate is not Fate.LOST:
+                with suppress(FsError):
+                    await call(request, *data, timeout_s=timeout_s, **to)
+            self._spells[peer] = outage.until_s, self._rng.choice(sorted(REFUSALS))
+        await trio.sleep(BREAK_S)
+        if isinstance(peer, Wire):
+            await peer.running()
+        raise FsError(code or Code.UNREACHABLE, "another one is at its address")
+
+    def _pass_on(self, peer: object, deliver: Callable[..., object], *arguments: Any, **to: int) -> object:
+        return self._refusal(peer) is not None or deliver(*arguments, **to)
+
+
 @contextmanager
-def lossy(seed: int, *, brief: bool = False, timeout_s: float = 0.0) -> Iterator[Counter[str]]:
+def lossy(
+    seed: int, *, brief: bool = False, timeout_s: float = 0.0, trouble: type[Outages] = Outages
+) -> Iterator[Counter[str]]:
     """The schedule that is played in here has outages; yields how many of each kind. ``brief``: for programs that
     expect no call to fail. ``timeout_s``: calls are given up so soon meanwhile, so that many do fail."""
-    outages = Outages(seed, brief)
+    outages = trouble(seed, brief)
     with mock.patch.object(Truth, "troubled", lambda truth: outages.during(truth, timeout_s)):
         yield outages.counts

@@ -13,7 +13,7 @@ from tests.harness import LONG
 from tests.seeded import play_schedules
 from tests.sim import test_beliefs_sim
 from tests.sim.beliefs import watched
-from tests.sim.outages import lossy
+from tests.sim.outages import Outages, Refusals, lossy
 from tests.sim.troubles import judged
 from tests.unit.client import test_locks_alone
 
@@ -27,10 +27,10 @@ HASTY = ("mounts", "crowded", "unruly", "locks")  # the others choose their own 
 TIMEOUTS_S = (2.0, 4.0, REQUEST_TIMEOUT_S)
 
 
-def play(kind: str, number: int) -> Counter[str]:
+def play(kind: str, number: int, trouble: type[Outages] = Outages) -> Counter[str]:
     """One schedule, every tenth with a look at what mounts believe; return the outages of each kind."""
     timeout_s = TIMEOUTS_S[number % len(TIMEOUTS_S)] if kind in HASTY else 0.0
-    with lossy(number, brief=kind in TRUSTING, timeout_s=timeout_s) as counts:
+    with lossy(number, brief=kind in TRUSTING, timeout_s=timeout_s, trouble=trouble) as counts:
         with watched() if number % 10 == 7 else nullcontext():
             PLAYS[kind](number)
     return counts
@@ -40,3 +40,9 @@ def play(kind: str, number: int) -> Counter[str]:
 @pytest.mark.parametrize("kind", PLAYS if LONG else SHORT)
 def test_all_holds_while_one_kind_of_message_is_lost(kind: str) -> None:
     assert play_schedules("outages", SCHEDULES, partial(play, kind))
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("kind", PLAYS if LONG else SHORT)
+def test_all_holds_while_servers_refuse_mounts(kind: str) -> None:
+    play_schedules("refusals", SCHEDULES, partial(play, kind, trouble=Refusals))
