@@ -29,6 +29,8 @@ log = logging.getLogger(__name__)
 
 R = TypeVar("R")
 
+_BOTCHED = (Code.IO, Code.PROTOCOL)  # a member has failed at it, or its answer cannot be read: it may be executed
+
 
 class Session(Questions):
     """A ``Registration`` that asks and changes. Its methods may be called from any task."""
@@ -162,7 +164,7 @@ class Session(Questions):
                 return cast(api.SubmitReply, answer.body)
             except FsError as error:
                 if not self._goes_on(mutation.session, error):
-                    mutation.doubtful = mutation.doubtful or bool(misses)
+                    mutation.doubtful = mutation.doubtful or bool(misses) or error.code in _BOTCHED
                     raise
 
     async def outcome(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
@@ -280,7 +282,7 @@ class Session(Questions):
                 answer = await self._leader.call(request, deadline, misses, len(encode(request)))
                 break
             except FsError as error:
-                mutation.doubtful = mutation.doubtful or bool(misses)
+                mutation.doubtful = mutation.doubtful or bool(misses) or error.code in _BOTCHED
                 if error.code is Code.LEASES_GONE and term:
                     term = 0
                     continue

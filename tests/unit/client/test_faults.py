@@ -490,6 +490,19 @@ async def test_a_doubtful_append_is_made_once(autojump_clock: object) -> None:
     world.check()
 
 
+@pytest.mark.parametrize("code", [Code.IO, Code.PROTOCOL])
+async def test_an_append_whose_answer_is_botched_is_made_once(code: Code, autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        handle, attr = await volume.create(ROOT_INO, b"log", 0o644, os.O_WRONLY | os.O_APPEND, 0, 0)
+        await volume.write(handle, 0, b"one\n")
+        world.member.after.append(once(api.Submit, code))
+        with pytest.raises(FsError):
+            await volume.fsync(handle)
+        await volume.fsync(handle)
+        assert await contents(volume, attr.ino) == b"one\n"
+
+
 @pytest.mark.parametrize("code", [Code.NO_SPACE, Code.UNAUTHORIZED, Code.UNSUPPORTED_VERSION, Code.FOREIGN_CLUSTER])
 async def test_an_append_in_doubt_is_made_once_also_when_it_is_refused_then(code: Code, autojump_clock: object) -> None:
     world = World()
