@@ -111,7 +111,7 @@ REFUSALS = frozenset({Code.UNAUTHORIZED, Code.FOREIGN_CLUSTER, Code.UNSUPPORTED_
 # A chunk server that says one of these has not said no to the data: the same request may succeed there later
 TRANSIENT = REFUSALS | {
     Code.UNREACHABLE, Code.TIMEOUT, Code.OVERLOADED, Code.SHUTTING_DOWN, Code.RETRY, Code.STALE_EPOCH,
-}  # fmt: skip
+}
 # A mutation that fails so may have been executed, by this try or one before: only its own number finds that out
 UNDECIDED = REFUSALS | {Code.TIMEOUT, Code.NO_SPACE, Code.OVERLOADED, Code.IO, Code.PROTOCOL}
 

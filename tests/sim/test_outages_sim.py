@@ -45,4 +45,4 @@ def test_all_holds_while_one_kind_of_message_is_lost(kind: str) -> None:
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("kind", PLAYS if LONG else SHORT)
 def test_all_holds_while_servers_refuse_mounts(kind: str) -> None:
-    play_schedules("refusals", SCHEDULES, partial(play, kind, trouble=Refusals))
+    assert play_schedules("refusals", SCHEDULES, partial(play, kind, trouble=Refusals))
