@@ -55,6 +55,7 @@ class Healing:
         self._reconcile: dict[int, float] = {}  # groups whose members shall read from each other, since when
         self._consulted: set[tuple[int, int]] = set()  # server and group: a former member that its row has read
         self._left_read: set[tuple[int, int]] = set()  # likewise: it was there when it left, and so was read
+        self._moved: set[tuple[int, int]] = set()  # likewise: it fills for balance, and stands in for nobody
         self._draws = Draws()
         self._widened_s = now_s  # when sources that were left out were last tried again
         self.counts = {"substitutes": 0, "moves": 0}
@@ -122,6 +123,7 @@ class Healing:
         """The next change of rows that is due: what reports allow, substitutes, relief and moves for balance."""
         if view.pg_epoch > volume.pg_epoch:
             return self._overtake(volume, view)
+        self._moved = {(server, n) for server, n in self._moved if server in volume.groups[n].filling}
         shares = self._shares(volume, view, candidates)
         changed: dict[int, Group] = {}
         for number, group in enumerate(volume.groups):
@@ -155,7 +157,9 @@ class Healing:
 
     def _shares(self, volume: Volume, view: View, candidates: Sequence[Candidate]) -> Shares:
         sizes, room = self.census.sizes(volume.groups), Room(volume.groups, view, self.census, self.orders)
-        return Shares(volume.groups, volume.servers, volume.strategy, view, candidates, sizes, self._draws, room)
+        return Shares(
+            volume.groups, volume.servers, volume.strategy, view, candidates, sizes, self._draws, room, self._moved
+        )
 
     @staticmethod
     def _withdraw(volume: Volume, view: View, shares: Shares, changed: dict[int, Group]) -> None:
@@ -231,6 +235,7 @@ class Healing:
         busy = sum(group.changing for group in volume.groups)
         for move in self.wanted_moves(volume, view, shares, HEAL_MOVES_MAX - busy):
             changed[move.group] = joined(volume.groups[move.group], move.target, volume.pg_epoch + 1)
+            self._moved.add((move.target, move.group))
             self.counts["moves"] += 1
 
     @staticmethod

@@ -46,7 +46,7 @@ class Draws:
 
 class Shares:
     """Loads and targets of everybody, in groups of the usual size. ``sizes``: what each group stores, where that is
-    known.
+    known. ``moved``: server and group of the substitutes that have joined for balance.
 
     A row with more members than it needs will lose some: here it is decided who, so that all rows together come close
     to what they should be."""
@@ -54,6 +54,7 @@ class Shares:
     def __init__(
         self, groups: Sequence[Group], servers: Sequence[ServerRecord], strategy: str, view: View,
         candidates: Sequence[Candidate], sizes: Optional[Sequence[int]], draws: Draws, room: Room,
+        moved: Collection[tuple[int, int]],
     ) -> None:
         self.candidates = candidates
         self.room = room
@@ -79,7 +80,7 @@ class Shares:
                     break
                 leaver = max(old, key=partial(self._dispensable, number, left))
                 if len(old) >= view.replicas and all(map(view.living, old)):
-                    leaver = self._rather(number, left, leaver, group.filling)
+                    leaver = self._rather(number, left, leaver, [s for s in group.filling if (s, number) not in moved])
                 gone.add(leaver)
                 self._loads[leaver] -= self._size(number)
                 if leaver in group.filling:
@@ -96,7 +97,8 @@ class Shares:
 
     def _rather(self, number: int, row: Collection[int], leaver: int, filling: Collection[int]) -> int:
         """Who goes where the row can do without its substitutes: one of these, if it is clearly worse than ``leaver``.
-        Else a move for balance could be taken back. What that one is still to copy elsewhere is not held against it."""
+        What that one is still to copy elsewhere is not held against it. Balance does hold it against it, and would
+        begin a move again that is taken back here: so ``filling`` are only those that are not known as its targets."""
         *unfit, surplus, _ = self._dispensable(number, row, leaver)
         coming = 0.0 if self._strategy == RANDOM else self._coming.get(leaver, 0.0)
         ranks = {leaver: (*unfit, surplus - coming, leaver)}

@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 
 from metadata import placement
+from metadata.state.command import CommandKind, SetServerState
 from node.wire.limits import HEAL_DRAWS_MAX
 from tests.unit.metaserver.test_healing import NOOUT_S, SILENT_S, World
 
@@ -78,3 +79,19 @@ def test_nobody_is_ranked_for_spreading_where_the_third_rack_has_no_room() -> No
     world.settle()
     world.servers[world.add()].room = 5
     assert not draws(world)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_move_is_not_taken_back_because_its_source_has_other_groups_to_copy(replicas: int) -> None:
+    """Those take long, or never end, as here. All that time the move would begin again and again."""
+    world = World(replicas + 1, replicas)
+    world.write(300)
+    world.settle()
+    for server in world.servers.values():
+        server.unreadable = {block for block in world.committed if block[0] < 16}
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "draining"))
+    world.rest()
+    for _ in range(6):
+        world.add()
+        world.rest()
+    world.check_readable()
