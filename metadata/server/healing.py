@@ -55,7 +55,7 @@ class Healing:
         self._reconcile: dict[int, float] = {}  # groups whose members shall read from each other, since when
         self._consulted: set[tuple[int, int]] = set()  # server and group: a former member that its row has read
         self._left_read: set[tuple[int, int]] = set()  # likewise: it was there when it left, and so was read
-        self._moved: set[tuple[int, int]] = set()  # likewise: it fills for balance, and stands in for nobody
+        self._meant: set[tuple[int, int]] = set()  # likewise: it fills for balance, or was welcomed
         self._draws = Draws()
         self._widened_s = now_s  # when sources that were left out were last tried again
         self.counts = {"substitutes": 0, "moves": 0}
@@ -123,7 +123,7 @@ class Healing:
         """The next change of rows that is due: what reports allow, substitutes, relief and moves for balance."""
         if view.pg_epoch > volume.pg_epoch:
             return self._overtake(volume, view)
-        self._moved = {(server, n) for server, n in self._moved if server in volume.groups[n].filling}
+        self._meant = {(server, n) for server, n in self._meant if server in volume.groups[n].filling}
         shares = self._shares(volume, view, candidates)
         changed: dict[int, Group] = {}
         for number, group in enumerate(volume.groups):
@@ -158,7 +158,7 @@ class Healing:
     def _shares(self, volume: Volume, view: View, candidates: Sequence[Candidate]) -> Shares:
         sizes, room = self.census.sizes(volume.groups), Room(volume.groups, view, self.census, self.orders)
         return Shares(
-            volume.groups, volume.servers, volume.strategy, view, candidates, sizes, self._draws, room, self._moved
+            volume.groups, volume.servers, volume.strategy, view, candidates, sizes, self._draws, room, self._meant
         )
 
     @staticmethod
@@ -173,12 +173,14 @@ class Healing:
 
     def _welcome(self, volume: Volume, view: View, changed: dict[int, Group], servers: Collection[int]) -> None:
         """Let these stores, such as were not lost after all, join the rows of all that they hold: each may have the
-        only copies, and leaves again, as others do, when somebody has read them."""
+        only copies, and leaves again, as others do, when somebody has read them. It is not withdrawn before: if it fell
+        silent then, the row would let it go unread."""
         for server, number in self.census.strangers(volume.groups):
             group = changed.get(number, volume.groups[number])
             if server in servers and view.living(server) and server not in group.servers:
                 if len(group.servers) < ROW_SERVERS_MAX:
                     changed[number] = joined(group, server, volume.pg_epoch + 1)
+                    self._meant.add((server, number))
 
     def _welcomed(self, server: int, volume: Volume) -> bool:
         """Whether every row of which a server holds anything has it. What else it holds is dropped from then on."""
@@ -235,7 +237,7 @@ class Healing:
         busy = sum(group.changing for group in volume.groups)
         for move in self.wanted_moves(volume, view, shares, HEAL_MOVES_MAX - busy):
             changed[move.group] = joined(volume.groups[move.group], move.target, volume.pg_epoch + 1)
-            self._moved.add((move.target, move.group))
+            self._meant.add((move.target, move.group))
             self.counts["moves"] += 1
 
     @staticmethod

@@ -46,7 +46,7 @@ class Draws:
 
 class Shares:
     """Loads and targets of everybody, in groups of the usual size. ``sizes``: what each group stores, where that is
-    known. ``moved``: server and group of the substitutes that have joined for balance.
+    known. ``meant``: server and group of those that fill and stand in for nobody; they are not needless.
 
     A row with more members than it needs will lose some: here it is decided who, so that all rows together come close
     to what they should be."""
@@ -54,7 +54,7 @@ class Shares:
     def __init__(
         self, groups: Sequence[Group], servers: Sequence[ServerRecord], strategy: str, view: View,
         candidates: Sequence[Candidate], sizes: Optional[Sequence[int]], draws: Draws, room: Room,
-        moved: Collection[tuple[int, int]],
+        meant: Collection[tuple[int, int]],
     ) -> None:
         self.candidates = candidates
         self.room = room
@@ -80,7 +80,7 @@ class Shares:
                     break
                 leaver = max(old, key=partial(self._dispensable, number, left))
                 if len(old) >= view.replicas and all(map(view.living, old)):
-                    leaver = self._rather(number, left, leaver, [s for s in group.filling if (s, number) not in moved])
+                    leaver = self._rather(number, left, leaver, [s for s in group.filling if (s, number) not in meant])
                 gone.add(leaver)
                 self._loads[leaver] -= self._size(number)
                 if leaver in group.filling:

@@ -95,3 +95,27 @@ def test_a_move_is_not_taken_back_because_its_source_has_other_groups_to_copy(re
         world.add()
         world.rest()
     world.check_readable()
+
+
+def test_a_lost_store_that_returns_with_the_only_copies_is_not_withdrawn() -> None:
+    """A leaving one that falls silent is let go unread: a quorum of the others is taken to have all."""
+    world = World(4, 2)
+    world.write(600)
+    world.settle()
+    one = world.servers[1]
+    one.up = False
+    del world.servers[2]
+    for _ in range(7):
+        world.step(working=False)
+    for number in (1, 2):
+        world.apply(CommandKind.SET_SERVER_STATE, SetServerState(number, "out", note="lost"))
+    world.rest()
+    one.up, one.room = True, len(one.blocks) + 3  # so the rows would rather do without it
+    world.step()
+    one.up = False
+    for _ in range(15):
+        world.step()
+    world.check_readable()
+    one.up = True
+    world.settle()
+    world.check()
