@@ -55,7 +55,7 @@ class Healing:
         self._reconcile: dict[int, float] = {}  # groups whose members shall read from each other, since when
         self._consulted: set[tuple[int, int]] = set()  # server and group: a former member that its row has read
         self._left_read: set[tuple[int, int]] = set()  # likewise: it was there when it left, and so was read
-        self._meant: set[tuple[int, int]] = set()  # likewise: it fills for balance, or was welcomed
+        self._substitutes: set[tuple[int, int]] = set()  # likewise: it fills a vacancy, by this leader's choice
         self._draws = Draws()
         self._widened_s = now_s  # when sources that were left out were last tried again
         self.counts = {"substitutes": 0, "moves": 0}
@@ -123,7 +123,7 @@ class Healing:
         """The next change of rows that is due: what reports allow, substitutes, relief and moves for balance."""
         if view.pg_epoch > volume.pg_epoch:
             return self._overtake(volume, view)
-        self._meant = {(server, n) for server, n in self._meant if server in volume.groups[n].filling}
+        self._substitutes = {(server, n) for server, n in self._substitutes if server in volume.groups[n].filling}
         shares = self._shares(volume, view, candidates)
         changed: dict[int, Group] = {}
         for number, group in enumerate(volume.groups):
@@ -157,14 +157,16 @@ class Healing:
 
     def _shares(self, volume: Volume, view: View, candidates: Sequence[Candidate]) -> Shares:
         sizes, room = self.census.sizes(volume.groups), Room(volume.groups, view, self.census, self.orders)
-        return Shares(
-            volume.groups, volume.servers, volume.strategy, view, candidates, sizes, self._draws, room, self._meant
-        )
+        groups, servers = volume.groups, volume.servers
+        return Shares(groups, servers, volume.strategy, view, candidates, sizes, self._draws, room, self._substitutes)
 
     @staticmethod
     def _withdraw(volume: Volume, view: View, shares: Shares, changed: dict[int, Group]) -> None:
         """Let substitutes leave that are needed no more. Those who are back first after an outage stand in for all the
-        others, and would copy the whole volume, only to hand it back."""
+        others, and would copy the whole volume, only to hand it back.
+
+        Only those that this leader has chosen for a vacancy. Another one that fills may have been welcomed with the
+        only copies, and would go unread if it fell silent now; or it moves for balance, and that would begin again."""
         for number, group in enumerate(volume.groups):
             for server in shares.needless(number, group) if number not in changed else ():
                 without = withdrawn(changed.get(number, group), server, volume.pg_epoch + 1)
@@ -173,14 +175,12 @@ class Healing:
 
     def _welcome(self, volume: Volume, view: View, changed: dict[int, Group], servers: Collection[int]) -> None:
         """Let these stores, such as were not lost after all, join the rows of all that they hold: each may have the
-        only copies, and leaves again, as others do, when somebody has read them. It is not withdrawn before: if it fell
-        silent then, the row would let it go unread."""
+        only copies, and leaves again, as others do, when somebody has read them."""
         for server, number in self.census.strangers(volume.groups):
             group = changed.get(number, volume.groups[number])
             if server in servers and view.living(server) and server not in group.servers:
                 if len(group.servers) < ROW_SERVERS_MAX:
                     changed[number] = joined(group, server, volume.pg_epoch + 1)
-                    self._meant.add((server, number))
 
     def _welcomed(self, server: int, volume: Volume) -> bool:
         """Whether every row of which a server holds anything has it. What else it holds is dropped from then on."""
@@ -212,6 +212,7 @@ class Healing:
                     break
                 group = changed[number] = joined(group, server, volume.pg_epoch + 1)
                 shares.takes(server, number)
+                self._substitutes.add((server, number))
                 self.counts["substitutes"] += 1
                 draws += len(shares.candidates)
 
@@ -237,7 +238,6 @@ class Healing:
         busy = sum(group.changing for group in volume.groups)
         for move in self.wanted_moves(volume, view, shares, HEAL_MOVES_MAX - busy):
             changed[move.group] = joined(volume.groups[move.group], move.target, volume.pg_epoch + 1)
-            self._meant.add((move.target, move.group))
             self.counts["moves"] += 1
 
     @staticmethod

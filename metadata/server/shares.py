@@ -46,7 +46,7 @@ class Draws:
 
 class Shares:
     """Loads and targets of everybody, in groups of the usual size. ``sizes``: what each group stores, where that is
-    known. ``meant``: server and group of those that fill and stand in for nobody; they are not needless.
+    known. ``substitutes``: server and group of those that fill, and may leave again before they are complete.
 
     A row with more members than it needs will lose some: here it is decided who, so that all rows together come close
     to what they should be."""
@@ -54,7 +54,7 @@ class Shares:
     def __init__(
         self, groups: Sequence[Group], servers: Sequence[ServerRecord], strategy: str, view: View,
         candidates: Sequence[Candidate], sizes: Optional[Sequence[int]], draws: Draws, room: Room,
-        meant: Collection[tuple[int, int]],
+        substitutes: Collection[tuple[int, int]],
     ) -> None:
         self.candidates = candidates
         self.room = room
@@ -79,8 +79,9 @@ class Shares:
                 if not old:
                     break
                 leaver = max(old, key=partial(self._dispensable, number, left))
-                if len(old) >= view.replicas and all(map(view.living, old)):
-                    leaver = self._rather(number, left, leaver, [s for s in group.filling if (s, number) not in meant])
+                spare = [s for s in left if s in group.filling and (s, number) in substitutes]
+                if spare and len(old) >= view.replicas and all(map(view.living, old)):
+                    leaver = self._rather(number, left, leaver, spare)
                 gone.add(leaver)
                 self._loads[leaver] -= self._size(number)
                 if leaver in group.filling:
@@ -95,14 +96,13 @@ class Shares:
         unfit = self.room.stalls(server, number), server in self._view.cramped, self._strays(server, number)
         return *unfit, *crowding, self.surplus(server), server
 
-    def _rather(self, number: int, row: Collection[int], leaver: int, filling: Collection[int]) -> int:
-        """Who goes where the row can do without its substitutes: one of these, if it is clearly worse than ``leaver``.
-        What that one is still to copy elsewhere is not held against it. Balance does hold it against it, and would
-        begin a move again that is taken back here: so ``filling`` are only those that are not known as its targets."""
+    def _rather(self, number: int, row: Collection[int], leaver: int, spare: Collection[int]) -> int:
+        """Who goes where the row can do without its ``spare`` substitutes: one of these, if it is clearly worse than
+        ``leaver``. What that one is still to copy elsewhere is not held against it."""
         *unfit, surplus, _ = self._dispensable(number, row, leaver)
         coming = 0.0 if self._strategy == RANDOM else self._coming.get(leaver, 0.0)
         ranks = {leaver: (*unfit, surplus - coming, leaver)}
-        for server in set(filling).intersection(row):
+        for server in spare:
             *unfit, surplus, _ = self._dispensable(number, row, server)
             ranks[server] = *unfit, surplus - self._size(number) - BYTES_SLACK, server
         return max(ranks, key=ranks.__getitem__)

@@ -97,7 +97,8 @@ def test_a_move_is_not_taken_back_because_its_source_has_other_groups_to_copy(re
     world.check_readable()
 
 
-def test_a_lost_store_that_returns_with_the_only_copies_is_not_withdrawn() -> None:
+@pytest.mark.parametrize("election", [False, True])
+def test_a_lost_store_that_returns_with_the_only_copies_is_not_withdrawn(election: bool) -> None:
     """A leaving one that falls silent is let go unread: a quorum of the others is taken to have all."""
     world = World(4, 2)
     world.write(600)
@@ -111,7 +112,11 @@ def test_a_lost_store_that_returns_with_the_only_copies_is_not_withdrawn() -> No
         world.apply(CommandKind.SET_SERVER_STATE, SetServerState(number, "out", note="lost"))
     world.rest()
     one.up, one.room = True, len(one.blocks) + 3  # so the rows would rather do without it
-    world.step()
+    world.step(working=not election)
+    if election:
+        world.step(working=False)
+        world.elect()
+        world.step(working=False)
     one.up = False
     for _ in range(15):
         world.step()
