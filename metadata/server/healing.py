@@ -266,7 +266,7 @@ class Healing:
 
     def plan_orders(self, volume: Volume, view: View, lacking: Collection[int], away: Collection[int]) -> None:
         """Set what every server is to read and to drop. ``lacking``: groups whose rows have lost blocks. ``away``:
-        servers that rows may have left unread since that was looked into."""
+        servers that rows may have left unread since that was looked into, or that could not be asked for it."""
         strangers = {(server, n) for server, n in self.census.strangers(volume.groups) if server in view.servers}
         self._consulted &= strangers
         self._left_read &= strangers
@@ -287,7 +287,8 @@ class Healing:
         self.orders.want([(server, number, epoch, sources) for _, number, server, epoch, sources in wanted])
         drops = {}
         for server, number in sorted(strangers) if view.pg_epoch <= volume.pg_epoch else ():
-            unsearched = server in away and (server, number) not in self._left_read
+            missed = any(one in away for one in (server, *volume.groups[number].servers))
+            unsearched = missed and (server, number) not in self._left_read
             needed = unsearched or server in unread.get(number, ()) or view.servers[server].note == "lost"
             if not volume.groups[number].changing and not needed:
                 drops[server, number] = volume.pg_epoch

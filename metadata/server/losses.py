@@ -81,14 +81,18 @@ class Losses:
 
     @property
     def away(self) -> Collection[int]:
-        """The servers that were silent since the last whole pass began: it has not shown that rows can do without."""
+        """The servers that were silent since the last whole pass began: it has not shown that rows can do without,
+        nor what their own rows have. For a new leader any may have been."""
+        if self._term != self._group.term:
+            return {record.server for record in self._machine.servers()}
         return self._away_before | self._away
 
     async def turn(self) -> None:
         """Look at the next page, unless it is time to rest. Raises FsError where that page is to be taken again."""
         if self._term != self._group.term:
-            self._term, self._servers, self._before, self._sure_before = self._group.term, None, Counter(), False
             self._begin_pass()
+            self._away.update(self.away)
+            self._term, self._servers, self._before, self._sure_before = self._group.term, None, Counter(), False
         if self.count != self._machine.lost_blocks:
             with suppress(FsError):  # a log without room stops no search
                 await self._group.propose(CommandKind.COUNT_LOSSES, CountLosses(self.count))

@@ -804,7 +804,7 @@ def test_no_command_takes_a_server_away_that_is_needed(action: str, name: str, r
         world.healing.asked_for(action, name, world.volume, world.fleet)
 
 
-@pytest.mark.parametrize("doubt", [None, "unsearched", "lost", "changing", "backup"])
+@pytest.mark.parametrize("doubt", [None, "unsearched", "row unsearched", "lost", "changing", "backup"])
 def test_what_is_outside_its_row_is_dropped_only_beyond_doubt(doubt: str | None) -> None:
     world = World(4, 2)
     row = world.table[0]
@@ -821,7 +821,8 @@ def test_what_is_outside_its_row_is_dropped_only_beyond_doubt(doubt: str | None)
     if doubt == "backup":
         world.servers[other].pg_epoch += 1
         world.beat()
-    world.healing.plan_orders(world.volume, world.view, (), [stranger] if doubt == "unsearched" else [])
+    away = [stranger] if doubt == "unsearched" else row[:1] if doubt == "row unsearched" else []
+    world.healing.plan_orders(world.volume, world.view, (), away)
     orders = world.healing.orders.orders_for(stranger, len(world.table))
     assert any(isinstance(order, DropGroup) for order in orders) == (doubt is None)
 

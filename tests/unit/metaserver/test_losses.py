@@ -130,7 +130,18 @@ async def test_a_server_counts_as_away_until_all_was_searched_after_its_return(
     world.away.clear()
     world.lose(BLOCKS[0])
     for _ in range(2 * PAGES):
-        assert world.losses.away == {2} or world.losses.groups == {0}
+        assert 2 in world.losses.away or world.losses.groups == {0}
+        await world.losses.turn()
+    assert not world.losses.away
+
+
+async def test_for_a_new_leader_all_were_away_until_it_has_searched() -> None:
+    """A row may have let one go unread under the last leader. It would drop the only copies before they are missed."""
+    world = World()
+    assert await world.count() == 0 and not world.losses.away
+    world.term += 1
+    for _ in range(PAGES):
+        assert world.losses.away == {1, 2}
         await world.losses.turn()
     assert not world.losses.away
 
