@@ -196,8 +196,9 @@ class Healing:
             if draws >= HEAL_DRAWS_MAX:
                 break
             group = changed.get(number, volume.groups[number])
-            wanted = vacancies(group, view)
-            if not wanted or len(group.servers) >= ROW_SERVERS_MAX:
+            # Nobody would take a table with a longer row
+            wanted = min(vacancies(group, view), ROW_SERVERS_MAX - len(group.servers))
+            if wanted <= 0:
                 continue
             planned = all(view.living(server) for server in group.servers)  # a drain: nothing is short meanwhile
             if planned and live_copies(group, view) >= volume.replicas:

@@ -27,7 +27,7 @@ from metadata.state.command import (
 from metadata.state.machine import Machine
 from metadata.store.engine_memory import MemoryEngine
 from node.wire.errors import FsError
-from node.wire.limits import HEAL_MOVES_MAX
+from node.wire.limits import HEAL_MOVES_MAX, REPLICAS_MAX, ROW_SERVERS_MAX
 from storage.api import DropGroup, GroupDigest, GroupReport, ServerStatus, SyncGroup
 from tests.harness import LONG, seed
 
@@ -291,6 +291,18 @@ def test_a_silent_server_is_suspect_and_comes_back_without_a_refill() -> None:
     world.settle()
     assert world.state(2) == "serving" and world.table == before
     world.check()
+
+
+def test_no_row_gets_more_members_than_chunk_servers_and_mounts_take() -> None:
+    """They would refuse the whole table."""
+    world = World(ROW_SERVERS_MAX + 2, REPLICAS_MAX)
+    row = tuple(range(1, ROW_SERVERS_MAX))
+    world.apply(CommandKind.SET_TABLE, SetTable(world.machine.pg_epoch, (TableItem(0, row, row[REPLICAS_MAX:]),)))
+    for number in row:
+        world.servers[number].up = False
+    for _ in range(8):
+        world.step(working=False)
+    assert len(world.table[0]) == ROW_SERVERS_MAX
 
 
 @pytest.mark.parametrize("silent", [4, 5])
