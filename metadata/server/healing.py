@@ -23,7 +23,7 @@ from metadata.server.fleet import Fleet, candidate_of
 from metadata.server.orders import OrderBook
 from metadata.server.relief import Relief
 from metadata.server.room import Room
-from metadata.server.shares import Draws, Shares
+from metadata.server.shares import Draws, Reasons, Shares
 from metadata.state.command import SetServerState, SetTable, TableItem
 from metadata.state.records import Group
 from node.host.units import format_size
@@ -55,7 +55,7 @@ class Healing:
         self._reconcile: dict[int, float] = {}  # groups whose members shall read from each other, since when
         self._consulted: set[tuple[int, int]] = set()  # server and group: a former member that its row has read
         self._left_read: set[tuple[int, int]] = set()  # likewise: it was there when it left, and so was read
-        self._substitutes: set[tuple[int, int]] = set()  # likewise: it fills a vacancy, by this leader's choice
+        self._reasons = Reasons()
         self._draws = Draws()
         self._widened_s = now_s  # when sources that were left out were last tried again
         self.counts = {"substitutes": 0, "moves": 0}
@@ -123,7 +123,7 @@ class Healing:
         """The next change of rows that is due: what reports allow, substitutes, relief and moves for balance."""
         if view.pg_epoch > volume.pg_epoch:
             return self._overtake(volume, view)
-        self._substitutes = {(server, n) for server, n in self._substitutes if server in volume.groups[n].filling}
+        self._reasons.tidy(volume.groups)
         shares = self._shares(volume, view, candidates)
         changed: dict[int, Group] = {}
         for number, group in enumerate(volume.groups):
@@ -158,7 +158,7 @@ class Healing:
     def _shares(self, volume: Volume, view: View, candidates: Sequence[Candidate]) -> Shares:
         sizes, room = self.census.sizes(volume.groups), Room(volume.groups, view, self.census, self.orders)
         groups, servers = volume.groups, volume.servers
-        return Shares(groups, servers, volume.strategy, view, candidates, sizes, self._draws, room, self._substitutes)
+        return Shares(groups, servers, volume.strategy, view, candidates, sizes, self._draws, room, self._reasons)
 
     @staticmethod
     def _withdraw(volume: Volume, view: View, shares: Shares, changed: dict[int, Group]) -> None:
@@ -213,7 +213,7 @@ class Healing:
                     break
                 group = changed[number] = joined(group, server, volume.pg_epoch + 1)
                 shares.takes(server, number)
-                self._substitutes.add((server, number))
+                self._reasons.vacancies.add((server, number))
                 self.counts["substitutes"] += 1
                 draws += len(shares.candidates)
 
@@ -239,6 +239,7 @@ class Healing:
         busy = sum(group.changing for group in volume.groups)
         for move in self.wanted_moves(volume, view, shares, HEAL_MOVES_MAX - busy):
             changed[move.group] = joined(volume.groups[move.group], move.target, volume.pg_epoch + 1)
+            self._reasons.sources[move.group] = move.source
             self.counts["moves"] += 1
 
     @staticmethod

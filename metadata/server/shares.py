@@ -44,23 +44,37 @@ class Draws:
         return self._rows[number]
 
 
+class Reasons:
+    """Why this leader has let members join that are still filling. Where that is not known a row comes to no harm: they
+    fill up, and then whoever has the most goes."""
+
+    def __init__(self) -> None:
+        self.vacancies: set[tuple[int, int]] = set()  # server and group: it may leave again before it is complete
+        self.sources: dict[int, int] = {}  # group that moves for balance -> who goes; else it might move back next
+
+    def tidy(self, groups: Sequence[Group]) -> None:
+        """Forget those that fill no more."""
+        self.vacancies = {(server, number) for server, number in self.vacancies if server in groups[number].filling}
+        self.sources = {number: server for number, server in self.sources.items() if groups[number].filling}
+
+
 class Shares:
     """Loads and targets of everybody, in groups of the usual size. ``sizes``: what each group stores, where that is
-    known. ``substitutes``: server and group of those that fill, and may leave again before they are complete.
+    known.
 
     A row with more members than it needs will lose some: here it is decided who, so that all rows together come close
     to what they should be."""
 
     def __init__(
         self, groups: Sequence[Group], servers: Sequence[ServerRecord], strategy: str, view: View,
-        candidates: Sequence[Candidate], sizes: Optional[Sequence[int]], draws: Draws, room: Room,
-        substitutes: Collection[tuple[int, int]],
+        candidates: Sequence[Candidate], sizes: Optional[Sequence[int]], draws: Draws, room: Room, reasons: Reasons,
     ) -> None:
         self.candidates = candidates
         self.room = room
         self._view = view
         self._strategy = strategy
         self._draws = draws
+        self._sources = reasons.sources
         staying = [record for record in servers if view.staying(record.server)]
         self.by_id = {record.server: candidate_of(record) for record in staying}
         self._able = list(self.by_id.values())
@@ -79,7 +93,7 @@ class Shares:
                 if not old:
                     break
                 leaver = max(old, key=partial(self._dispensable, number, left))
-                spare = [s for s in left if s in group.filling and (s, number) in substitutes]
+                spare = [s for s in left if s in group.filling and (s, number) in reasons.vacancies]
                 if spare and len(old) >= view.replicas and all(map(view.living, old)):
                     leaver = self._rather(number, left, leaver, spare)
                 gone.add(leaver)
@@ -94,7 +108,7 @@ class Shares:
         """Of the members of a row the one with the highest goes."""
         crowding = Domains([self.by_id[other] for other in row if other != server]).crowding(self.by_id[server])
         unfit = self.room.stalls(server, number), server in self._view.cramped, self._strays(server, number)
-        return *unfit, *crowding, self.surplus(server), server
+        return *unfit, *crowding, server == self._sources.get(number), self.surplus(server), server
 
     def _rather(self, number: int, row: Collection[int], leaver: int, spare: Collection[int]) -> int:
         """Who goes where the row can do without its ``spare`` substitutes: one of these, if it is clearly worse than

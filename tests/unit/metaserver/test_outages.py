@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from unittest import mock
 
 import pytest
@@ -124,3 +125,17 @@ def test_a_lost_store_that_returns_with_the_only_copies_is_not_withdrawn(electio
     one.up = True
     world.settle()
     world.check()
+
+
+@pytest.mark.parametrize("life", [11, 140, 157])
+def test_a_group_that_moves_leaves_the_server_that_it_was_to_relieve(life: int) -> None:
+    """Beside moves that are stuck another member went instead, and the group was copied to and fro for good."""
+    world = World(2, 2, random.Random(life), 1 << 18)
+    world.write(200)
+    world.settle()
+    unreadable = set(world.random.sample(sorted(world.committed), 10))
+    for server in world.servers.values():
+        server.unreadable = unreadable
+    world.add()
+    world.rest()
+    world.check_readable()
