@@ -10,7 +10,8 @@ moves without its quarantine, so those outside the row are asked for it too; the
 former member (``server.healing``).
 
 A member of a row that lives and does not answer holds up no other row. What only it may have is in doubt: that is not
-counted, but all else is done as for what is lost, so that no former member drops it unread.
+counted, but all else is done as for what is lost, so that no former member drops it unread. What only a member
+that is away may have is in doubt too: he may be given up, and be out of the row, before the search comes there again.
 
 A pass over a large volume takes hours, so the count goes into the log. It stands, for the next leader too, until a pass
 that has had all its answers finds fewer.
@@ -56,12 +57,14 @@ class Losses:
         self._rests_until_s = 0.0
         self._before: Counter[int] = Counter()  # what the last whole pass has found, by group; 0: only doubts
         self._away_before: set[int] = set()  # who was silent during that pass
+        self._unasked_before: set[int] = set()  # groups of blocks that only such a one may have
         self._sure_before = False  # whether that pass has had all its answers
         self._begin_pass()
 
     def _begin_pass(self) -> None:
         self._found: Counter[int] = Counter()  # as ``_before``, so far
         self._away: set[int] = set()
+        self._unasked: set[int] = set()
         self._sure = True
         self._failures: Counter[int] = Counter()  # by server, since it has last answered
         self._after, self._pages = b"", 0
@@ -77,7 +80,7 @@ class Losses:
     @property
     def groups(self) -> Collection[int]:
         """The groups of those, and of blocks in doubt."""
-        return self._before.keys() | self._found.keys()
+        return self._before.keys() | self._found.keys() | self._unasked_before | self._unasked
 
     @property
     def away(self) -> Collection[int]:
@@ -123,6 +126,7 @@ class Losses:
         if not self._found:
             self._rests_until_s = self._now_s() + min(self._pages * LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX)
         self._before, self._away_before, self._sure_before = self._found, self._away, self._sure
+        self._unasked_before = self._unasked
         self._begin_pass()
 
     async def _lost_among(self, blocks: Sequence[bytes]) -> dict[bytes, bool]:
@@ -139,9 +143,13 @@ class Losses:
         deleted: list[tuple[ServerRecord, list[bytes]]] = []
         mute: set[int] = set()
         damaged: set[bytes] = set()  # not counted here, but a whole copy may be in quarantine
-        for record in sorted(records, key=lambda one: self._failures[one.server] >= LOSS_TRIES):
+        alive = self._fleet().alive
+        records.sort(key=lambda one: (not alive(one.server), self._failures[one.server] >= LOSS_TRIES))
+        for record in records:
             theirs = [block for block, row in rows.items() if record.server in row]
-            self._sure &= not theirs or self._fleet().alive(record.server)
+            if theirs and not alive(record.server):
+                self._sure = False
+                self._unasked.update([group_of(block, len(table)) for block in theirs])
             try:
                 states = await self._states(record, theirs)
             except FsError:

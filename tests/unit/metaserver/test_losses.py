@@ -146,6 +146,27 @@ async def test_for_a_new_leader_all_were_away_until_it_has_searched() -> None:
     assert not world.losses.away
 
 
+@pytest.mark.parametrize("absent", [1, 2])
+@pytest.mark.parametrize("only_there", [False, True])
+async def test_what_only_an_absent_member_may_have_is_in_doubt_until_it_was_searched_for_again(
+    absent: int, only_there: bool
+) -> None:
+    """Once he is given up, the row looks whole at once. A former member would drop the last copy unread."""
+    world = World()
+    world.away = {absent}
+    if only_there:
+        del world.stores[3 - absent][BLOCKS[-1]]
+    doubted = {0} if only_there else set()
+    assert await world.count() == 0 and world.losses.groups == doubted
+    asked = world.asked
+    assert await world.count() == 0 and world.asked == asked, "it rests all the same"
+    world.away = set()
+    for _ in range(PAGES):
+        assert world.losses.groups == doubted
+        await world.losses.turn()
+    assert not world.losses.groups
+
+
 @pytest.mark.parametrize("hindrance", ["none", "away", "failing"])
 async def test_a_loss_stands_for_the_next_leader_until_he_has_asked_everybody_for_everything(hindrance: str) -> None:
     world = World()
