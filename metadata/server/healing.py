@@ -289,7 +289,8 @@ class Healing:
         self.orders.want([(server, number, epoch, sources) for _, number, server, epoch, sources in wanted])
         drops = {}
         for server, number in sorted(strangers) if view.pg_epoch <= volume.pg_epoch else ():
-            missed = any(one in away for one in (server, *volume.groups[number].servers))
+            members = filter(view.living, volume.groups[number].servers)  # others may never be back to be searched
+            missed = any(one in away for one in (server, *members))
             unsearched = missed and (server, number) not in self._left_read
             needed = unsearched or server in unread.get(number, ()) or view.servers[server].note == "lost"
             if not volume.groups[number].changing and not needed:

@@ -513,6 +513,25 @@ def test_what_is_lost_for_good_keeps_no_former_member_from_dropping() -> None:
     assert not world.servers[1].blocks
 
 
+@pytest.mark.parametrize("given_up", [False, True])
+def test_a_member_that_never_comes_back_keeps_no_former_one_from_making_room(given_up: bool) -> None:
+    """The only one who could take its place is full of what it has from before."""
+    world = World(4, 3)
+    world.write(200)
+    former = world.servers[1]
+    former.up, former.room = False, len(former.blocks)
+    while any(1 in row for row in world.table):
+        world.step()
+    world.servers[2].up, world.unsearched = False, {1, 2}
+    for _ in range(int(NOOUT_S)):
+        world.step()
+    if given_up:
+        _ask_for(world, "lost", 2)
+    former.up, world.unsearched = True, {2}
+    world.rest()
+    assert any(1 in row for row in world.table)
+
+
 def test_a_wiped_server_fills_up_under_a_new_identity() -> None:
     world = World(3, 3)
     world.write(200)
