@@ -532,6 +532,24 @@ def test_a_member_that_never_comes_back_keeps_no_former_one_from_making_room(giv
     assert any(1 in row for row in world.table)
 
 
+def test_a_former_member_is_read_again_where_its_reader_is_lost() -> None:
+    """It waits for the search before it drops, and that may take hours."""
+    world = World(3, 1)
+    (reader,) = world.table[0]
+    number = max(world.servers.keys() - {reader})
+    former = world.servers[number]
+    former.blocks.add(block := (0, 1))
+    former.room = 1  # so it is no substitute
+    world.lacking, world.unsearched = {0}, {number}
+    world.rest()
+    assert block in world.servers[reader].blocks
+    world.wipe(reader)
+    world.rest()
+    world.unsearched = set()
+    world.rest()
+    assert block in world.servers[world.table[0][0]].blocks
+
+
 def test_a_wiped_server_fills_up_under_a_new_identity() -> None:
     world = World(3, 3)
     world.write(200)
