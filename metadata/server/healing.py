@@ -270,7 +270,7 @@ class Healing:
         """Set what every server is to read and to drop. ``lacking``: groups whose rows have lost blocks. ``away``:
         servers that rows may have left unread since that was looked into, or that could not be asked for it."""
         strangers = {(server, n) for server, n in self.census.strangers(volume.groups) if server in view.servers}
-        # Where a row changes, the member that has read may be gone, with all that he had got
+        # Where a row changes, the member that has read may be gone, with all that it had got
         self._consulted = {key for key in self._consulted & strangers if not volume.groups[key[1]].changing}
         self._left_read &= strangers
         unread: dict[int, set[int]] = {}

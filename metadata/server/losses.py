@@ -11,7 +11,7 @@ former member (``server.healing``).
 
 A member of a row that lives and does not answer holds up no other row. What only it may have is in doubt: that is not
 counted, but all else is done as for what is lost, so that no former member drops it unread. What only a member
-that is away may have is in doubt too: he may be given up, and be out of the row, before the search comes there again.
+that is away may have is in doubt too: it may be given up, and be out of the row, before the search comes there again.
 
 A pass over a large volume takes hours, so the count goes into the log. It stands, for the next leader too, until a pass
 that has had all its answers finds fewer.
