@@ -248,7 +248,7 @@ class Journal:
             yield
         finally:
             self._sending -= 1
-            self._refused = False
+            self.taken()
 
     # --- who waits ----------------------------------------------------------------------------------------------
 
@@ -300,6 +300,8 @@ class Journal:
 
     def refused(self, error: FsError) -> None:
         """The service does not take what is sent now; it will be asked again."""
+        if not self._sending:  # a file's own task was refused, and nothing here waits for it
+            return
         self._refused = True
         if error.code is not Code.NO_SPACE:
             self._full_since_s = None
@@ -307,6 +309,10 @@ class Journal:
             self._full_since_s = trio.current_time()
         if self._full:
             self._answered.unpark_all()
+
+    def taken(self) -> None:
+        """What was ``refused`` is so no more."""
+        self._refused, self._full_since_s = False, None
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
@@ -401,7 +407,6 @@ class Journal:
         times_ns = tuple([entry.time_ns for entry in batch])
         with self._sent_now():
             results = await self._channel.bring(ops, times_ns, self._bases(batch), gives)
-        self._full_since_s = None
         if not self._first(batch[0]):
             return
         self._batches += 1

@@ -12,9 +12,12 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Optional, TypeVar, cast
 
+import trio
+
 from fusefs.client.askers import see_through
 from fusefs.client.channel import SessionChannel
 from fusefs.client.journal import Channel
+from fusefs.client.leader import PAUSE_S_MAX
 from fusefs.client.learning import Lesson, locking, only_names_and_attributes, touched
 from fusefs.client.leases import Ticket
 from fusefs.client.mutation import Mutation
@@ -23,7 +26,7 @@ from fusefs.client.registration import ENDED
 from fusefs.client.results import expect, whole
 from metadata import api
 from node.wire.codec import encode
-from node.wire.errors import Code, FsError
+from node.wire.errors import UNDECIDED, Code, FsError
 
 log = logging.getLogger(__name__)
 
@@ -286,11 +289,16 @@ class Session(Questions):
                 if error.code is Code.LEASES_GONE and term:
                     term = 0
                     continue
+                if _insists(mutation, error):
+                    self.journal.refused(error)
+                    await trio.sleep(PAUSE_S_MAX)
+                    continue
                 if error.code in ENDED or error.code is Code.VERSION_MISMATCH:
                     if error.code is Code.VERSION_MISMATCH:
                         log.critical("the journal does not fit the state of the volume: %s", error)
                     self._lost(mutation.session)
                 raise
+        self.journal.taken()
         reply, mutation.over = answer.body, True
         results = whole(reply.results, len(mutation.ops))
         granted = term != 0 and self.leases.granted(ticket, reply.lease_term, self.now_s())
@@ -320,6 +328,13 @@ class Session(Questions):
 
     def _guess(self, parent: int, name: bytes) -> int:
         return self.leases.name(parent, name, self.now_s()) or self.guess(parent, name)
+
+
+def _insists(mutation: Mutation, error: FsError) -> bool:
+    """Whether a commit of the journal that is in no batch is sent again until its deadline, as a batch is by its
+    channel. The error would pass for that of a full chunk server, and cost a file that is closed its data."""
+    alone = not mutation.times_ns and isinstance(mutation.ops[0], api.Commit)
+    return alone and error.code in UNDECIDED and error.code is not Code.TIMEOUT
 
 
 def _written(ops: Sequence[api.Op]) -> Optional[int]:

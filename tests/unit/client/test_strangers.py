@@ -21,12 +21,12 @@ from .world import contents
 SPELL_S = 3.0
 
 
-def refuse(peer: Any, code: Code) -> Any:
-    """Within what is returned, that peer refuses for some seconds."""
+def refuse(peer: Any, code: Code, kind: type = object) -> Any:
+    """Within what is returned, that peer refuses such requests for some seconds."""
     until_s, call = trio.current_time() + SPELL_S, peer.call
 
     async def refusing(*arguments: Any, **how: Any) -> Any:
-        if trio.current_time() >= until_s:
+        if trio.current_time() >= until_s or not isinstance(arguments[0], kind):
             return await call(*arguments, **how)
         await trio.sleep(0.01)
         raise FsError(code, "injected")

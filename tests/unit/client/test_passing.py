@@ -1,0 +1,52 @@
+"""What fails only for a moment costs a file that is closed none of its data."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+import trio
+
+from fusefs.client.volume import Volume
+from metadata import api
+from node.wire.errors import Code, FsError
+from node.wire.limits import GROUP_BYTES_MAX, MIB
+from node.wire.types import ROOT_INO
+
+from .test_leases import Truth, with_two_mounts
+from .test_strangers import refuse
+from .world import World, always, contents
+
+
+@pytest.mark.parametrize("code", [Code.NO_SPACE, Code.IO])
+def test_a_large_file_outlasts_a_leader_that_takes_no_commit(code: Code) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        data = truth.rng.randbytes(GROUP_BYTES_MAX + MIB)  # too much for a batch
+        handle, attr = await first.create(ROOT_INO, b"f", 0o644, os.O_WRONLY, 0, 0)
+        await first.fsync(handle)
+        with refuse(truth.links[0], code, api.Submit):
+            await first.write(handle, 0, data)
+            await first.flush(handle)
+            await first.release(handle)
+            assert await contents(second, attr.ino) == data
+
+    with_two_mounts(scene)
+
+
+async def test_who_syncs_a_large_file_hears_that_the_leader_has_no_room(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        data = bytes(range(256)) * ((GROUP_BYTES_MAX + MIB) // 256)
+        handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.fsync(handle)
+        full = always(api.Submit, Code.NO_SPACE)
+        world.member.before.append(full)
+        await volume.write(handle, 0, data)
+        with pytest.raises(FsError, match="NO_SPACE"):
+            await volume.fsync(handle)
+        world.member.before.remove(full)
+        await trio.sleep(1)
+        await volume.fsync(handle)
+        await volume.release(handle)
+        assert await contents(volume, attr.ino) == data
+    world.check()
