@@ -469,6 +469,8 @@ class Writer:
 
 
 def _error_of(code: int, server: str) -> FsError:
+    if code == Code.CORRUPT_BLOCK:  # as by bad memory at either end: the bytes are still here, and may arrive whole
+        return FsError(Code.RETRY, f"a block was damaged on its way to chunk server {server}")
     try:
         return FsError(Code(code), f"chunk server {server} refused a block")
     except ValueError:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
+from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -12,6 +15,7 @@ from metadata import api
 from node.wire.errors import Code, FsError
 from node.wire.limits import GROUP_BYTES_MAX, MIB
 from node.wire.types import ROOT_INO
+from storage.api import Put, PutReply
 
 from .test_leases import Truth, with_two_mounts
 from .test_strangers import refuse
@@ -50,3 +54,24 @@ async def test_who_syncs_a_large_file_hears_that_the_leader_has_no_room(autojump
         await volume.release(handle)
         assert await contents(volume, attr.ino) == data
     world.check()
+
+
+def test_a_closed_file_outlasts_a_block_that_is_damaged_on_its_way() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        data = truth.rng.randbytes(GROUP_BYTES_MAX + MIB)
+        store, until_s = truth.world.stores[1], trio.current_time() + 1.0
+        put = store.put
+
+        def damaged(request: Put, frames: Sequence[Any]) -> tuple[Any, list[memoryview]]:
+            if trio.current_time() >= until_s:
+                return put(request, frames)
+            return PutReply((int(Code.CORRUPT_BLOCK),) * len(frames), (0,) * len(frames)), []
+
+        handle, attr = await first.create(ROOT_INO, b"f", 0o644, os.O_WRONLY, 0, 0)
+        with mock.patch.object(store, "put", damaged):
+            await first.write(handle, 0, data)
+            await first.flush(handle)
+            await first.release(handle)
+            assert await contents(second, attr.ino) == data
+
+    with_two_mounts(scene)
