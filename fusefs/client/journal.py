@@ -76,6 +76,7 @@ class Journal:
         self.data: Data
         self.sessions = 1  # of the volume, as last told
         self.moves: Callable[[], bool] = lambda: False  # whether data that wait here are on their way, and get further
+        self.keeps: Callable[[int], bool] = lambda ino: False  # whether a file keeps data for which there is no room
         self.on_settled: Callable[[int], None] = lambda ino: None  # nothing of this inode is left in here
         self.seal_open: Callable[[bool, Optional[File]], None] = lambda carry, but: None  # adds what open files have
         self.give: Callable[[Collection[File]], tuple[int, ...]] = lambda files: ()  # which leases end with a batch

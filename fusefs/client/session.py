@@ -16,7 +16,7 @@ import trio
 
 from fusefs.client.askers import see_through
 from fusefs.client.channel import SessionChannel
-from fusefs.client.journal import Channel
+from fusefs.client.journal import FULL_S, Channel
 from fusefs.client.leader import PAUSE_S_MAX
 from fusefs.client.learning import Lesson, locking, only_names_and_attributes, touched
 from fusefs.client.leases import Ticket
@@ -263,6 +263,7 @@ class Session(Questions):
             mutation.sent = self._brought.sending(mutation.ops, foretold=bool(mutation.times_ns))
         term = self.leases.term if self.exclusive.term == self.leases.term else 0
         misses: list[FsError] = []
+        began_s = trio.current_time()
         see_through()
         while True:
             self._check_session(mutation)
@@ -289,7 +290,7 @@ class Session(Questions):
                 if error.code is Code.LEASES_GONE and term:
                     term = 0
                     continue
-                if _insists(mutation, error):
+                if self._insists(mutation, error, began_s):
                     self.journal.refused(error)
                     await trio.sleep(PAUSE_S_MAX)
                     continue
@@ -311,6 +312,17 @@ class Session(Questions):
         self.abandon(mutation)
         return results
 
+    def _insists(self, mutation: Mutation, error: FsError, began_s: float) -> bool:
+        """Whether a commit of the journal that is in no batch is sent again until its deadline, as a batch is by its
+        channel. The error would pass for that of a full chunk server, and cost a file that is closed its data. One that
+        keeps them is told when there is still no room after a while: its writer would else hear of a timeout."""
+        op = mutation.ops[0]
+        if mutation.times_ns or not isinstance(op, api.Commit):
+            return False
+        if error.code is Code.NO_SPACE and trio.current_time() >= began_s + 2 * FULL_S:  # who drains was told first
+            return not self.journal.keeps(op.ino)
+        return error.code in UNDECIDED and error.code is not Code.TIMEOUT
+
     def _check_session(self, mutation: Mutation) -> None:
         if mutation.session != self.id:
             raise FsError(Code.UNKNOWN_SESSION, "the session that this belongs to has ended")
@@ -328,13 +340,6 @@ class Session(Questions):
 
     def _guess(self, parent: int, name: bytes) -> int:
         return self.leases.name(parent, name, self.now_s()) or self.guess(parent, name)
-
-
-def _insists(mutation: Mutation, error: FsError) -> bool:
-    """Whether a commit of the journal that is in no batch is sent again until its deadline, as a batch is by its
-    channel. The error would pass for that of a full chunk server, and cost a file that is closed its data."""
-    alone = not mutation.times_ns and isinstance(mutation.ops[0], api.Commit)
-    return alone and error.code in UNDECIDED and error.code is not Code.TIMEOUT
 
 
 def _written(ops: Sequence[api.Op]) -> Optional[int]:

@@ -75,3 +75,37 @@ def test_a_closed_file_outlasts_a_block_that_is_damaged_on_its_way() -> None:
             assert await contents(second, attr.ino) == data
 
     with_two_mounts(scene)
+
+
+async def test_who_writes_a_large_file_hears_that_the_leader_has_no_room(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount(dirty_bytes_max=2 * GROUP_BYTES_MAX) as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.fsync(handle)
+        full = always(api.Submit, Code.NO_SPACE)
+        world.member.before.append(full)
+        with pytest.raises(FsError, match="NO_SPACE"):
+            for offset in range(0, 4 * GROUP_BYTES_MAX, MIB):
+                await volume.write(handle, offset, bytes(range(256)) * (MIB // 256))
+        world.member.before.remove(full)
+        await volume.fsync(handle)
+        await volume.release(handle)
+    world.check()
+
+
+async def test_a_large_file_that_is_closed_waits_for_room_in_the_log(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        data = bytes(range(256)) * ((GROUP_BYTES_MAX + MIB) // 256)
+        handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.fsync(handle)
+        full = always(api.Submit, Code.NO_SPACE)
+        world.member.before.append(full)
+        await volume.write(handle, 0, data)
+        await volume.flush(handle)
+        await volume.release(handle)
+        await trio.sleep(100)
+        world.member.before.remove(full)
+        await volume.syncfs()
+        assert await contents(volume, attr.ino) == data
+    world.check()
