@@ -57,14 +57,14 @@ class Losses:
         self._rests_until_s = 0.0
         self._before: Counter[int] = Counter()  # what the last whole pass has found, by group; 0: only doubts
         self._away_before: set[int] = set()  # who was silent during that pass
-        self._unasked_before: set[int] = set()  # groups of blocks that only such a one may have
+        self._unasked_before: set[tuple[int, int]] = set()  # such a one, and the group of blocks that only it may have
         self._sure_before = False  # whether that pass has had all its answers
         self._begin_pass()
 
     def _begin_pass(self) -> None:
         self._found: Counter[int] = Counter()  # as ``_before``, so far
         self._away: set[int] = set()
-        self._unasked: set[int] = set()
+        self._unasked: set[tuple[int, int]] = set()
         self._sure = True
         self._failures: Counter[int] = Counter()  # by server, since it has last answered
         self._after, self._pages = b"", 0
@@ -79,8 +79,11 @@ class Losses:
 
     @property
     def groups(self) -> Collection[int]:
-        """The groups of those, and of blocks in doubt."""
-        return self._before.keys() | self._found.keys() | self._unasked_before | self._unasked
+        """The groups of those, and of blocks in doubt. Not for a member that is back, as all are soon after an
+        election: it is ``away`` until it was asked, which holds up drops and brings no garbage back."""
+        alive = self._fleet().alive
+        doubted = {number for server, number in self._unasked_before | self._unasked if not alive(server)}
+        return self._before.keys() | self._found.keys() | doubted
 
     @property
     def away(self) -> Collection[int]:
@@ -149,7 +152,8 @@ class Losses:
             theirs = [block for block, row in rows.items() if record.server in row]
             if theirs and not alive(record.server):
                 self._sure = False
-                self._unasked.update([group_of(block, len(table)) for block in theirs])
+                for number in {group_of(block, len(table)) for block in theirs}:
+                    self._unasked.update([(server, number) for server in table[number] if not alive(server)])
             try:
                 states = await self._states(record, theirs)
             except FsError:

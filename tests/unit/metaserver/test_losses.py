@@ -162,9 +162,24 @@ async def test_what_only_an_absent_member_may_have_is_in_doubt_until_it_was_sear
     assert await world.count() == 0 and world.asked == asked, "it rests all the same"
     world.away = set()
     for _ in range(PAGES):
+        assert absent in world.losses.away and not world.losses.groups
+        world.away = {absent}
         assert world.losses.groups == doubted
+        world.away = set()
         await world.losses.turn()
+    world.away = {absent}
     assert not world.losses.groups
+
+
+async def test_a_new_leader_doubts_nothing_for_having_heard_the_servers_a_moment_late() -> None:
+    """For two passes every former member would be read, with all that was collected while it was away."""
+    world = World()
+    world.away = {1, 2}
+    await world.losses.turn()
+    world.away = set()
+    for _ in range(2 * PAGES):
+        assert not world.losses.groups
+        await world.losses.turn()
 
 
 @pytest.mark.parametrize("hindrance", ["none", "away", "failing"])
