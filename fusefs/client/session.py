@@ -290,15 +290,14 @@ class Session(Questions):
                 if error.code is Code.LEASES_GONE and term:
                     term = 0
                     continue
-                if self._insists(mutation, error, began_s):
-                    self.journal.refused(error)
-                    await trio.sleep(PAUSE_S_MAX)
-                    continue
                 if error.code in ENDED or error.code is Code.VERSION_MISMATCH:
                     if error.code is Code.VERSION_MISMATCH:
                         log.critical("the journal does not fit the state of the volume: %s", error)
                     self._lost(mutation.session)
-                raise
+                if not self._insists(mutation, error, began_s):
+                    raise
+                self.journal.refused(error)
+            await trio.sleep(PAUSE_S_MAX)
         self.journal.taken()
         reply, mutation.over = answer.body, True
         results = whole(reply.results, len(mutation.ops))
