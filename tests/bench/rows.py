@@ -11,6 +11,7 @@ import os
 import random
 import shutil
 import subprocess
+import sys
 import sysconfig
 import tarfile
 import time
@@ -22,7 +23,7 @@ from pathlib import Path
 
 from node.wire.limits import SESSION_LEASE_S
 from tests.bench import sharing
-from tests.bench.systems import Plain
+from tests.bench.systems import Fusefs, Plain
 
 MIB = 1 << 20
 Figure = tuple[str, float, str]
@@ -303,10 +304,16 @@ def shuffled(system: Plain, scale: Scale) -> Iterator[Figure]:
 
 
 def shared(system: Plain, scale: Scale) -> Iterator[Figure]:
-    """Several mounts work without a pause in one place."""
+    """Several mounts work without a pause in one place. A wrong outcome of another filesystem costs that figure, and
+    not the half hour that the others have taken."""
     with system.mounts(sharing.MOUNTS) as mounts, sharing.programs() as pool:
         for name in sharing.WORKLOADS:
-            yield f"shared_{name}", sharing.rate(pool, name, mounts, scale.synced_files), "op/s"
+            try:
+                yield f"shared_{name}", sharing.rate(pool, name, mounts, scale.synced_files), "op/s"
+            except sharing.Miscounted as error:
+                if system.name == Fusefs.name:
+                    raise
+                print(f"left out, because {system.name} got it wrong: {error}", file=sys.stderr)
 
 
 GROUPS: dict[str, Callable[[Plain, Scale], Iterator[Figure]]] = {

@@ -19,6 +19,10 @@ MOUNTS = 3
 MAIL = b"Subject: a mail\n\n" + b"a line of it\n" * 100
 
 
+class Miscounted(Exception):
+    """Steps have left no trace, or more than one."""
+
+
 class Workload(NamedTuple):
     """``step`` is given the directory, its program's number and its own. ``count`` tells how many have left a trace."""
 
@@ -119,7 +123,7 @@ def _ready(_who: int) -> None:
 
 
 def rate(pool: Executor, name: str, mounts: Sequence[Path], steps: int) -> float:
-    """Steps a second, of all programs together."""
+    """Steps a second, of all programs together. Raises Miscounted."""
     tops = [mount / name for mount in mounts]
     tops[0].mkdir()
     WORKLOADS[name].prepare(tops[0], steps)
@@ -127,6 +131,8 @@ def rate(pool: Executor, name: str, mounts: Sequence[Path], steps: int) -> float
     for program in [pool.submit(_program, name, top, who, steps) for who, top in enumerate(tops)]:
         program.result()
     took_s = time.perf_counter() - start
-    assert WORKLOADS[name].count(tops[0]) == len(tops) * steps, name
+    found, made = WORKLOADS[name].count(tops[0]), len(tops) * steps
     shutil.rmtree(tops[0])
-    return len(tops) * steps / took_s
+    if found != made:
+        raise Miscounted(f"{name}: {found} traces of {made} steps")
+    return made / took_s
