@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 import trio
 
+from fusefs.client.handles import Handle
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
@@ -22,6 +23,12 @@ from .test_strangers import refuse
 from .world import World, always, contents
 
 
+async def write_and_close(volume: Volume, handle: Handle, data: bytes) -> None:
+    await volume.write(handle, 0, data)
+    await volume.flush(handle)
+    await volume.release(handle)
+
+
 @pytest.mark.parametrize("code", [Code.NO_SPACE, Code.IO])
 def test_a_large_file_outlasts_a_leader_that_takes_no_commit(code: Code) -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
@@ -29,9 +36,7 @@ def test_a_large_file_outlasts_a_leader_that_takes_no_commit(code: Code) -> None
         handle, attr = await first.create(ROOT_INO, b"f", 0o644, os.O_WRONLY, 0, 0)
         await first.fsync(handle)
         with refuse(truth.links[0], code, api.Submit):
-            await first.write(handle, 0, data)
-            await first.flush(handle)
-            await first.release(handle)
+            await write_and_close(first, handle, data)
             assert await contents(second, attr.ino) == data
 
     with_two_mounts(scene)
@@ -69,9 +74,7 @@ def test_a_closed_file_outlasts_a_block_that_is_damaged_on_its_way() -> None:
 
         handle, attr = await first.create(ROOT_INO, b"f", 0o644, os.O_WRONLY, 0, 0)
         with mock.patch.object(store, "put", damaged):
-            await first.write(handle, 0, data)
-            await first.flush(handle)
-            await first.release(handle)
+            await write_and_close(first, handle, data)
             assert await contents(second, attr.ino) == data
 
     with_two_mounts(scene)
@@ -101,9 +104,7 @@ async def test_a_large_file_that_is_closed_waits_for_room_in_the_log(autojump_cl
         await volume.fsync(handle)
         full = always(api.Submit, Code.NO_SPACE)
         world.member.before.append(full)
-        await volume.write(handle, 0, data)
-        await volume.flush(handle)
-        await volume.release(handle)
+        await write_and_close(volume, handle, data)
         await trio.sleep(100)
         world.member.before.remove(full)
         await volume.syncfs()
