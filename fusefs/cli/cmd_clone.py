@@ -7,8 +7,8 @@ import signal
 import socket
 import stat
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import click
@@ -23,6 +23,7 @@ from fusefs.client.options import ClientOptions
 from fusefs.mount import syncing, table
 from fusefs.mount.plan import cluster_for_client
 from node.host.cluster import load_cluster
+from node.host.daemon import handling
 from node.host.identity import own_identity
 from node.host.units import format_size
 from node.wire.errors import Code, FsError
@@ -81,8 +82,7 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     output.line(f"{target}: {count(done.files, 'file')}{directories}, {format_size(done.bytes)} shared")
 
 
-@contextmanager
-def _before_a_stop(say: Callable[[], None]) -> Iterator[None]:
+def _before_a_stop(say: Callable[[], None]) -> AbstractContextManager[None]:
     """Meanwhile SIGTERM and SIGHUP let us have a last word. Then they end us at once, also where no server answers."""
 
     def stop(number: int, _: object) -> None:
@@ -93,13 +93,7 @@ def _before_a_stop(say: Callable[[], None]) -> Iterator[None]:
             signal.raise_signal(number)
 
     numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
-    for number in numbers:
-        signal.signal(number, stop)
-    try:
-        yield
-    finally:
-        for number in numbers:
-            signal.signal(number, signal.SIG_DFL)
+    return handling(numbers, stop)
 
 
 def _prepare(source: str, target: str) -> tuple[Path, int, int, str]:

@@ -23,7 +23,7 @@ from fusefs.cli.query import Answers, ask_all
 from fusefs.mount.launch import MountRequest, check_answer, spawn
 from metadata.api import StatusReply
 from node.host.cluster import ClusterConfig, split_address
-from node.host.daemon import stop_signals
+from node.host.daemon import handling, stop_signals
 from node.host.exitcodes import Exit
 from node.host.libc import pidfd_open
 from node.host.paths import replace_file
@@ -289,13 +289,8 @@ def asked_to_stop() -> Iterator[trio.Event]:
     or a shell passes them on, and one that ended us while we stop would leave the servers behind. Tasks may wait for it
     only while ``listening``."""
     asked = trio.Event()
-    numbers = [number for number in stop_signals() if number != signal.SIGINT]
-    before = [signal.signal(number, lambda *_: asked.set()) for number in numbers]
-    try:
+    with handling([number for number in stop_signals() if number != signal.SIGINT], lambda *_: asked.set()):
         yield asked
-    finally:
-        for number, handler in zip(numbers, before):
-            signal.signal(number, handler)
 
 
 @contextlib.asynccontextmanager

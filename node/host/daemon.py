@@ -15,7 +15,7 @@ import os
 import resource
 import signal
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -87,6 +87,17 @@ def stop_signals() -> list[signal.Signals]:
     """What asks a process to stop: SIGHUP too, as its terminal was closed then, unless nohup(1) has it ignored."""
     closed = [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]
     return [signal.SIGTERM, signal.SIGINT, *closed]
+
+
+@contextmanager
+def handling(numbers: Sequence[signal.Signals], handler: Callable[[int, object], None]) -> Iterator[None]:
+    """Meanwhile these signals go to ``handler``; afterwards where they went before."""
+    before = [signal.signal(number, handler) for number in numbers]
+    try:
+        yield
+    finally:
+        for number, former in zip(numbers, before):
+            signal.signal(number, former)
 
 
 def run_daemon(name: str, main: Main, *, flush_timeout_s: float = STOP_FLUSH_S) -> int:
