@@ -64,7 +64,7 @@ class Relief:
 
     def _joined(self, number: int, group: Group) -> Group | None:
         """The row with a substitute that has room for all of it; None: there is none."""
-        if not group.leaving and not self._shares.fits_somewhere(number):  # one that leaves has the group already
+        if not group.leaving and not self._shares.roomy(number):  # one that leaves has the group already
             return None
         server = self._shares.best(number, group)
         if server is None or not self._shares.room.fits(server, number) or len(group.servers) >= ROW_SERVERS_MAX:

@@ -34,15 +34,15 @@ class Room:
 
     def fits(self, server: int, number: int) -> bool:
         """Whether it has room for that."""
-        return self.lacking_bytes(server, number) <= self._spare_bytes.get(server, 0)
+        return self.lacking_bytes(server, number) <= self.spare_bytes(server)
 
     def fits_any(self, server: int) -> bool:
         """Whether it has room for the largest group."""
-        return self._largest_bytes <= self._spare_bytes.get(server, 0)
+        return self._largest_bytes <= self.spare_bytes(server)
 
     def take(self, server: int, number: int) -> None:
         """It is going to read that."""
-        self._spare_bytes[server] = self._spare_bytes.get(server, 0) - self.lacking_bytes(server, number)
+        self._spare_bytes[server] = self.spare_bytes(server) - self.lacking_bytes(server, number)
 
     def stalls(self, server: int, number: int) -> bool:
         """Whether it has run full without that."""

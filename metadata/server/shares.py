@@ -160,9 +160,9 @@ class Shares:
         one that has the least of its share. One that is leaving it, where there is nobody else."""
         return self._beside(prospects(group, self._view), number, group)
 
-    def fits_somewhere(self, number: int) -> bool:
-        """Whether it is worth asking for the ``best`` one that has room, which ranks all servers."""
-        return any(self.room.fits(candidate.server, number) for candidate in self._roomiest)
+    def roomy(self, number: int) -> list[Candidate]:
+        """A few that have room for a group. Without any it is in vain to ask for the ``best``, which ranks all."""
+        return [candidate for candidate in self._roomiest if self.room.fits(candidate.server, number)]
 
     @cached_property
     def _roomiest(self) -> list[Candidate]:
@@ -215,7 +215,7 @@ class Shares:
                 yield move
 
     def _apart(self, number: int, group: Group, row: Collection[int]) -> Move | None:
-        roomy = [candidate for candidate in self._roomiest if self.room.fits(candidate.server, number)]
+        roomy = self.roomy(number)
         for source in sorted(row, key=partial(self._dispensable, number, row), reverse=True):
             rest = [server for server in row if server != source]
             domains = Domains([self.by_id[server] for server in rest])

@@ -53,13 +53,14 @@ class Reporter:
         if brief or not self._node.settled:
             return api.StatusReply(own, roster=self.roster())
         machine, leader, held = self._machine, self._leader, self._leasing.table.held
+        servers = machine.servers()
         return api.StatusReply(
             own,
             self._members(own),
             tuple([api.SessionStatus(s.id, s.host, s.mount, held(s.id), s.process) for s in machine.sessions()]),
-            leader.fleet.records(machine.servers()),
+            leader.fleet.records(servers),
             leader.volume(),
-            leader.fleet.stored_bytes(machine.servers()),
+            leader.fleet.stored_bytes(servers),
             machine.replicas,
             self.under_replicated(),
             self.roster(),
