@@ -20,7 +20,18 @@ from storage.api import Put, PutReply
 
 from .test_leases import Truth, with_two_mounts
 from .test_strangers import refuse
-from .world import World, always, contents
+from .world import Rule, World, always, contents
+
+LARGE = bytes(range(256)) * ((GROUP_BYTES_MAX + MIB) // 256)  # too much for a batch
+
+
+async def open_beside_a_full_log(world: World, volume: Volume) -> tuple[Handle, Rule]:
+    """An empty file that is durable, and the rule by which the leader has had no room since."""
+    handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+    await volume.fsync(handle)
+    full = always(api.Submit, Code.NO_SPACE)
+    world.member.before.append(full)
+    return handle, full
 
 
 async def write_and_close(volume: Volume, handle: Handle, data: bytes) -> None:
@@ -45,19 +56,15 @@ def test_a_large_file_outlasts_a_leader_that_takes_no_commit(code: Code) -> None
 async def test_who_syncs_a_large_file_hears_that_the_leader_has_no_room(autojump_clock: object) -> None:
     world = World(alone=True)
     async with world.mount() as volume:
-        data = bytes(range(256)) * ((GROUP_BYTES_MAX + MIB) // 256)
-        handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
-        await volume.fsync(handle)
-        full = always(api.Submit, Code.NO_SPACE)
-        world.member.before.append(full)
-        await volume.write(handle, 0, data)
+        handle, full = await open_beside_a_full_log(world, volume)
+        await volume.write(handle, 0, LARGE)
         with pytest.raises(FsError, match="NO_SPACE"):
             await volume.fsync(handle)
         world.member.before.remove(full)
         await trio.sleep(1)
         await volume.fsync(handle)
         await volume.release(handle)
-        assert await contents(volume, attr.ino) == data
+        assert await contents(volume, handle.ino) == LARGE
     world.check()
 
 
@@ -83,10 +90,7 @@ def test_a_closed_file_outlasts_a_block_that_is_damaged_on_its_way() -> None:
 async def test_who_writes_a_large_file_hears_that_the_leader_has_no_room(autojump_clock: object) -> None:
     world = World(alone=True)
     async with world.mount(dirty_bytes_max=2 * GROUP_BYTES_MAX) as volume:
-        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
-        await volume.fsync(handle)
-        full = always(api.Submit, Code.NO_SPACE)
-        world.member.before.append(full)
+        handle, full = await open_beside_a_full_log(world, volume)
         with pytest.raises(FsError, match="NO_SPACE"):
             for offset in range(0, 4 * GROUP_BYTES_MAX, MIB):
                 await volume.write(handle, offset, bytes(range(256)) * (MIB // 256))
@@ -99,14 +103,10 @@ async def test_who_writes_a_large_file_hears_that_the_leader_has_no_room(autojum
 async def test_a_large_file_that_is_closed_waits_for_room_in_the_log(autojump_clock: object) -> None:
     world = World(alone=True)
     async with world.mount() as volume:
-        data = bytes(range(256)) * ((GROUP_BYTES_MAX + MIB) // 256)
-        handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
-        await volume.fsync(handle)
-        full = always(api.Submit, Code.NO_SPACE)
-        world.member.before.append(full)
-        await write_and_close(volume, handle, data)
+        handle, full = await open_beside_a_full_log(world, volume)
+        await write_and_close(volume, handle, LARGE)
         await trio.sleep(100)
         world.member.before.remove(full)
         await volume.syncfs()
-        assert await contents(volume, attr.ino) == data
+        assert await contents(volume, handle.ino) == LARGE
     world.check()
