@@ -339,7 +339,8 @@ class SyncGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
 class DropGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The server is not in the group's row since ``pg_epoch``: its blocks of the group go to quarantine.
 
-    Ignored where a SyncGroup of the same or a later epoch is known. Reported by DropReport.
+    Ignored where a SyncGroup of the same or a later epoch is known, or the row has changed since. Reported by
+    DropReport.
     """
 
     order: int

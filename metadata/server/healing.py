@@ -295,8 +295,8 @@ class Healing:
             unsearched = missed and (server, number) not in self._left_read
             needed = unsearched or server in unread.get(number, ()) or view.servers[server].note == "lost"
             if not volume.groups[number].changing and not needed:
-                drops[server, number] = volume.pg_epoch
-        self.orders.drop(drops, len(volume.groups))
+                drops[server, number] = volume.groups[number].changed
+        self.orders.drop(drops, len(volume.groups), volume.pg_epoch)
 
     def _consult(
         self, number: int, group: Group, view: View, read: Read, strangers: set[int]

@@ -111,12 +111,10 @@ class OrderBook:
             if task.without and (task.done or task.stuck):
                 self.tasks[key] = Task(self._number(), task.epoch, task.sources, before=task.read)
 
-    def drop(self, wanted: Mapping[Key, int], groups: int) -> None:
-        """Set what servers are to give up: (server, group) -> the table's epoch."""
-        self._drops = {
-            key: self._drops.get(key) or DropGroup(self._number(), key[1], groups, epoch)
-            for key, epoch in wanted.items()
-        }
+    def drop(self, wanted: Mapping[Key, int], groups: int, pg_epoch: int) -> None:
+        """Set what servers are to give up by the table of ``pg_epoch``: (server, group) -> the group's epoch."""
+        good = {key: order for key, order in self._drops.items() if key in wanted and order.pg_epoch >= wanted[key]}
+        self._drops = {key: good.get(key) or DropGroup(self._number(), key[1], groups, pg_epoch) for key in wanted}
 
     def scrub(self, bytes_per_s: int) -> None:
         """Have every server begin a pass of scrubbing."""

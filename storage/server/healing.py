@@ -371,6 +371,9 @@ class Healing:
             return self._table.may_drop(order.group, order.groups, order.pg_epoch)
 
         while self._jobs.get(key) is job:
+            if self._table.withdrawn(order.group, order.groups, order.pg_epoch):  # the row of now may need what is here
+                self._abandon(key)
+                return
             if not allowed():  # somebody puts here by a newer table, or this server is back in the row
                 assert self._nursery is not None
                 self._nursery.start_soon(self._drop_later, key, job, self._table.changed)

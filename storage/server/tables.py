@@ -92,11 +92,14 @@ class KnownTable:
 
     def may_drop(self, group: int, groups: int, pg_epoch: int) -> bool:
         """Whether the order of a table of ``pg_epoch`` to drop a group still holds: nobody knows a newer table than
-        this server, and in this one it is no member of the group. While no table is known the order is believed."""
+        this server, and in this one the row is as it was, without it. While none is known the order is believed."""
         table = self.table
         if max(self._told, pg_epoch) > table.epoch:
             return table.reached == (0, 0) and self._told <= pg_epoch
-        return groups == len(table) and self.server not in table.rows[group].servers
+        if groups != len(table):
+            return False
+        row = table.rows[group]
+        return row.changed <= pg_epoch and self.server not in row.servers
 
     def withdrawn(self, group: int, groups: int, pg_epoch: int) -> bool:
         """Whether a group's row has changed since ``pg_epoch``, and this server leaves it or has left."""

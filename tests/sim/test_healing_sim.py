@@ -327,7 +327,7 @@ def _forgetful(transition: Any, entry: Any, record: Any, place: Any) -> Any:
 
 def _no_drops(healing: Any, plan: Any, args: Any) -> None:
     plan(healing, *args)
-    healing.orders.drop({}, 16)
+    healing.orders.drop({}, 16, 0)
 
 
 @pytest.mark.timeout(1800)

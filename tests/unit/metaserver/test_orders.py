@@ -11,20 +11,28 @@ from storage.api import DropGroup, DropReport, GroupReport, SyncGroup
 
 def test_a_group_that_a_late_put_reached_is_dropped_again() -> None:
     book = OrderBook(3)
-    book.drop({(7, 5): 20}, 64)
+    book.drop({(7, 5): 18}, 64, 20)
     (first,) = book.orders_for(7, 64)
     assert isinstance(first, DropGroup)
-    book.drop({(7, 5): 21}, 64)
+    book.drop({(7, 5): 18}, 64, 21)
     assert book.orders_for(7, 64) == (first,)
     book.reported(7, [DropReport(first.order, 5, 64, 20, 4)])
     assert book.orders_for(7, 64) == (first,)
     book.reported(7, [DropReport(first.order, 5, 64, 20, 0)])
     assert book.orders_for(7, 64) == ()
-    book.drop({(7, 5): 21}, 64)
+    book.drop({(7, 5): 18}, 64, 21)
     (second,) = book.orders_for(7, 64)
     assert isinstance(second, DropGroup) and second.order > first.order and second.pg_epoch == 21
-    book.drop({}, 64)
+    book.drop({}, 64, 21)
     assert book.orders_for(7, 64) == ()
+
+
+def test_a_drop_is_ordered_anew_when_the_row_has_changed() -> None:
+    book = OrderBook(3)
+    book.drop({(7, 5): 18}, 64, 20)
+    (first,) = book.orders_for(7, 64)
+    book.drop({(7, 5): 22}, 64, 23)
+    assert book.orders_for(7, 64) == (DropGroup(first.order + 1, 5, 64, 23),)
 
 
 def test_a_report_that_comes_twice_counts_once() -> None:

@@ -13,6 +13,7 @@ from node.wire.errors import Code, FsError
 from storage import api
 from tests.unit.storage.cluster import ChunkServer, chunk_servers
 from tests.unit.storage.stores import plain
+from tests.unit.storage.test_healing import until
 from tests.unit.storage.test_service import get, refused
 
 GROUPS = 4
@@ -219,6 +220,20 @@ async def test_a_group_is_not_dropped_while_somebody_knows_a_newer_table() -> No
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert one.finished == 2, "those that it is not back in"
         assert {group(name) for name in NAMES if one.store.find(name).state == 1} == {0, 1}
+
+
+async def test_an_order_to_drop_is_void_once_the_server_has_been_back_in_the_row() -> None:
+    """It may have the only copies of what was written meanwhile, and the leader has yet to look."""
+    async with chunk_servers() as (one,):
+        tell(one, 1, everywhere(2, 3))
+        tell(one, 2, everywhere(1, 2))
+        await put(one, 2)
+        for number in range(GROUPS):
+            one.healing.take(api.DropGroup(1, number, GROUPS, 1))
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        tell(one, 3, everywhere(3, 4))
+        await until(lambda: not one.healing.statistics()["orders"])
+        assert one.store.block_count == len(NAMES)
 
 
 async def test_a_drop_goes_on_when_its_table_comes_before_it_waits(monkeypatch: pytest.MonkeyPatch) -> None:
