@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 
 from metadata.api import ServerRecord
 from metadata.placement import group_of
@@ -35,6 +36,19 @@ from node.wire.limits import HEAL_CALL_S, LOSS_PAGE_BLOCKS, LOSS_REST_PER_PAGE_S
 from storage.api import LIVE, QUARANTINED, FindBlocks, FindBlocksReply, Touch
 
 log = get_logger(__name__)
+
+
+@dataclass(slots=True)
+class _Pass:
+    """What one pass through the references has shown, so far."""
+
+    found: Counter[int] = field(default_factory=Counter)  # lost blocks, by group; 0: only doubts
+    away: set[int] = field(default_factory=set)  # who was silent meanwhile
+    unasked: set[tuple[int, int]] = field(default_factory=set)  # such a one, and a group of which only it may have some
+    sure: bool = True  # it has had all its answers
+    failures: Counter[int] = field(default_factory=Counter)  # by server, since it has last answered
+    after: bytes = b""  # where it goes on
+    pages: int = 0
 
 
 class Losses:
@@ -55,35 +69,24 @@ class Losses:
         self._term = -1
         self._servers: object = None  # as they were when the last pass began
         self._rests_until_s = 0.0
-        self._before: Counter[int] = Counter()  # what the last whole pass has found, by group; 0: only doubts
-        self._away_before: set[int] = set()  # who was silent during that pass
-        self._unasked_before: set[tuple[int, int]] = set()  # such a one, and the group of blocks that only it may have
-        self._sure_before = False  # whether that pass has had all its answers
-        self._begin_pass()
-
-    def _begin_pass(self) -> None:
-        self._found: Counter[int] = Counter()  # as ``_before``, so far
-        self._away: set[int] = set()
-        self._unasked: set[tuple[int, int]] = set()
-        self._sure = True
-        self._failures: Counter[int] = Counter()  # by server, since it has last answered
-        self._after, self._pages = b"", 0
+        self._last = _Pass(sure=False)  # that was whole
+        self._this = _Pass()
 
     @property
     def count(self) -> int:
         """How many blocks were last known to be lost. None is added that a server which is away may have."""
         if self._term != self._group.term:
             return self._machine.lost_blocks
-        found = (self._before | self._found).total()
-        return found if self._sure_before else max(found, self._machine.lost_blocks)
+        found = (self._last.found | self._this.found).total()
+        return found if self._last.sure else max(found, self._machine.lost_blocks)
 
     @property
     def groups(self) -> Collection[int]:
         """The groups of those, and of blocks in doubt. Not for a member that is back, as all are soon after an
         election: it is ``away`` until it was asked, which holds up drops and brings no garbage back."""
         alive = self._fleet().alive
-        doubted = {number for server, number in self._unasked_before | self._unasked if not alive(server)}
-        return self._before.keys() | self._found.keys() | doubted
+        doubted = {number for server, number in self._last.unasked | self._this.unasked if not alive(server)}
+        return self._last.found.keys() | self._this.found.keys() | doubted
 
     @property
     def away(self) -> Collection[int]:
@@ -91,46 +94,43 @@ class Losses:
         nor what their own rows have. For a new leader any may have been."""
         if self._term != self._group.term:
             return {record.server for record in self._machine.servers()}
-        return self._away_before | self._away
+        return self._last.away | self._this.away
 
     async def turn(self) -> None:
         """Look at the next page, unless it is time to rest. Raises FsError where that page is to be taken again."""
         if self._term != self._group.term:
-            self._begin_pass()
-            self._away.update(self.away)
-            self._term, self._servers, self._before, self._sure_before = self._group.term, None, Counter(), False
+            self._last, self._this = _Pass(sure=False), _Pass(away=set(self.away))
+            self._term, self._servers = self._group.term, None
         if self.count != self._machine.lost_blocks:
             with suppress(FsError):  # a log without room stops no search
                 await self._group.propose(CommandKind.COUNT_LOSSES, CountLosses(self.count))
         fleet, now_s, records = self._fleet(), self._now_s(), self._machine.servers()
-        self._away.update([one.server for one in records if fleet.silent(one.server, now_s)])
-        if not self._pages:
+        self._this.away.update([one.server for one in records if fleet.silent(one.server, now_s)])
+        if not self._this.pages:
             servers = [(record.server, record.note, fleet.alive(record.server)) for record in records]
             seen = servers, self._damaged()
             if seen == self._servers and now_s < self._rests_until_s and not any(map(fleet.alive, self.away)):
                 return
-            self._away_before |= self._away
-            self._away.difference_update([server for server, _, alive in servers if alive])
+            self._last.away |= self._this.away
+            self._this.away.difference_update([server for server, _, alive in servers if alive])
             self._servers, self._rests_until_s = seen, 0.0
-        page = self._machine.blocks(self._after, LOSS_PAGE_BLOCKS)
+        page = self._machine.blocks(self._this.after, LOSS_PAGE_BLOCKS)
         lost = await self._lost_among([block for block, references in page if references])
         for block, certainly in lost.items():
-            self._found[group_of(block, len(self._machine.table))] += certainly
-            self._sure &= certainly
-        self._pages += 1
+            self._this.found[group_of(block, len(self._machine.table))] += certainly
+            self._this.sure &= certainly
+        self._this.pages += 1
         if len(page) == LOSS_PAGE_BLOCKS:
-            self._after = page[-1][0]
+            self._this.after = page[-1][0]
         else:
             self._end_pass()
 
     def _end_pass(self) -> None:
-        if self._found.total() > self._before.total():
-            log.error("files need blocks that no server has; `fusefs fsck` names them", blocks=self._found.total())
-        if not self._found:
-            self._rests_until_s = self._now_s() + min(self._pages * LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX)
-        self._before, self._away_before, self._sure_before = self._found, self._away, self._sure
-        self._unasked_before = self._unasked
-        self._begin_pass()
+        if self._this.found.total() > self._last.found.total():
+            log.error("files need blocks that no server has; `fusefs fsck` names them", blocks=self._this.found.total())
+        if not self._this.found:
+            self._rests_until_s = self._now_s() + min(self._this.pages * LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX)
+        self._last, self._this = self._this, _Pass()
 
     async def _lost_among(self, blocks: Sequence[bytes]) -> dict[bytes, bool]:
         """Those that nobody has shown, and whether all their row has answered.
@@ -147,18 +147,18 @@ class Losses:
         mute: set[int] = set()
         damaged: set[bytes] = set()  # not counted here, but a whole copy may be in quarantine
         alive = self._fleet().alive
-        records.sort(key=lambda one: (not alive(one.server), self._failures[one.server] >= LOSS_TRIES))
+        records.sort(key=lambda one: (not alive(one.server), self._this.failures[one.server] >= LOSS_TRIES))
         for record in records:
             theirs = [block for block, row in rows.items() if record.server in row]
             if theirs and not alive(record.server):
-                self._sure = False
+                self._this.sure = False
                 for number in {group_of(block, len(table)) for block in theirs}:
-                    self._unasked.update([(server, number) for server in table[number] if not alive(server)])
+                    self._this.unasked.update([(server, number) for server in table[number] if not alive(server)])
             try:
                 states = await self._states(record, theirs)
             except FsError:
-                self._failures[record.server] += 1
-                if self._failures[record.server] < LOSS_TRIES:
+                self._this.failures[record.server] += 1
+                if self._this.failures[record.server] < LOSS_TRIES:
                     raise  # a slow disk has read some of it by then
                 mute.add(record.server)
                 continue
@@ -185,5 +185,5 @@ class Losses:
         if not blocks or not self._fleet().alive(record.server):
             return dict.fromkeys(blocks, LIVE)
         reply: FindBlocksReply = await self._call(record, FindBlocks(tuple(blocks)), timeout_s=HEAL_CALL_S)
-        del self._failures[record.server]
+        del self._this.failures[record.server]
         return {found.block: found.state for found in reply.blocks}

@@ -196,7 +196,8 @@ class HealingWorld(GcWorld):
             with contextlib.suppress(FsError):
                 await self.healer.losses.turn()
             self.check_nothing_lost()
-            counted = self.healer.losses._before | self.healer.losses._found  # without what is only in doubt
+            losses = self.healer.losses
+            counted = losses._last.found | losses._this.found  # without what is only in doubt
             assert self.bare >= set(counted), "blocks are said to be lost"
 
     def elect(self) -> None:
