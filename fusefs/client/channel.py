@@ -1,22 +1,13 @@
-"""How the journal reaches the service: through the session, retrying while the service is away, full or refuses us."""
+"""How the journal reaches the service: through the session."""
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING
 
-import trio
-
-from fusefs.client.leader import PAUSE_S_MAX
-from fusefs.client.mutation import Mutation
 from metadata import api
-from node.host.sparing import Sparing, and_more
-from node.wire.errors import UNDECIDED, FsError
 
 if TYPE_CHECKING:
     from fusefs.client.session import Session
-
-log = logging.getLogger(__name__)
 
 
 class SessionChannel:
@@ -24,7 +15,6 @@ class SessionChannel:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._sparing = Sparing()
 
     def changed_here(self) -> None:
         self._session.exclusive.changed()
@@ -42,23 +32,10 @@ class SessionChannel:
                 *ops, stop_on_error=True, incarnation=session.incarnation, deadline=session.deadline(), journal=True
             )
             mutation.times_ns, mutation.bases, mutation.gives = times_ns, bases, gives
-            return await self._insist(mutation)
-
-    async def _insist(self, mutation: Mutation) -> tuple[api.Result, ...]:
-        session = self._session
-        try:
-            while True:
-                try:
-                    return await session.finish(mutation, session.deadline())
-                except FsError as error:
-                    if (more := self._sparing.ask(error.code)) is not None:
-                        log.warning("changes made here do not reach the metadata service: %s%s", error, and_more(more))
-                    if error.code not in UNDECIDED:
-                        raise
-                    session.journal.refused(error)
-                await trio.sleep(PAUSE_S_MAX)
-        finally:
-            session.abandon(mutation)
+            try:
+                return await session.finish(mutation, session.deadline())
+            finally:
+                session.abandon(mutation)
 
     async def more_inos(self, count: int) -> api.InoRange:
         return await self._session.change(api.AllocateInos(count), api.InoRange)

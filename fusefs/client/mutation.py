@@ -26,3 +26,8 @@ class Mutation:
     bases: tuple[tuple[int, int], ...] = ()
     settled: tuple[int, ...] = ()  # inodes of which nothing old is shown here until it is answered
     gives: tuple[int, ...] = ()  # inodes whose leases are given back with it
+
+    @property
+    def batch(self) -> bool:
+        """Whether it is one of the journal, whose operations were all answered before."""
+        return bool(self.times_ns)

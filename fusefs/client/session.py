@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from functools import partial
+from functools import cached_property, partial
 from typing import Optional, TypeVar, cast
 
 import trio
@@ -25,6 +25,7 @@ from fusefs.client.questions import Questions
 from fusefs.client.registration import ENDED
 from fusefs.client.results import expect, whole
 from metadata import api
+from node.host.sparing import Sparing, and_more
 from node.wire.codec import encode
 from node.wire.errors import UNDECIDED, Code, FsError
 
@@ -40,6 +41,10 @@ class Session(Questions):
 
     _committed: Optional[api.Settled] = None  # what ``settle`` may say of the last commit past the journal
     _shutting = False  # a task shuts out what was given up
+
+    @cached_property
+    def _sparing(self) -> Sparing:
+        return Sparing()
 
     def _channel(self) -> Channel:
         return SessionChannel(self)
@@ -97,7 +102,7 @@ class Session(Questions):
     async def finish(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
         """Have a mutation executed and return its results. After TIMEOUT it may be tried again."""
         if mutation.journal:
-            return await self._bring(mutation, deadline)
+            return await self._insist(mutation, deadline)
         first = not mutation.sequence  # else it has had its turn behind the journal
         if first and not self.journal.open:  # as while a recall is served
             await self.recalls.quiet(deadline, _written(mutation.ops))
@@ -227,7 +232,7 @@ class Session(Questions):
                 self.leases.disown(change)
             return
         given_up, mutation.over = not mutation.over, True
-        untold = _resized(mutation.ops) if given_up and not mutation.times_ns else ()
+        untold = _resized(mutation.ops) if given_up and not mutation.batch else ()
         for ino in untold:
             self.doubt(ino, True)
         if untold and mutation.journal:
@@ -256,14 +261,42 @@ class Session(Questions):
             foreseen=tuple(mutation.change.inos) if mutation.change and mutation.change.names else (),
         )
 
+    async def _insist(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
+        """``_bring``, and again while the service is away, full or refuses us. A batch has no deadline."""
+        began_s = trio.current_time()
+        while True:
+            try:
+                return await self._bring(mutation, deadline)
+            except FsError as error:
+                if not self._worth_repeating(mutation, error, began_s):
+                    raise
+                if (more := self._sparing.ask(error.code)) is not None:
+                    log.warning("changes made here do not reach the metadata service: %s%s", error, and_more(more))
+                self.journal.refused(error)
+            await trio.sleep(PAUSE_S_MAX)
+            if mutation.batch:
+                deadline = self.deadline()
+
+    def _worth_repeating(self, mutation: Mutation, error: FsError, began_s: float) -> bool:
+        """Of what is in no batch only a commit is. Its error would pass for that of a full chunk server, and cost a
+        closed file its data. One that keeps them is told when there is still no room after a while: its writer
+        would else hear of a timeout."""
+        op = mutation.ops[0]
+        if mutation.batch:
+            return error.code in UNDECIDED
+        if not isinstance(op, api.Commit):
+            return False
+        if error.code is Code.NO_SPACE and trio.current_time() >= began_s + 2 * FULL_S:  # who drains was told first
+            return not self.journal.keeps(op.ino)
+        return error.code in UNDECIDED and error.code is not Code.TIMEOUT
+
     async def _bring(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
         """Have a part of the journal executed. Waits for no recall and names no new leader's term."""
         if not mutation.sequence:
             await self._number(mutation, deadline)
-            mutation.sent = self._brought.sending(mutation.ops, foretold=bool(mutation.times_ns))
+            mutation.sent = self._brought.sending(mutation.ops, foretold=mutation.batch)
         term = self.leases.term if self.exclusive.term == self.leases.term else 0
         misses: list[FsError] = []
-        began_s = trio.current_time()
         see_through()
         while True:
             self._check_session(mutation)
@@ -294,33 +327,19 @@ class Session(Questions):
                     if error.code is Code.VERSION_MISMATCH:
                         log.critical("the journal does not fit the state of the volume: %s", error)
                     self._lost(mutation.session)
-                if not self._insists(mutation, error, began_s):
-                    raise
-                self.journal.refused(error)
-            await trio.sleep(PAUSE_S_MAX)
+                raise
         self.journal.taken()
         reply, mutation.over = answer.body, True
         results = whole(reply.results, len(mutation.ops))
         granted = term != 0 and self.leases.granted(ticket, reply.lease_term, self.now_s())
         shown = dict.fromkeys(api.shown(results))
         self.leases.confirmed(ticket, shown, reply.shared if granted else None)
-        self._brought.take(mutation.ops, results, mutation.sent, foretold=bool(mutation.times_ns))
+        self._brought.take(mutation.ops, results, mutation.sent, foretold=mutation.batch)
         for ino in shown:
             if not self.journal.concerns((ino,)):
                 self._brought.settled(ino)
         self.abandon(mutation)
         return results
-
-    def _insists(self, mutation: Mutation, error: FsError, began_s: float) -> bool:
-        """Whether a commit of the journal that is in no batch is sent again until its deadline, as a batch is by its
-        channel. The error would pass for that of a full chunk server, and cost a file that is closed its data. One that
-        keeps them is told when there is still no room after a while: its writer would else hear of a timeout."""
-        op = mutation.ops[0]
-        if mutation.times_ns or not isinstance(op, api.Commit):
-            return False
-        if error.code is Code.NO_SPACE and trio.current_time() >= began_s + 2 * FULL_S:  # who drains was told first
-            return not self.journal.keeps(op.ino)
-        return error.code in UNDECIDED and error.code is not Code.TIMEOUT
 
     def _check_session(self, mutation: Mutation) -> None:
         if mutation.session != self.id:
