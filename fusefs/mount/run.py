@@ -154,6 +154,15 @@ async def _claim(plan: Plan, life: Lifecycle) -> MountState:
             raise FsError(Code.INTERRUPTED, _STOPPED_EARLY)
 
 
+async def _until_unwanted(life: Lifecycle, announcer: Announcer) -> None:
+    """Return when told to stop, or when the command that waits for this mount has ended: whoever killed that does not
+    expect the directory to be covered a while later."""
+    while not announcer.deserted:
+        with trio.move_on_after(CLAIM_PAUSE_S):
+            await life.wait_stop()
+            return
+
+
 async def _serve_volume(
     life: Lifecycle, plan: Plan, announcer: Announcer, starting: trio.CancelScope, state: MountState, receipt: Receipt,
     keep_servers: Callable[[], object],
@@ -166,7 +175,7 @@ async def _serve_volume(
 
     async def stop_starting() -> None:
         with watch:
-            await life.wait_stop()
+            await _until_unwanted(life, announcer)
             starting.cancel()
 
     async def prolong_the_end() -> None:

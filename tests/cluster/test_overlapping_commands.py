@@ -61,6 +61,16 @@ def test_a_mount_process_that_down_could_not_find_does_not_outlast_a_killed_up(
     wait_for(lambda: not cluster.pids(), 10, "its end")
 
 
+def test_nothing_is_mounted_after_the_command_that_waited_for_it_was_ended(cluster: Cluster, tmp_path: Path) -> None:
+    need_fuse()
+    (mount := tmp_path / "mnt").mkdir()
+    cluster.up("--no-start")
+    with hooked("", "mount", cluster.config, mount) as command:
+        wait_for(lambda: any(cluster.directory.glob("run/mount-*.pid")), SOON_S, "the mount to wait for a leader")
+        command.terminate()
+    wait_for(lambda: not cluster.pids(), 10, "its end")
+
+
 def test_a_server_that_is_added_while_it_is_removed_is_in_the_file_if_it_serves(cluster: Cluster) -> None:
     cluster.up("--servers", "2")
     assert cluster.command("server", "drain", cluster.config, "storage-2").returncode == 0
