@@ -31,7 +31,7 @@ async def volume_stat(session: Session) -> VolumeStat:
     try:
         deadline = max(deadline, await session.behind_journal(min(deadline, journal.stuck_at(STATFS_WAIT_S))))
     except FsError as error:
-        if error.code not in (Code.NO_SPACE, Code.TIMEOUT):
+        if error.code not in (Code.MEMBER_FULL, Code.TIMEOUT):
             raise
     return await session.query(StatVolume(), VolumeStat, deadline)
 

@@ -41,16 +41,11 @@ class Closing:
         session.exclusive.kept = self.kept
         self._journal.give = self.give
         self._journal.seal_open = self.seal_open
-        self._journal.keeps = self._keeps
         local.changing = self._changing
 
     def _changing(self, ino: int) -> bool:
         file = self._files.get(ino)
         return file is not None and file.changing > 0
-
-    def _keeps(self, ino: int) -> bool:
-        file = self._files.get(ino)
-        return file is not None and file.handles > 0 and not file.recalls
 
     def owned(self, file: File) -> bool:
         """Whether bytes that are written to a file now may stay here until they are asked for."""

@@ -76,7 +76,6 @@ class Journal:
         self.data: Data
         self.sessions = 1  # of the volume, as last told
         self.moves: Callable[[], bool] = lambda: False  # whether data that wait here are on their way, and get further
-        self.keeps: Callable[[int], bool] = lambda ino: False  # whether a file keeps data for which there is no room
         self.on_settled: Callable[[int], None] = lambda ino: None  # nothing of this inode is left in here
         self.seal_open: Callable[[bool, Optional[File]], None] = lambda carry, but: None  # adds what open files have
         self.give: Callable[[Collection[File]], tuple[int, ...]] = lambda files: ()  # which leases end with a batch
@@ -256,7 +255,7 @@ class Journal:
     async def drain(self, deadline: float, ino: int = 0, *, patient: bool = True, while_moving: bool = False) -> None:
         """Return when the service has answered all that is in here now. TIMEOUT at the deadline; with ``while_moving``
         not before data that are on their way get no further. Who is not ``patient`` is told as soon as it is clear that
-        the service has no room: NO_SPACE, and nothing is lost by it.
+        the service has no room: MEMBER_FULL, and nothing is lost by it.
 
         With ``ino``, of something that is no directory: all up to the last change of it, its names or what they are
         below. That is what fsync has to wait for. Who syncs many files one after the other and renames each (dpkg
@@ -267,7 +266,7 @@ class Journal:
         try:
             while self._done < last:
                 if self._full and not patient:
-                    raise FsError(Code.NO_SPACE, "the metadata service has no room for changes made here")
+                    raise FsError(Code.MEMBER_FULL, "the metadata service has no room for changes made here")
                 self._hurry.set()
                 with killable(), trio.move_on_at(deadline) as scope:
                     await self._answered.park()
@@ -304,7 +303,7 @@ class Journal:
         if not self._sending:  # a file's own task was refused, and nothing here waits for it
             return
         self._refused = True
-        if error.code is not Code.NO_SPACE:
+        if error.code is not Code.MEMBER_FULL:
             self._full_since_s = None
         elif self._full_since_s is None:
             self._full_since_s = trio.current_time()
@@ -459,6 +458,9 @@ class Journal:
                     await self.data.flush_for_journal(file, entry.generation, entry.carry)
             except FsError as error:
                 log.warning("data of inode %d is not written back: %s", file.ino, error)
+                if error.code is Code.MEMBER_FULL:  # it stays first: nothing behind it would be taken either
+                    await trio.sleep(RETRY_S)
+                    return
                 if file.dirty and file.dead is None:
                     file.exclusive = True  # also where the lease was to be given back with it
                     if error.code in PASSING:

@@ -16,7 +16,7 @@ from msgspec import Struct
 from node.wire.errors import TRANSIENT, Code, FsError
 
 # Errors of write-back after which others wait for the next attempt, instead of going on without the bytes
-PASSING = TRANSIENT | {Code.NOT_LEADER, Code.VERSION_MISMATCH, Code.LEASES_GONE}
+PASSING = TRANSIENT | {Code.NOT_LEADER, Code.VERSION_MISMATCH, Code.LEASES_GONE, Code.MEMBER_FULL}
 
 
 class Ledger(Struct, eq=False):

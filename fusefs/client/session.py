@@ -268,7 +268,7 @@ class Session(Questions):
             try:
                 return await self._bring(mutation, deadline)
             except FsError as error:
-                if not self._worth_repeating(mutation, error, began_s):
+                if not _worth_repeating(mutation, error.code, trio.current_time() - began_s):
                     raise
                 if (more := self._sparing.ask(error.code)) is not None:
                     log.warning("changes made here do not reach the metadata service: %s%s", error, and_more(more))
@@ -276,19 +276,6 @@ class Session(Questions):
             await trio.sleep(PAUSE_S_MAX)
             if mutation.batch:
                 deadline = self.deadline()
-
-    def _worth_repeating(self, mutation: Mutation, error: FsError, began_s: float) -> bool:
-        """Of what is in no batch only a commit is. Its error would pass for that of a full chunk server, and cost a
-        closed file its data. One that keeps them is told when there is still no room after a while: its writer
-        would else hear of a timeout."""
-        op = mutation.ops[0]
-        if mutation.batch:
-            return error.code in UNDECIDED
-        if not isinstance(op, api.Commit):
-            return False
-        if error.code is Code.NO_SPACE and trio.current_time() >= began_s + 2 * FULL_S:  # who drains was told first
-            return not self.journal.keeps(op.ino)
-        return error.code in UNDECIDED and error.code is not Code.TIMEOUT
 
     async def _bring(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
         """Have a part of the journal executed. Waits for no recall and names no new leader's term."""
@@ -358,6 +345,18 @@ class Session(Questions):
 
     def _guess(self, parent: int, name: bytes) -> int:
         return self.leases.name(parent, name, self.now_s()) or self.guess(parent, name)
+
+
+def _worth_repeating(mutation: Mutation, code: Code, tried_s: float) -> bool:
+    """Whether a part of the journal is sent again. Of what is in no batch only a commit is, for its file may be closed;
+    and not for long where there is no room, or a writer would hear of a timeout instead."""
+    if mutation.batch:
+        return code in UNDECIDED
+    if not isinstance(mutation.ops[0], api.Commit):
+        return False
+    if code is Code.MEMBER_FULL:
+        return tried_s < 2 * FULL_S  # who drains was told first
+    return code in UNDECIDED and code is not Code.TIMEOUT
 
 
 def _written(ops: Sequence[api.Op]) -> Optional[int]:

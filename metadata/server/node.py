@@ -126,8 +126,8 @@ class Node:
     def propose(self, data: bytes, done: Done[Outcome]) -> None:
         """Put ``data`` into the log; ``done`` is called after it is durable on a quorum and applied here.
 
-        Raises NOT_LEADER elsewhere than on the leader and OVERLOADED when too much is uncommitted; then ``done`` is
-        not called. ``done`` may get NOT_LEADER or RETRY later: then the entry may or may not come to be applied.
+        Raises NOT_LEADER elsewhere than on the leader, OVERLOADED when too much is uncommitted, and MEMBER_FULL; then
+        ``done`` is not called. It may get NOT_LEADER or RETRY later: then the entry may or may not come to be applied.
         """
         self._check_proposal()
         try:
@@ -151,7 +151,7 @@ class Node:
         if self.role is not Role.LEADER or self.core.role is not Role.LEADER:
             raise self.not_leader()
         if self._stuck is not None:
-            raise FsError(Code.NO_SPACE, f"the disk of member {self.member} is full")
+            raise FsError(Code.MEMBER_FULL, f"the disk of member {self.member} is full")
 
     def read(self, done: Callable[[Optional[FsError]], None]) -> None:
         """Call ``done(None)`` when applied state is at least as new as everything acknowledged before this call."""

@@ -56,6 +56,7 @@ class Code(enum.IntEnum):
     SKIPPED = 50
     STALE_EPOCH = 51
     LOG_FULL = 53  # too much data waits in the log: put it on chunk servers
+    MEMBER_FULL = 54  # the leader's log takes nothing at all until its disk has room, so nothing overtakes this either
     LEASES_GONE = 52  # the session holds leases of an earlier leader: it must drop them, then ask again
     CORRUPT_BLOCK = 60
     MISSING_BLOCK = 61
@@ -103,6 +104,7 @@ _ERRNO: dict[Code, int] = {
     Code.NO_LOCKS: errno.ENOLCK,
     Code.BEYOND_END: errno.ENXIO,
     Code.TIMEOUT: errno.ETIMEDOUT,
+    Code.MEMBER_FULL: errno.ENOSPC,
 }
 
 _RETRYABLE = frozenset({Code.NOT_LEADER, Code.OVERLOADED, Code.RETRY, Code.UNREACHABLE, Code.SHUTTING_DOWN})
@@ -113,7 +115,7 @@ TRANSIENT = REFUSALS | {
     Code.UNREACHABLE, Code.TIMEOUT, Code.OVERLOADED, Code.SHUTTING_DOWN, Code.RETRY, Code.STALE_EPOCH,
 }
 # A mutation that fails so may have been executed, by this try or one before: only its own number finds that out
-UNDECIDED = REFUSALS | {Code.TIMEOUT, Code.NO_SPACE, Code.OVERLOADED, Code.IO, Code.PROTOCOL}
+UNDECIDED = REFUSALS | {Code.TIMEOUT, Code.NO_SPACE, Code.MEMBER_FULL, Code.OVERLOADED, Code.IO, Code.PROTOCOL}
 
 
 class FsError(Exception):

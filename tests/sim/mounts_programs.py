@@ -38,7 +38,7 @@ MAY_HAPPEN = frozenset(
     (
         Code.NOT_FOUND, Code.EXISTS, Code.STALE, Code.TIMEOUT, Code.UNKNOWN_SESSION, Code.FENCED,
         Code.IS_DIRECTORY, Code.NOT_DIRECTORY, Code.NOT_EMPTY, Code.INVALID, Code.PERMISSION,
-        Code.NO_SPACE, Code.IO,
+        Code.NO_SPACE, Code.MEMBER_FULL, Code.IO,
     )
 )  # fmt: skip
 

@@ -20,6 +20,7 @@ from unittest import mock
 import trio
 
 from metadata import api
+from metadata.server.service import Service
 from node.wire.errors import REFUSALS, Code, FsError
 from tests.sim.mounts_kernel import Wire
 from tests.unit.client.test_leases import Truth
@@ -166,6 +167,26 @@ class Refusals(Outages):
 
     def _pass_on(self, peer: object, deliver: Callable[..., object], *arguments: Any, **to: int) -> object:
         return self._refusal(peer) is not None or deliver(*arguments, **to)
+
+
+class NoRoom(Outages):
+    """Instead, the leader's disk is so full that its log takes nothing from mounts, not even what a journal brings."""
+
+    def _hits(self, peer: object, message: Any) -> Optional[Outage]:
+        super()._hits(peer, message)
+        return None
+
+    @contextmanager
+    def during(self, truth: Truth, timeout_s: float) -> Iterator[None]:
+        propose = Service._propose
+
+        def unless_full(*proposal: Any) -> None:
+            if any(trio.current_time() < outage.until_s for outage in self._going):
+                raise FsError(Code.MEMBER_FULL, "the disk of the leader is full")
+            propose(*proposal)
+
+        with super().during(truth, timeout_s), mock.patch.object(Service, "_propose", unless_full):
+            yield
 
 
 @contextmanager

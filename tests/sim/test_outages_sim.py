@@ -13,7 +13,7 @@ from tests.harness import LONG
 from tests.seeded import play_schedules
 from tests.sim import test_beliefs_sim
 from tests.sim.beliefs import watched
-from tests.sim.outages import Outages, Refusals, lossy
+from tests.sim.outages import NoRoom, Outages, Refusals, lossy
 from tests.sim.troubles import judged
 from tests.unit.client import test_locks_alone
 
@@ -24,6 +24,7 @@ PLAYS = test_beliefs_sim.PLAYS | {
 SHORT = ("crowded", "locks")
 TRUSTING = ("one file", "given back", "moves", "two directories", "access lists")  # their programs expect no failure
 HASTY = ("mounts", "crowded", "unruly", "locks")  # the others choose their own time-outs, and their checkers go by them
+PATIENT = ("mounts", "crowded", "unruly", "garden", "shelf", "locked shelf")  # their programs expect a full disk
 TIMEOUTS_S = (2.0, 4.0, REQUEST_TIMEOUT_S)
 
 
@@ -46,3 +47,9 @@ def test_all_holds_while_one_kind_of_message_is_lost(kind: str) -> None:
 @pytest.mark.parametrize("kind", PLAYS if LONG else SHORT)
 def test_all_holds_while_servers_refuse_mounts(kind: str) -> None:
     assert play_schedules("refusals", SCHEDULES, partial(play, kind, trouble=Refusals))
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("kind", PATIENT if LONG else PATIENT[-1:])
+def test_all_holds_while_the_log_takes_nothing(kind: str) -> None:
+    assert play_schedules("no room", SCHEDULES, partial(play, kind, trouble=NoRoom))

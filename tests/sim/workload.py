@@ -45,7 +45,8 @@ SHARED = b"shared"
 _FILE = 0o100644
 _TIMEOUT_S = 0.4
 _AGAIN = frozenset(
-    {Code.NOT_LEADER, Code.RETRY, Code.OVERLOADED, Code.NO_SPACE, Code.BUSY, Code.UNREACHABLE, Code.TIMEOUT}
+    {Code.NOT_LEADER, Code.RETRY, Code.OVERLOADED, Code.NO_SPACE, Code.BUSY, Code.UNREACHABLE, Code.TIMEOUT,
+     Code.MEMBER_FULL}
 )
 _encode = msgspec.msgpack.Encoder().encode
 

@@ -40,7 +40,7 @@ WORK_S, SETTLE_S = 10_000.0, 300.0  # nobody waits for ever
 RETRIED_S = 60.0  # by then what could not be written back was tried again
 ALL_BYTES = 16 * MIB  # no file gets as long
 ENDED = frozenset({Code.IO, Code.UNKNOWN_SESSION, Code.FENCED})  # what a fence leads to
-MAY_HAPPEN = frozenset({Code.TIMEOUT, Code.NO_SPACE, Code.STALE, Code.NOT_FOUND})
+MAY_HAPPEN = frozenset({Code.TIMEOUT, Code.NO_SPACE, Code.MEMBER_FULL, Code.STALE, Code.NOT_FOUND})
 
 T = TypeVar("T")
 

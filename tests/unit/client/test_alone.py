@@ -848,14 +848,14 @@ async def test_who_waits_for_what_the_service_has_no_room_for_is_told_so(autojum
     async with world.mount() as volume:
         handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
         await volume.fsync(handle)
-        full = always(api.Submit, Code.NO_SPACE)
+        full = always(api.Submit, Code.MEMBER_FULL)
         world.member.before.append(full)
         await volume.write(handle, 0, b"data")
         for patience_s in 5, 0.1, 0.1:
             began = trio.current_time()
             with pytest.raises(FsError) as raised:
                 await volume.fsync(handle)
-            assert raised.value.code is Code.NO_SPACE and trio.current_time() - began < patience_s
+            assert raised.value.code is Code.MEMBER_FULL and trio.current_time() - began < patience_s
         assert (await volume.statfs()).files == 2
         world.member.before.remove(full)
         await trio.sleep(1)

@@ -29,7 +29,7 @@ async def open_beside_a_full_log(world: World, volume: Volume) -> tuple[Handle, 
     """An empty file that is durable, and the rule by which the leader has had no room since."""
     handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
     await volume.fsync(handle)
-    full = always(api.Submit, Code.NO_SPACE)
+    full = always(api.Submit, Code.MEMBER_FULL)
     world.member.before.append(full)
     return handle, full
 
@@ -40,7 +40,7 @@ async def write_and_close(volume: Volume, handle: Handle, data: bytes) -> None:
     await volume.release(handle)
 
 
-@pytest.mark.parametrize("code", [Code.NO_SPACE, Code.IO])
+@pytest.mark.parametrize("code", [Code.MEMBER_FULL, Code.IO])
 def test_a_large_file_outlasts_a_leader_that_takes_no_commit(code: Code) -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         data = truth.rng.randbytes(GROUP_BYTES_MAX + MIB)  # too much for a batch
@@ -58,7 +58,7 @@ async def test_who_syncs_a_large_file_hears_that_the_leader_has_no_room(autojump
     async with world.mount() as volume:
         handle, full = await open_beside_a_full_log(world, volume)
         await volume.write(handle, 0, LARGE)
-        with pytest.raises(FsError, match="NO_SPACE"):
+        with pytest.raises(FsError, match="MEMBER_FULL"):
             await volume.fsync(handle)
         world.member.before.remove(full)
         await trio.sleep(1)
@@ -91,7 +91,7 @@ async def test_who_writes_a_large_file_hears_that_the_leader_has_no_room(autojum
     world = World(alone=True)
     async with world.mount(dirty_bytes_max=2 * GROUP_BYTES_MAX) as volume:
         handle, full = await open_beside_a_full_log(world, volume)
-        with pytest.raises(FsError, match="NO_SPACE"):
+        with pytest.raises(FsError, match="MEMBER_FULL"):
             for offset in range(0, 4 * GROUP_BYTES_MAX, MIB):
                 await volume.write(handle, offset, bytes(range(256)) * (MIB // 256))
         world.member.before.remove(full)
@@ -100,12 +100,19 @@ async def test_who_writes_a_large_file_hears_that_the_leader_has_no_room(autojum
     world.check()
 
 
-async def test_a_large_file_that_is_closed_waits_for_room_in_the_log(autojump_clock: object) -> None:
+@pytest.mark.parametrize("read", [False, True])
+async def test_a_large_file_that_is_closed_waits_for_room_in_the_log(autojump_clock: object, read: bool) -> None:
     world = World(alone=True)
     async with world.mount() as volume:
+        readers = []
         handle, full = await open_beside_a_full_log(world, volume)
+        if read:
+            readers.append(await volume.open(handle.ino, os.O_RDONLY))
         await write_and_close(volume, handle, LARGE)
         await trio.sleep(100)
+        assert volume._session.journal.concerns((handle.ino,)), "what is done later would arrive without it"
+        for reader in readers:
+            await volume.release(reader)
         world.member.before.remove(full)
         await volume.syncfs()
         assert await contents(volume, handle.ino) == LARGE

@@ -339,7 +339,7 @@ async def test_who_writes_waits_for_room_while_data_move(alone: bool, autojump_c
         await volume.fsync(await write(volume, b"f", random.Random(0).randbytes(72 * MIB)))
 
 
-@pytest.mark.parametrize("code", [Code.UNREACHABLE, Code.NO_SPACE])
+@pytest.mark.parametrize("code", [Code.UNREACHABLE, Code.NO_SPACE, Code.MEMBER_FULL])
 async def test_nobody_waits_for_room_while_data_move_in_vain(code: Code, autojump_clock: object) -> None:
     """What cannot be committed is put again and again, which keeps the line busy for ever."""
     world, line = World(servers=3, replicas=3), Line(5 * 125_000)
@@ -366,7 +366,7 @@ async def test_no_sync_waits_for_a_full_service_while_data_move_in_vain(autojump
         await volume.syncfs()
         for store in world.stores.values():
             store.before.append(line)
-        world.member.before.append(always(api.Submit, Code.NO_SPACE))
+        world.member.before.append(always(api.Submit, Code.MEMBER_FULL))
         for number, handle in enumerate(handles):
             for offset in range(0, 5 * MIB, MIB):
                 await volume.write(handle, offset, random.Random(number + offset).randbytes(MIB))

@@ -385,7 +385,7 @@ async def test_a_full_disk_of_the_leader_keeps_nobody_from_writing(tmp_path: Pat
             try:
                 await session.do(make(b"%d" % session.sequence))
             except FsError as error:
-                assert error.code is Code.NO_SPACE
+                assert error.code in (Code.NO_SPACE, Code.MEMBER_FULL)
                 await trio.sleep(0.05)
             return node_of(made, full).role is not Role.LEADER
 

@@ -457,7 +457,7 @@ async def test_a_full_disk_waits_and_goes_on(tmp_path: Path) -> None:
         with pytest.raises(FsError) as caught:
             while True:
                 await made.call(1, session.request(make(b"%d" % session.sequence)), 0.3)
-        assert caught.value.code in (Code.NO_SPACE, Code.TIMEOUT)
+        assert caught.value.code in (Code.NO_SPACE, Code.MEMBER_FULL, Code.TIMEOUT)
         with pytest.raises(FsError) as caught:
             await made.call(1, session.request(make(b"second")), 0.3)
         assert caught.value.code is Code.NO_SPACE

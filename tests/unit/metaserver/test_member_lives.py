@@ -213,7 +213,7 @@ class Life:
                     return await change(number)
                 except FsError as error:
                     self.say(f"  {error}")
-                    if error.code is not Code.NO_SPACE:
+                    if error.code not in (Code.NO_SPACE, Code.MEMBER_FULL):
                         return None
             await self.mend()
             await self.revive()
