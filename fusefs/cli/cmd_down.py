@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import click
 
-from fusefs.cli.layout import MEMBER_PREFIX, SERVER_PREFIX, Layout, check_entry, layout_of
+from fusefs.cli.layout import MEMBER_PREFIX, SERVER_PREFIX, Layout, layout_of
 from fusefs.cli.options import output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress
 from fusefs.cli.processes import OUT_OF_REACH, Ending, started
@@ -19,6 +19,7 @@ from fusefs.cli.unmounting import (
 from fusefs.mount import table
 from fusefs.mount.state import take_failures
 from node.host.exitcodes import Exit
+from node.host.paths import check_entry
 from node.wire.limits import STOP_FLUSH_S
 
 WAIT_S = STOP_FLUSH_S + 15.0  # a server gives up by itself before

@@ -25,7 +25,7 @@ from fusefs.mount import table
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.exitcodes import Exit, UsageError
 from node.host.lock import LivenessLock, lock_holder
-from node.host.paths import private_directory, replace_file
+from node.host.paths import check_entry, private_directory, replace_file
 from node.host.units import format_size
 
 LOOK_S = 0.5  # between looks for processes that other commands have started
@@ -82,6 +82,7 @@ def up(
     wish = Wish(table.absolute(mnt) if mnt else None, only, not no_start, detach, welcome)
     check_flags(flags)
     layout = layout_of(directory)
+    check_entry(layout.run)
     output = output_of(context)
     config = _configuration(layout, flags, wish)
     names = _names(config, wish)

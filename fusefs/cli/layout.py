@@ -13,7 +13,6 @@ from node.host.cluster import ClusterConfig
 from node.host.exitcodes import UsageError
 from node.host.lock import lock_holder
 from node.host.paths import full_path
-from node.wire.errors import Code, FsError
 
 CONFIG_NAME = "cluster.toml"
 UNITS_DIRECTORY = Path("/etc/fusefs")  # where those of systemd/ have their configuration
@@ -105,7 +104,7 @@ def layout_of(path: str | os.PathLike[str]) -> Layout:
 def config_path_of(cluster: str | os.PathLike[str]) -> Path:
     """Return the absolute path of a cluster.toml that was named itself or by its directory."""
     path = _absolute(cluster)
-    return path / CONFIG_NAME if path.is_dir() else path
+    return path / CONFIG_NAME if os.path.isdir(path) else path  # where it is closed, reading it says so
 
 
 def _absolute(path: str | os.PathLike[str]) -> Path:
@@ -118,12 +117,6 @@ def _absolute(path: str | os.PathLike[str]) -> Path:
     if shown != full:
         raise UsageError(f"the path of the cluster, {shown}, is not UTF-8; use another directory")
     return Path(full)
-
-
-def check_entry(directory: str | os.PathLike[str]) -> None:
-    """Raise UNAUTHORIZED where there is such a directory of a cluster, and this user may not look into it."""
-    if os.path.isdir(directory) and not os.access(directory, os.X_OK, effective_ids=True):
-        raise FsError(Code.UNAUTHORIZED, f"{os.fspath(directory)} is another user's: only he and root may do this")
 
 
 def names_of(config: ClusterConfig) -> list[str]:

@@ -9,11 +9,11 @@ from typing import Any, TypeVar
 
 import click
 
-from fusefs.cli.layout import check_entry
 from fusefs.cli.output import Output
 from node.host.cluster import ClusterConfig, split_address
 from node.host.exitcodes import UsageError
 from node.host.keys import CLIENT_NAME, key_path, load_keys
+from node.host.paths import check_entry
 from node.host.units import parse_size
 from node.rpc.security import CurveKeys
 

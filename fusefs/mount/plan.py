@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from fusefs.client.options import Cluster, Peer
 from fusefs.mount.options import MountOptions
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.keys import CLIENT_NAME, key_path, load_keys
+from node.host.paths import check_entry
 from node.rpc.security import CurveKeys
 from node.wire.limits import STOP_FLUSH_S
 
@@ -32,7 +34,9 @@ def make_plan(cluster_path: Path, mount: str, options: MountOptions) -> Plan:
     """Read the configuration and the keys. Raises what those raise."""
     config = load_cluster(cluster_path)
     keys = None
-    if config.transport != "ipc":
+    if config.transport == "ipc":  # behind closed sockets it would seem down
+        check_entry(os.path.dirname(config.members[0].address.removeprefix("ipc://")))
+    else:
         keys = load_keys(options.key or key_path(cluster_path, CLIENT_NAME))
     return Plan(cluster_path, mount, options, config, keys)
 

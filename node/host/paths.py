@@ -111,6 +111,16 @@ def private_directory(path: Path) -> Path:
     return path
 
 
+def check_entry(directory: str | os.PathLike[str]) -> None:
+    """Raise UNAUTHORIZED where this user may not look into a directory of a cluster, or into one above it."""
+    try:
+        os.stat(os.path.join(directory, "."))
+    except PermissionError:
+        raise FsError(Code.UNAUTHORIZED, f"{directory} is closed to this user: ask its owner or root") from None
+    except OSError:
+        pass  # as where there is none: who needs it says so
+
+
 def data_directory(path: Path) -> None:
     """Make the private directory of a process's data, or check the one that is there. A symlink may lead to it, as to
     another disk, or as systemd makes one for a dynamic user; NOT_FOUND where it leads nowhere."""

@@ -945,6 +945,23 @@ def test_a_configuration_that_is_closed_to_who_asks(cluster: Cluster) -> None:
     assert done.returncode == 5 and "Permission denied" in done.stderr and len(done.stderr.splitlines()) == 1
 
 
+@pytest.mark.parametrize(("verb", "closed"), [("up", "."), ("down", "."), ("status", ".."), ("mount", "run")])
+def test_a_cluster_that_is_closed_to_who_asks(tmp_path: Path, verb: str, closed: str) -> None:
+    """As ``up`` makes it, in a private home, or with only its sockets closed, where it would seem down."""
+    directory, mount = tmp_path / "home" / "cluster", tmp_path / "mnt"
+    run(FUSEFS, "up", directory, "--no-start")
+    mount.mkdir()
+    stranger = without("dac_override", "dac_read_search") if os.geteuid() == 0 else []
+    more: list[str | Path] = [mount] if verb == "mount" else []
+    barrier = (directory / closed).resolve()
+    barrier.chmod(0)
+    try:
+        done = run(*stranger, FUSEFS, verb, directory, *more, check=False)
+    finally:
+        barrier.chmod(0o700)
+    assert done.returncode == 5 and len(done.stderr.splitlines()) == 1, done.stderr
+
+
 def test_a_port_in_use(tmp_path: Path) -> None:
     made = Cluster(tmp_path / "d")
     with socket.socket() as taken:
