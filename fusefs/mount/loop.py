@@ -12,7 +12,8 @@ answer from memory and the next request is there already. Here
 * after ``BUDGET`` requests without a pause, or ``TURN_S``, the loop gets its turn, for the tasks that talk to the
   servers;
 * no more is read while ``busy_max`` requests wait in handlers, each with its buffer; but for a while where the kernel
-  is to hand over mapped pages, because those may wait for that (``admitting``);
+  is to hand over mapped pages, because those may wait for that (``admitting``); and while they are stuck, as in an
+  outage, because a deadline begins only when its request is read (``relieve``);
 * requests may be answered that nobody here has been told of (``gather``): that is made good before anything else runs.
 
 The kernel takes a request back when who asks is killed before it was read. Read(2) would then wait for the next one,
@@ -39,6 +40,7 @@ import trio
 BUDGET = 48  # requests
 TURN_S = 0.001  # a turn costs as much as a request or two
 SPIN_S = 0.00005  # after an answer, for the next request
+STUCK_S = 0.5  # all workers are busy for so long, and have not read a request each meanwhile
 
 R = TypeVar("R")
 Work = Callable[..., Coroutine[Any, Any, None]]
@@ -48,13 +50,19 @@ def _nothing() -> None:
     """What comes is handed over at once."""
 
 
+def _never() -> bool:
+    return False
+
+
 class _Lock:
     """Held by the worker that waits for a request. Not handed over."""
 
     def __init__(self, busy_max: int) -> None:
         self.workers = 0
         self.admitting = 0
-        self._busy_max = busy_max
+        self.taken = 0  # so many times
+        self.roomy: Callable[[], bool] = _never  # whether one more is read beyond ``busy_max``
+        self.busy_max = busy_max
         self._held = False
         self._parked: deque[trio.lowlevel.Task] = deque()
         self.closing = False
@@ -64,10 +72,16 @@ class _Lock:
         """Whether a worker other than the one that holds it has something to do."""
         return self.workers > len(self._parked) + 1
 
+    @property
+    def full(self) -> bool:
+        """Whether ``busy_max`` requests or more wait in handlers."""
+        return self.workers - len(self._parked) - self._held >= self.busy_max
+
     async def __aenter__(self) -> None:
-        while self._held or (self.workers > self._busy_max and self._crowded(len(self._parked))):
+        while self._held or (self.workers > self.busy_max and self._crowded(len(self._parked))):
             await self._park()
         self._held = True
+        self.taken += 1
 
     async def __aexit__(self, *exc: object) -> None:
         self._held = False
@@ -75,7 +89,7 @@ class _Lock:
             self.kick()  # each worker has to see it, one after the other
 
     def _crowded(self, parked: int) -> bool:
-        return self.workers - parked > self._busy_max and not (self.admitting or self.closing)
+        return self.workers - parked > self.busy_max and not (self.admitting or self.closing or self.roomy())
 
     async def _park(self) -> None:
         task = trio.lowlevel.current_task()
@@ -208,6 +222,19 @@ class Loop:
             yield
         finally:
             self._lock.admitting -= 1
+
+    async def relieve(self, roomy: Callable[[], bool]) -> None:
+        """While the workers are stuck more requests are read, as long as ``roomy``. Else each ``busy_max`` of them
+        would wait for one more deadline, and so would the close(2) of a killed program. Until cancelled."""
+        lock = self._lock
+        while True:
+            full, taken = lock.full, lock.taken
+            await trio.sleep(STUCK_S)
+            if not lock.full:
+                lock.roomy = _never
+            elif full and lock.taken - taken < lock.busy_max:
+                lock.roomy = roomy
+                lock.kick()
 
     def gather(self, hand_over: Callable[[], None]) -> None:
         """Requests are answered that nobody has been told of; ``hand_over`` tells, before anything else can run."""

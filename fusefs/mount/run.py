@@ -70,6 +70,7 @@ log = get_logger(__name__)
 DEVICE = "/dev/fuse"
 WORKERS_MIN, WORKERS_MAX = 8, 32  # each holds a buffer of 1 MiB
 WORKERS_ADMITTED_MAX = 512  # while a recall waits for mapped pages, which come behind what waits for the recall
+CARRIED_BYTES_MAX = WORKERS_MAX << 20  # as many also while workers are stuck, until their reads and writes have so much
 READ_AHEAD_KIB = 1024  # of the kernel: reads then come in requests of 1 MiB
 FLUSH_PAUSE_S = 1.0
 CLAIM_PAUSE_S = 0.05
@@ -287,6 +288,8 @@ class _Kernel:
                 nursery.start_soon(self._operations.reopening.run)
                 nursery.start_soon(self._report_when_asked)
                 nursery.start_soon(self._loop, nursery.cancel_scope)
+                if self._loop_of_ours is not None:
+                    nursery.start_soon(self._loop_of_ours.relieve, self._roomy)
                 await self._probe()
                 self._allow_caching(nursery)
                 await self._show(nursery, socket_path)
@@ -392,6 +395,9 @@ class _Kernel:
         workers_max = WORKERS_MAX if self._loop_of_ours is None else WORKERS_ADMITTED_MAX
         await pyfuse3.main(min_tasks=WORKERS_MIN, max_tasks=workers_max)
         done.cancel()
+
+    def _roomy(self) -> bool:
+        return self._operations.carried_bytes < CARRIED_BYTES_MAX
 
     async def _probe(self) -> None:
         """Ask our own mount as any program would: then it serves."""

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from tests.harness import FUSEFS, Cluster, run, wait_for
+from tests.harness import FUSEFS, LONG, Cluster, cluster, run, stopped, wait_for
 
 # A mount that takes so long from seeing a request to reading it that whoever asked is gone by then.
 KILLS = """
@@ -65,3 +67,21 @@ def test_a_mount_goes_on_when_a_request_is_gone_before_it_was_read(
         serves.kill()
         serves.wait()
         subprocess.run(["umount", "-l", str(mount)], capture_output=True)
+
+
+@pytest.mark.skipif(not LONG, reason="runs with LONG=1")
+def test_behind_hundreds_of_calls_nobody_waits_for_more_than_one_deadline(tmp_path: Path) -> None:
+    with cluster(tmp_path / "cluster") as made:
+        mount = made.mount(tmp_path / "mount", "-o", "timeout=5")
+        (mount / "f").touch()
+        with open(mount / "f", "rb") as file:
+            holds = subprocess.Popen(["sleep", "60"], stdin=file)
+        with holds, stopped(*made.server_pids().values()), ThreadPoolExecutor(200) as pool:
+            began_s = time.monotonic()
+            calls = [pool.submit(os.statvfs, mount) for _ in range(200)]
+            time.sleep(0.5)
+            holds.kill()
+            holds.wait()
+            assert time.monotonic() - began_s < 4, "its close waited behind them"
+            assert all(isinstance(call.exception(), TimeoutError) for call in calls)
+            assert time.monotonic() - began_s < 9

@@ -92,6 +92,7 @@ class Handlers(pyfuse3.Operations):
         self.quiet_answers: Callable[[], tuple[int, ...]] = lambda: ()
         self.store: Callable[[int, Buffer], bool] | None = None  # puts a file into pages of the kernel, which has none
         self._copier: int | None = None  # the thread that last used copy_file_range(2): ``store`` is not worth it
+        self.carried_bytes = 0  # of the writes, and the reads past pages, that are being answered
         self._unsettled: tuple[int, Settled | None] = 0, None  # the thread that has written last, and its commit
         self.extend: Extend | None = None  # ``Notifier.extend``
         self.forget_pages: ForgetPages | None = None  # ``Notifier.forget_pages``

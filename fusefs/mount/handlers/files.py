@@ -165,9 +165,13 @@ class FileHandlers(Handlers):
                 raise FsError(Code.INTERRUPTED, "the file was made shorter meanwhile")
         else:
             self.askers.serves(thread)  # who waits for pages can be killed as it is, and others may wait for the same
-            if self._passes_stores(handle):
-                await self.bring(handle.ino)
-            data = await self.volume.read(handle, off, size)
+            self.carried_bytes += size  # of the others the kernel sends only a dozen at a time
+            try:
+                if self._passes_stores(handle):
+                    await self.bring(handle.ino)
+                data = await self.volume.read(handle, off, size)
+            finally:
+                self.carried_bytes -= size
         self.profile.operations["read"].bytes += len(data)
         return data
 
@@ -227,11 +231,15 @@ class FileHandlers(Handlers):
         handle = self.files[fh]
         paged = self.paged is not None and self.paged()  # before anything is awaited
         uid, thread, flags = (handle.uid, 0, handle.flags) if self.writer is None else self.writer()
-        if paged or not flags & os.O_APPEND:
-            written = await self._write(handle, off, buf, paged, uid, thread, flags)
-        else:
-            append = partial(self._write, handle, off, buf, paged, uid, thread, flags)
-            written = await self._appends.in_turn(handle, append)
+        self.carried_bytes += len(buf)
+        try:
+            if paged or not flags & os.O_APPEND:
+                written = await self._write(handle, off, buf, paged, uid, thread, flags)
+            else:
+                append = partial(self._write, handle, off, buf, paged, uid, thread, flags)
+                written = await self._appends.in_turn(handle, append)
+        finally:
+            self.carried_bytes -= len(buf)
         self.profile.operations["write"].bytes += written
         if self.follow is not None and not paged and handle not in self._appends and self.volume.follows(handle, flags):
             ino = handle.ino

@@ -92,6 +92,28 @@ async def test_more_requests_are_read_only_while_they_are_admitted() -> None:
         nursery.cancel_scope.cancel()
 
 
+async def test_more_are_read_while_all_workers_are_stuck_and_there_is_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fusefs.mount.loop.STUCK_S", 0.01)
+    loop, begun, over = Loop(2), list[int](), trio.Event()
+
+    async def handler(request: int) -> None:
+        begun.append(request)
+        await over.wait()
+
+    session = Session(loop, handler)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(session.run)
+        nursery.start_soon(loop.relieve, lambda: len(begun) != 3)
+        for request in range(6):
+            session.theirs.send(bytes([request]))
+        await until(lambda: len(begun) >= 3)
+        await trio.sleep(0.05)
+        assert len(begun) == 3
+        over.set()
+        await until(lambda: len(begun) == 6 and not loop.Lock().roomy())
+        nursery.cancel_scope.cancel()
+
+
 async def test_all_are_answered_and_slow_ones_overlap(loop: Loop) -> None:
     """Requests that wait for one another: served one by one they would wait for ever."""
     answered: list[int] = []
