@@ -18,6 +18,7 @@ from fusefs.client.journal import Journal
 from fusefs.client.leader import PAUSE_S_MIN
 from fusefs.client.leases import Leases
 from fusefs.client.recalls import Recalls
+from node.host.sparing import Sparing, and_more
 from node.wire.errors import Code, FsError
 from node.wire.limits import RECLAIM_AFTER_S
 
@@ -45,6 +46,7 @@ class Exclusive:
 
     def __init__(self, session: Session) -> None:
         self._session = session
+        self._sparing = Sparing()
         self.term = 0
         self.reclaim_after_s = RECLAIM_AFTER_S
         self.surrender: Callable[[Optional[Collection[int]], float], Awaitable[Sequence[int]]]  # set by Closing
@@ -97,7 +99,8 @@ class Exclusive:
             except FsError as error:
                 if error.code is not Code.TIMEOUT:
                     raise
-                log.warning("changes made here cannot be brought to a new leader yet: %s", error)
+                if (more := self._sparing.ask(error.code)) is not None:  # each call that waits comes here
+                    log.warning("changes made here cannot be brought to a new leader yet: %s%s", error, and_more(more))
                 await self._session.keep([*{*journal.inos(), *self.kept()}], deadline)
         if self.term == term:
             self.term = named
