@@ -69,8 +69,8 @@ log = get_logger(__name__)
 
 DEVICE = "/dev/fuse"
 WORKERS_MIN, WORKERS_MAX = 8, 32  # each holds a buffer of 1 MiB
-WORKERS_ADMITTED_MAX = 512  # while a recall waits for mapped pages, which come behind what waits for the recall
-CARRIED_BYTES_MAX = WORKERS_MAX << 20  # as many also while workers are stuck, until their reads and writes have so much
+WORKERS_ADMITTED_MAX = 512  # while the others are stuck, or a recall waits for mapped pages that come behind them
+CARRIED_BYTES_MAX = WORKERS_MAX << 20  # in the reads and writes of stuck workers; beyond, no more are admitted
 READ_AHEAD_KIB = 1024  # of the kernel: reads then come in requests of 1 MiB
 FLUSH_PAUSE_S = 1.0
 CLAIM_PAUSE_S = 0.05
