@@ -129,7 +129,7 @@ class Node:
         Raises NOT_LEADER elsewhere than on the leader, OVERLOADED when too much is uncommitted, and MEMBER_FULL; then
         ``done`` is not called. It may get NOT_LEADER or RETRY later: then the entry may or may not come to be applied.
         """
-        self._check_proposal()
+        self.check_proposal()
         try:
             index, term = self.core.propose(data)
         except ProposalDropped as dropped:
@@ -139,7 +139,7 @@ class Node:
 
     def propose_conf(self, change: ConfChange, done: Done[Outcome]) -> None:
         """Propose a change of membership; ``done`` as in ``propose``. BUSY while it is not possible."""
-        self._check_proposal()
+        self.check_proposal()
         try:
             index, term = self.core.propose_conf(change)
         except ProposalDropped as dropped:
@@ -147,7 +147,8 @@ class Node:
         self._proposals.add(index, term, done)
         self.wake()
 
-    def _check_proposal(self) -> None:
+    def check_proposal(self) -> None:
+        """Raise NOT_LEADER or MEMBER_FULL where nothing at all can be proposed now."""
         if self.role is not Role.LEADER or self.core.role is not Role.LEADER:
             raise self.not_leader()
         if self._stuck is not None:

@@ -106,6 +106,7 @@ class Service:
             raise FsError(Code.INVALID, f"{len(request.ops)} operations")
         if self.node.role is Role.LEADER:
             if self.node.full and not request.journal and not all(type(op) in FREEING for op in request.ops):
+                self.node.check_proposal()  # where not even a removal is taken, data may wait for room
                 raise FsError(Code.NO_SPACE, "the disk of the metadata leader is full: only removals are taken")
             self.leasing.hear(call, request.session, request.lease_term)
             self.leasing.table.settle(request.session, request.lowest_unacked)

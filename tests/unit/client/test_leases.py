@@ -80,6 +80,9 @@ class Node:
     def not_leader(self) -> FsError:
         return FsError(Code.NOT_LEADER, "not any more")
 
+    def check_proposal(self) -> None:
+        """Its log takes removals, however ``full``."""
+
     def propose(self, data: bytes, done: Callable[[Outcome | None, FsError | None], None]) -> None:
         self.proposals.append((data, done))
         self.truth.nursery.start_soon(self.apply_one, self.term)

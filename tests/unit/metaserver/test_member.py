@@ -460,7 +460,7 @@ async def test_a_full_disk_waits_and_goes_on(tmp_path: Path) -> None:
         assert caught.value.code in (Code.NO_SPACE, Code.MEMBER_FULL, Code.TIMEOUT)
         with pytest.raises(FsError) as caught:
             await made.call(1, session.request(make(b"second")), 0.3)
-        assert caught.value.code is Code.NO_SPACE
+        assert caught.value.code is Code.MEMBER_FULL, "at NO_SPACE a mount gives up the data of a shared file"
         disk.full = False
         node = made[1].node
         assert node is not None
