@@ -301,10 +301,10 @@ class Registration(ABC):
         """Whether there is time left."""
         return trio.current_time() < deadline
 
-    async def behind_journal(self, deadline: float, *, patient: bool = False) -> float:
+    async def behind_journal(self, deadline: float) -> float:
         """Return when all that is in the journal has arrived, however long its data take while they move; and the
         deadline for what has waited for that, which leaves it a moment. Raises as ``Journal.drain``."""
-        await self.journal.drain(deadline, patient=patient, while_moving=True)
+        await self.journal.drain(deadline, patient=False, while_moving=True)
         return max(deadline, min(trio.current_time() + LONGER_S, self.deadline()))
 
     async def call(self, request: msgspec.Struct, deadline: Optional[float] = None) -> Answer:

@@ -118,8 +118,7 @@ class Session(Questions):
         tickets: list[Ticket] = []
         with self.journal.suspended() if unnames else nullcontext():
             if ordered and self.journal:
-                patient = any(isinstance(op, api.Commit) for op in mutation.ops)  # or data would be given up
-                deadline = await self.behind_journal(deadline, patient=patient)
+                deadline = await self.behind_journal(deadline)
             if first:
                 await self._number(mutation, deadline)
             lowest = self._window.lowest()

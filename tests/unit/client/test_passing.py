@@ -117,3 +117,17 @@ async def test_a_large_file_that_is_closed_waits_for_room_in_the_log(autojump_cl
         await volume.syncfs()
         assert await contents(volume, handle.ino) == LARGE
     world.check()
+
+
+async def test_who_commits_behind_the_journal_hears_that_the_leader_has_no_room(autojump_clock: object) -> None:
+    """As a write to a file that others use too."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle, full = await open_beside_a_full_log(world, volume)
+        await volume.write(handle, 0, b"data")
+        with pytest.raises(FsError, match="MEMBER_FULL"):
+            await volume._session.submit(api.Commit(handle.ino + 1, (), 0, 0, 0))
+        world.member.before.remove(full)
+        await volume.syncfs()
+        await volume.release(handle)
+    world.check()
