@@ -295,6 +295,7 @@ class _Kernel:
                 await self._show(nursery, socket_path)
                 source = table.source_of(self._plan.cluster_path)
                 await in_thread(utab.note, source, self._plan.mount, self._plan.options.netdev)
+                await trio.lowlevel.checkpoint_if_cancelled()  # or a start that is given up would leave a dead mount
                 serving()
                 nursery.start_soon(self._unmount_on_stop)
             if not (self._brought or self.lost) and await self._operations.mappable.still_mapped():

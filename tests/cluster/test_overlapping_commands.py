@@ -10,8 +10,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from node.host.cluster import load_cluster
-from tests.harness import FUSEFS, Cluster, need_fuse, run, wait_for
+from tests.harness import FUSEFS, LONG, Cluster, need_fuse, run, wait_for
 
 SOON_S = 30
 
@@ -69,6 +71,22 @@ def test_nothing_is_mounted_after_the_command_that_waited_for_it_was_ended(clust
         wait_for(lambda: any(cluster.directory.glob("run/mount-*.pid")), SOON_S, "the mount to wait for a leader")
         command.terminate()
     wait_for(lambda: not cluster.pids(), 10, "its end")
+
+
+@pytest.mark.skipif(not LONG, reason="the process waits in vain to close its session")
+def test_no_dead_mount_is_left_where_the_command_ends_at_the_last_moment(cluster: Cluster, tmp_path: Path) -> None:
+    need_fuse()
+    (mount := tmp_path / "mnt").mkdir()
+    cluster.up()
+    late = "import os, time; from fusefs.mount import main, utab\n"
+    late += "utab.note = lambda *_: (os.kill(os.getppid(), 9), time.sleep(0.3)); main.main()"
+    hook = "from fusefs.mount.launch import MountRequest\ncommand = MountRequest.command\n"
+    hook += f"MountRequest.command = lambda it: [sys.executable, '-c', {late!r}, *command(it)[4:]]"
+    servers = set(cluster.pids())
+    with hooked(hook, "mount", cluster.config, mount) as command:
+        assert command.wait(SOON_S) == -signal.SIGKILL
+    wait_for(lambda: set(cluster.pids()) == servers, 10, "its end")
+    assert not os.listdir(mount)
 
 
 def test_a_server_that_is_added_while_it_is_removed_is_in_the_file_if_it_serves(cluster: Cluster) -> None:
