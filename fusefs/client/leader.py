@@ -9,6 +9,7 @@ import msgspec
 import trio
 
 from fusefs.client.caller import Answer, Caller
+from metadata import api
 from node.wire.errors import REFUSALS, Code, FsError
 
 TRY_TIMEOUT_S = 5.0  # of one attempt; the next one, with the same sequence, may go to another member
@@ -19,6 +20,7 @@ PAUSE_S_MAX = 0.5
 _AGAIN = frozenset(
     {Code.NOT_LEADER, Code.UNREACHABLE, Code.TIMEOUT, Code.OVERLOADED, Code.RETRY, Code.SHUTTING_DOWN}
 )
+BOTCHED = (Code.IO, Code.PROTOCOL)  # a member has failed at it, or its answer cannot be read: it may be executed
 _LEADER_LOST = frozenset({Code.NOT_LEADER, Code.UNREACHABLE, Code.SHUTTING_DOWN})
 _NEXT_MEMBER = frozenset({Code.NOT_LEADER, Code.UNREACHABLE, Code.TIMEOUT, Code.SHUTTING_DOWN})
 
@@ -68,7 +70,7 @@ class Leader:
                     continue
                 if error.code in REFUSALS and (self.known or not self._stands(asked)):  # it may be another, or mended
                     refusals[asked], error = error, FsError(Code.UNREACHABLE, error.detail)
-                if error.code not in _AGAIN:
+                if not _asked_again(request, error.code):
                     self._heard(asked)
                     raise
                 self.retries += 1
@@ -154,3 +156,13 @@ class Leader:
 
     def statistics(self) -> dict[str, Any]:
         return {"member": self._current, "calls": self.calls, "retries": self.retries}
+
+
+def _asked_again(request: msgspec.Struct, code: Code) -> bool:
+    """What a member has botched fails at once where a program has asked for it. All else may be needed to store data,
+    and those would be given up as if a block that they are merged with could not be read."""
+    if code not in BOTCHED:
+        return code in _AGAIN
+    if isinstance(request, api.Submit):  # the journal insists by itself; an empty release asks for an outcome
+        return type(request.ops[0]) is (api.Release if request.journal else api.Commit)
+    return request.journal if isinstance(request, api.Read) else True

@@ -17,7 +17,7 @@ import trio
 from fusefs.client.askers import see_through
 from fusefs.client.channel import SessionChannel
 from fusefs.client.journal import FULL_S, Channel
-from fusefs.client.leader import PAUSE_S_MAX
+from fusefs.client.leader import BOTCHED, PAUSE_S_MAX
 from fusefs.client.learning import Lesson, locking, only_names_and_attributes, touched
 from fusefs.client.leases import Ticket
 from fusefs.client.mutation import Mutation
@@ -32,8 +32,6 @@ from node.wire.errors import UNDECIDED, Code, FsError
 log = logging.getLogger(__name__)
 
 R = TypeVar("R")
-
-_BOTCHED = (Code.IO, Code.PROTOCOL)  # a member has failed at it, or its answer cannot be read: it may be executed
 
 
 class Session(Questions):
@@ -171,7 +169,7 @@ class Session(Questions):
                 return cast(api.SubmitReply, answer.body)
             except FsError as error:
                 if not self._goes_on(mutation.session, error):
-                    mutation.doubtful = mutation.doubtful or bool(misses) or error.code in _BOTCHED
+                    mutation.doubtful = mutation.doubtful or bool(misses) or error.code in BOTCHED
                     raise
 
     async def outcome(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
@@ -305,7 +303,7 @@ class Session(Questions):
                 answer = await self._leader.call(request, deadline, misses, len(encode(request)))
                 break
             except FsError as error:
-                mutation.doubtful = mutation.doubtful or bool(misses) or error.code in _BOTCHED
+                mutation.doubtful = mutation.doubtful or bool(misses) or error.code in BOTCHED
                 if error.code is Code.LEASES_GONE and term:
                     term = 0
                     continue

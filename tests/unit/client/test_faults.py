@@ -496,9 +496,10 @@ async def test_an_append_whose_answer_is_botched_is_made_once(code: Code, autoju
     async with world.mount() as volume:
         handle, attr = await volume.create(ROOT_INO, b"log", 0o644, os.O_WRONLY | os.O_APPEND, 0, 0)
         await volume.write(handle, 0, b"one\n")
-        world.member.after.append(once(api.Submit, code))
+        world.member.after.append(always(api.Submit, code))
         with pytest.raises(FsError):
             await volume.fsync(handle)
+        world.member.after.clear()
         await volume.fsync(handle)
         assert await contents(volume, attr.ino) == b"one\n"
 

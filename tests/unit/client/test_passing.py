@@ -20,7 +20,7 @@ from storage.api import Put, PutReply
 
 from .test_leases import Truth, with_two_mounts
 from .test_strangers import refuse
-from .world import Rule, World, always, contents
+from .world import Rule, World, always, contents, once
 
 LARGE = bytes(range(256)) * ((GROUP_BYTES_MAX + MIB) // 256)  # too much for a batch
 
@@ -51,6 +51,36 @@ def test_a_large_file_outlasts_a_leader_that_takes_no_commit(code: Code) -> None
             assert await contents(second, attr.ino) == data
 
     with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("code", [Code.IO, Code.PROTOCOL])
+@pytest.mark.parametrize("kind", [api.GetClusterMap, api.Read])
+def test_a_closed_file_outlasts_a_leader_that_botches_questions(kind: type, code: Code) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, attr = await second.create(ROOT_INO, b"f", 0o644, os.O_WRONLY, 0, 0)
+        await write_and_close(second, handle, b"old")
+        await second.syncfs()
+        handle, data = await first.open(attr.ino, os.O_WRONLY), LARGE[: MIB // 2]
+        await first.write(handle, 0, b"new")
+        await first.fsync(handle)
+        first._placement._incarnation = 0  # as in a new session: the map is asked for
+        handle.file.forget_bounds()  # and its extents are counted
+        with refuse(truth.links[0], code, kind):
+            await write_and_close(first, handle, data)
+            assert await contents(second, attr.ino) == data
+
+    with_two_mounts(scene)
+
+
+async def test_what_was_written_under_a_lock_outlasts_a_botched_commit(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.locking.lock(handle, 1, flock=False, low=0, high=9, exclusive=True, pid=1, wait=None)
+        await volume.write(handle, 0, b"written")
+        world.member.before.append(once(api.Submit, Code.IO))
+        await volume.locking.unlock(handle, 1, flock=False, low=0, high=9)
+        assert await contents(volume, attr.ino) == b"written"
 
 
 async def test_who_syncs_a_large_file_hears_that_the_leader_has_no_room(autojump_clock: object) -> None:
