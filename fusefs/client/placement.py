@@ -133,7 +133,12 @@ class Placement:
         known = self._callers.get(server)
         if known is None or known[0] != (record.address, record.public_key):
             known = await self._connect(record)
-        return await known[1].call(request, data, timeout_s=timeout_s)
+        try:
+            return await known[1].call(request, data, timeout_s=timeout_s)
+        except FsError as error:
+            if error.code is not Code.IO:
+                raise
+            raise FsError(Code.RETRY, error.detail) from None  # it has failed at the request: no verdict on a block
 
     async def _connect(self, record: ServerRecord) -> tuple[tuple[str, str], Caller]:
         """Make the connection to a server, unless another task has just done so."""

@@ -277,7 +277,7 @@ async def test_an_overtaken_answer_has_the_bytes_that_chunk_servers_do_not_take(
     async with world.mount() as volume:
         _, handle, attr = await linked(volume)
         await volume.syncfs()
-        world.store.before.append(always(object, Code.IO))
+        world.store.before.append(always(object, Code.PROTOCOL))
         await volume.write(handle, 1, b"x" * size, flags=flags)
         volume._session.leases.facts.recall(attr.ino)
         handle.file.end_known = False

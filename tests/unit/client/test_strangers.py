@@ -53,7 +53,7 @@ def test_what_was_written_under_a_lock_outlasts_a_member_that_refuses(code: Code
     with_two_mounts(scene)
 
 
-@pytest.mark.parametrize("code", sorted(REFUSALS))
+@pytest.mark.parametrize("code", [*sorted(REFUSALS), Code.IO])
 def test_a_closed_file_outlasts_a_chunk_server_that_refuses(code: Code) -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         data = truth.rng.randbytes(MIB)  # too much for the log
