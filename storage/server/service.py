@@ -153,13 +153,13 @@ class Service:
         self._table.heard(request.pg_epoch)
         names = [info.block for info in request.blocks]
         stale = self._table.stale(names, request.pg_epoch)
-        self._pending_bytes += size_bytes
         small = size_bytes < _THREAD_BYTES and len(names) <= INLINE_OPERATIONS_MAX
         if small and not request.forward and not any(map(self._store.find, names)):
             operations = _verified(request, call.data, stale)
             self._committer.submit(operations, partial(self._put_done, call, operations, size_bytes))
         else:
             self._begin(self._put_in_thread, call, size_bytes, stale)
+        self._pending_bytes += size_bytes  # only now is it certain to be taken off again
 
     async def _put_in_thread(self, call: Call, size_bytes: int, stale: Collection[int]) -> None:
         request: api.Put = call.request

@@ -337,6 +337,15 @@ async def test_damage_is_told_and_named(caplog: pytest.LogCaptureFixture) -> Non
         assert await get(server.client, api.BlockRange(bad)) == [datas[0]]
 
 
+@pytest.mark.logs_exceptions
+async def test_a_put_that_fails_unexpectedly_keeps_no_room() -> None:
+    """Else the server would in the end turn all puts away as overloaded."""
+    async with chunk_servers() as (server,):
+        with mock.patch.object(server.store, "find", side_effect=MemoryError), pytest.raises(FsError, match="IO"):
+            await send(server.client, [plain(1, 1000)])
+        assert not server.service.statistics()["pending_bytes"]
+
+
 async def test_a_full_server_says_so_and_serves_on() -> None:
     async with chunk_servers(capacity_bytes=SEGMENT_HEADER_BYTES + 200_000) as (server,):
         datas = [plain(seed, 50_000) for seed in (1, 2, 4, 5, 7)]
