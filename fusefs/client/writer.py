@@ -17,6 +17,7 @@ import logging
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, Optional
 
 import trio
@@ -36,6 +37,7 @@ log = logging.getLogger(__name__)
 TRY_TIMEOUT_S = 10.0
 SLOW_S = 1.0  # after a put that took longer the next may miss its time, if other servers join in, and yet arrive
 LONGER_S = 5.0  # by which a deadline is put off at a time
+LOOK_S = 1.0  # a put that waits looks so often whether its groups have changed
 BETWEEN_S_MAX = 2.5  # from a put to the next, for a commit; less than from a failure to the next attempt
 IN_FLIGHT_MAX = 4  # requests to one server
 BATCH_BYTES = 2 * MIB  # enough waiting to begin another request beside those in flight
@@ -276,14 +278,26 @@ class Writer:
     async def _settled(self, attempt: _Round, deadline: float) -> float:
         """Return the deadline, which may be a later one by then, when an attempt is done; TIMEOUT where it is over."""
         while not attempt.done.is_set():
-            with trio.move_on_at(deadline):
+            with trio.move_on_at(min(deadline, trio.current_time() + LOOK_S)):
                 await attempt.done.wait()
                 break
+            if trio.current_time() < deadline:
+                await self._follow_rows(attempt, deadline)
+                continue
             if not self._comes(attempt):
                 raise FsError(Code.TIMEOUT, "the chunk servers did not answer in time")
             deadline = trio.current_time() + LONGER_S
             self.patient_until = max(self.patient_until, deadline)
         return deadline
+
+    async def _follow_rows(self, attempt: _Round, deadline: float) -> None:
+        """Wait no longer for blocks whose group has changed meanwhile, as by a substitute for a server that hangs: that
+        one does not tell, and they have to be put again whatever it says."""
+        with suppress(FsError):
+            await self._placement.ready(deadline)
+        for item in attempt.items:
+            if self._placement.changed(item.encoded.block, attempt.pg_epoch):
+                item.close(FsError(Code.STALE_EPOCH, "the block's group has changed"))
 
     def moves(self) -> bool:
         """Whether blocks are on their way, and all of them get further. Also for a moment after a slow put: where

@@ -13,6 +13,7 @@ import trio.testing
 
 from fusefs.client.groups import Group, Run
 from fusefs.client.placement import Placement
+from fusefs.client.writer import TRY_TIMEOUT_S
 from metadata import api
 from metadata.state.command import CommandKind, SetTable, TableItem
 from node.wire.limits import BLOCK_BYTES_MAX
@@ -136,6 +137,28 @@ async def test_a_put_by_an_old_row_does_not_wait_for_a_server_that_hangs(autojum
         assert trio.current_time() == begun
         await trio.testing.wait_all_tasks_blocked()
         assert holders(world, b"data") == [1, 2, 4]
+        await volume.release(handle)
+
+
+@pytest.mark.parametrize("row", [(1,), (1, 2)])
+async def test_a_put_goes_to_the_substitute_of_a_server_that_hangs(
+    row: tuple[int, ...], autojump_clock: object
+) -> None:
+    """Nobody refuses it, and its second try would last until the deadline: so would each sync behind it."""
+    world = World(servers=3, replicas=len(row))
+    move(world, row)
+    world.stores[1].before.append(Gate(lambda request: isinstance(request, storage.Put)))
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+        data = os.urandom(BLOCK_BYTES_MAX)
+        await volume.write(handle, 0, data)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(volume.fsync, handle)
+            await trio.sleep(TRY_TIMEOUT_S + 1)
+            move(world, (*row, 3), filling=(3,))
+            moved_s = trio.current_time()
+        assert trio.current_time() < moved_s + 5
+        assert holders(world, data) == [*row[1:], 3]
         await volume.release(handle)
 
 
