@@ -39,6 +39,7 @@ class Complaints:
         self.endured = Endured(clock)
         self.queues = Queues(clock)
         self.gaps = Gaps(clock)
+        self.unserved = 0  # requests that have failed for the servers' sake, or whose thread was killed
 
     def make(self, operation: str, error: FsError) -> None:
         """Log one failed operation, unless the same was logged a moment ago."""
@@ -132,11 +133,13 @@ def locked(
 def _answer(complaints: Complaints, operation: str, error: Exception) -> pyfuse3.FUSEError:
     if isinstance(error, FsError):
         if error.code >= Code.IO:
+            complaints.unserved += 1
             complaints.make(operation, error)
         return pyfuse3.FUSEError(error.errno)
     if isinstance(error, pyfuse3.FUSEError):
         return error
     if isinstance(error, Killed):
+        complaints.unserved += 1
         return pyfuse3.FUSEError(errno.EINTR)
     if isinstance(error, MemoryError):
         log.exception("out of memory", operation=operation)

@@ -41,6 +41,7 @@ BUDGET = 48  # requests
 TURN_S = 0.001  # a turn costs as much as a request or two
 SPIN_S = 0.00005  # after an answer, for the next request
 STUCK_S = 0.5  # all workers are busy for so long, and have not read a request each meanwhile
+STUCK_SHARE = 0.25  # of a deadline they have to be so: until then it may be one large answer on a slow link
 
 R = TypeVar("R")
 Work = Callable[..., Coroutine[Any, Any, None]]
@@ -223,16 +224,22 @@ class Loop:
         finally:
             self._lock.admitting -= 1
 
-    async def relieve(self, roomy: Callable[[], bool]) -> None:
+    async def relieve(self, roomy: Callable[[], bool], served: Callable[[], int], timeout_s: float) -> None:
         """While the workers are stuck more requests are read, as long as ``roomy``. Else each ``busy_max`` of them
-        would wait for one more deadline, and so would the close(2) of a killed program. Until cancelled."""
-        lock = self._lock
+        would wait for one more deadline, and so would the close(2) of a killed program. Until cancelled.
+
+        ``served`` grows when a request has waited long, and not in vain. Then servers are only slow, and no more are
+        read for a whole deadline: they answer hundreds of callers in turn, but side by side none of them in time."""
+        lock, stuck_s, slow_s, after = self._lock, 0.0, 0.0, served()
         while True:
-            full, taken = lock.full, lock.taken
+            full, taken, before = lock.full, lock.taken, after
             await trio.sleep(STUCK_S)
-            if not lock.full:
+            after = served()
+            slow_s = timeout_s if after > before else slow_s - STUCK_S
+            stuck_s = stuck_s + STUCK_S if full and lock.full and lock.taken - taken < lock.busy_max else 0.0
+            if not lock.full or slow_s > 0:
                 lock.roomy = _never
-            elif full and lock.taken - taken < lock.busy_max:
+            elif stuck_s >= timeout_s * STUCK_SHARE:
                 lock.roomy = roomy
                 lock.kick()
 

@@ -85,6 +85,11 @@ class Profile:
         """Of all requests answered."""
         return sum(row.count for row in self.operations.values())
 
+    def slower(self, took_s: float) -> int:
+        """How many requests have kept a handler for about so long or longer."""
+        first = bucket_of(int(took_s * 1e9))
+        return sum(sum(self.operations[name].buckets[first:]) for name in OPERATIONS)
+
 
 def bucket_of(took_ns: int) -> int:
     """The bucket that a duration is counted in."""

@@ -39,7 +39,7 @@ from fusefs.mount.incapable import Incapable
 from fusefs.mount.interpose import check_built, extension, missing
 from fusefs.mount.invalidate import PageDropper
 from fusefs.mount.launch import Announcer
-from fusefs.mount.loop import Loop
+from fusefs.mount.loop import STUCK_S, Loop
 from fusefs.mount.mappings import device_of
 from fusefs.mount.moves import Moves
 from fusefs.mount.notify import Notifier, connected, fuse_descriptor
@@ -289,7 +289,8 @@ class _Kernel:
                 nursery.start_soon(self._report_when_asked)
                 nursery.start_soon(self._loop, nursery.cancel_scope)
                 if self._loop_of_ours is not None:
-                    nursery.start_soon(self._loop_of_ours.relieve, self._roomy)
+                    timeout_s = self._operations.timeout_s
+                    nursery.start_soon(self._loop_of_ours.relieve, self._roomy, self._served, timeout_s)
                 await self._probe()
                 self._allow_caching(nursery)
                 await self._show(nursery, socket_path)
@@ -399,6 +400,9 @@ class _Kernel:
 
     def _roomy(self) -> bool:
         return self._operations.carried_bytes < CARRIED_BYTES_MAX
+
+    def _served(self) -> int:
+        return self._operations.profile.slower(STUCK_S) - self._operations.complaints.unserved
 
     async def _probe(self) -> None:
         """Ask our own mount as any program would: then it serves."""

@@ -103,7 +103,7 @@ async def test_more_are_read_while_all_workers_are_stuck_and_there_is_room(monke
     session = Session(loop, handler)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(session.run)
-        nursery.start_soon(loop.relieve, lambda: len(begun) != 3)
+        nursery.start_soon(loop.relieve, lambda: len(begun) != 3, int, 0.02)
         for request in range(6):
             session.theirs.send(bytes([request]))
         await until(lambda: len(begun) >= 3)
@@ -111,6 +111,34 @@ async def test_more_are_read_while_all_workers_are_stuck_and_there_is_room(monke
         assert len(begun) == 3
         over.set()
         await until(lambda: len(begun) == 6 and not loop.Lock().roomy())
+        nursery.cancel_scope.cancel()
+
+
+async def test_no_more_are_read_while_some_are_served(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Side by side all would miss their deadlines. That holds again as soon as an outage is over."""
+    monkeypatch.setattr("fusefs.mount.loop.STUCK_S", 0.01)
+    loop, begun, looks, away = Loop(2), list[int](), list[int](), False
+
+    async def handler(request: int) -> None:
+        begun.append(request)
+        await trio.sleep_forever()
+
+    def served() -> int:
+        looks.append(0)
+        return 0 if away else len(looks) // 4  # in bursts, further apart than ``STUCK_SHARE``
+
+    session = Session(loop, handler)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(session.run)
+        nursery.start_soon(loop.relieve, lambda: True, served, 0.06)
+        for request in range(3):
+            session.theirs.send(bytes([request]))
+        await until(lambda: len(looks) > 20)
+        assert len(begun) == 2
+        away = True
+        await until(lambda: len(begun) == 3)
+        away = False
+        await until(lambda: not loop.Lock().roomy())
         nursery.cancel_scope.cancel()
 
 
