@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pyfuse3
@@ -71,8 +72,10 @@ def loop() -> Iterator[Loop]:
     yield Loop(WORKERS, budget=8)
 
 
-async def test_more_requests_are_read_only_while_they_are_admitted() -> None:
-    loop, begun, over = Loop(2), list[int](), trio.Event()
+@asynccontextmanager
+async def held_up(loop: Loop, requests: int) -> AsyncIterator[tuple[trio.Nursery, list[int], trio.Event]]:
+    """So many requests come, whose handlers wait for an event. Yields those that have begun, and that event."""
+    begun, over = list[int](), trio.Event()
 
     async def handler(request: int) -> None:
         begun.append(request)
@@ -81,65 +84,52 @@ async def test_more_requests_are_read_only_while_they_are_admitted() -> None:
     session = Session(loop, handler)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(session.run)
-        for request in range(6):
+        for request in range(requests):
             session.theirs.send(bytes([request]))
+        yield nursery, begun, over
+        nursery.cancel_scope.cancel()
+
+
+async def test_more_requests_are_read_only_while_they_are_admitted() -> None:
+    loop = Loop(2)
+    async with held_up(loop, 6) as (_, begun, over):
         await trio.testing.wait_all_tasks_blocked(0.01)
         assert len(begun) == 2
         with loop.admitting():
             await until(lambda: len(begun) == WORKERS)
         over.set()
         await until(lambda: len(begun) == 6)
-        nursery.cancel_scope.cancel()
 
 
 async def test_more_are_read_while_all_workers_are_stuck_and_there_is_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fusefs.mount.loop.STUCK_S", 0.01)
-    loop, begun, over = Loop(2), list[int](), trio.Event()
-
-    async def handler(request: int) -> None:
-        begun.append(request)
-        await over.wait()
-
-    session = Session(loop, handler)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(session.run)
-        nursery.start_soon(loop.relieve, lambda: len(begun) != 3, int, 0.02)
-        for request in range(6):
-            session.theirs.send(bytes([request]))
+    loop = Loop(2)
+    async with held_up(loop, 6) as (nursery, begun, over):
+        nursery.start_soon(loop.relieve, lambda: len(begun) != 3, lambda: 0, 0.02)
         await until(lambda: len(begun) >= 3)
         await trio.sleep(0.05)
         assert len(begun) == 3
         over.set()
         await until(lambda: len(begun) == 6 and not loop.Lock().roomy())
-        nursery.cancel_scope.cancel()
 
 
 async def test_no_more_are_read_while_some_are_served(monkeypatch: pytest.MonkeyPatch) -> None:
     """Side by side all would miss their deadlines. That holds again as soon as an outage is over."""
     monkeypatch.setattr("fusefs.mount.loop.STUCK_S", 0.01)
-    loop, begun, looks, away = Loop(2), list[int](), list[int](), False
-
-    async def handler(request: int) -> None:
-        begun.append(request)
-        await trio.sleep_forever()
+    loop, looks, away = Loop(2), list[int](), False
 
     def served() -> int:
         looks.append(0)
         return 0 if away else len(looks) // 4  # in bursts, further apart than ``STUCK_SHARE``
 
-    session = Session(loop, handler)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(session.run)
+    async with held_up(loop, 3) as (nursery, begun, _):
         nursery.start_soon(loop.relieve, lambda: True, served, 0.06)
-        for request in range(3):
-            session.theirs.send(bytes([request]))
         await until(lambda: len(looks) > 20)
         assert len(begun) == 2
         away = True
         await until(lambda: len(begun) == 3)
         away = False
         await until(lambda: not loop.Lock().roomy())
-        nursery.cancel_scope.cancel()
 
 
 async def test_all_are_answered_and_slow_ones_overlap(loop: Loop) -> None:
