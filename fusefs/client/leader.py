@@ -10,7 +10,7 @@ import trio
 
 from fusefs.client.caller import Answer, Caller
 from metadata import api
-from node.wire.errors import REFUSALS, Code, FsError
+from node.wire.errors import BOTCHED, REFUSALS, Code, FsError
 
 TRY_TIMEOUT_S = 5.0  # of one attempt; the next one, with the same sequence, may go to another member
 SLOW_BYTES_PER_S = 50_000  # and so much longer for a large request: its share of a slow line, beside puts
@@ -20,7 +20,6 @@ PAUSE_S_MAX = 0.5
 _AGAIN = frozenset(
     {Code.NOT_LEADER, Code.UNREACHABLE, Code.TIMEOUT, Code.OVERLOADED, Code.RETRY, Code.SHUTTING_DOWN}
 )
-BOTCHED = (Code.IO, Code.PROTOCOL)  # a member has failed at it, or its answer cannot be read: it may be executed
 _LEADER_LOST = frozenset({Code.NOT_LEADER, Code.UNREACHABLE, Code.SHUTTING_DOWN})
 _NEXT_MEMBER = frozenset({Code.NOT_LEADER, Code.UNREACHABLE, Code.TIMEOUT, Code.SHUTTING_DOWN})
 

@@ -17,7 +17,7 @@ import trio
 from fusefs.client.askers import see_through
 from fusefs.client.channel import SessionChannel
 from fusefs.client.journal import FULL_S, Channel
-from fusefs.client.leader import BOTCHED, PAUSE_S_MAX
+from fusefs.client.leader import PAUSE_S_MAX
 from fusefs.client.learning import Lesson, locking, only_names_and_attributes, touched
 from fusefs.client.leases import Ticket
 from fusefs.client.mutation import Mutation
@@ -27,7 +27,7 @@ from fusefs.client.results import expect, whole
 from metadata import api
 from node.host.sparing import Sparing, and_more
 from node.wire.codec import encode
-from node.wire.errors import UNDECIDED, Code, FsError
+from node.wire.errors import BOTCHED, UNDECIDED, Code, FsError
 
 log = logging.getLogger(__name__)
 

@@ -114,8 +114,10 @@ REFUSALS = frozenset({Code.UNAUTHORIZED, Code.FOREIGN_CLUSTER, Code.UNSUPPORTED_
 TRANSIENT = REFUSALS | {
     Code.UNREACHABLE, Code.TIMEOUT, Code.OVERLOADED, Code.SHUTTING_DOWN, Code.RETRY, Code.STALE_EPOCH,
 }
+# A peer has failed at a request, or its answer cannot be read
+BOTCHED = frozenset({Code.IO, Code.PROTOCOL})
 # A mutation that fails so may have been executed, by this try or one before: only its own number finds that out
-UNDECIDED = REFUSALS | {Code.TIMEOUT, Code.NO_SPACE, Code.MEMBER_FULL, Code.OVERLOADED, Code.IO, Code.PROTOCOL}
+UNDECIDED = REFUSALS | BOTCHED | {Code.TIMEOUT, Code.NO_SPACE, Code.MEMBER_FULL, Code.OVERLOADED}
 
 
 class FsError(Exception):
