@@ -40,8 +40,8 @@ import trio
 BUDGET = 48  # requests
 TURN_S = 0.001  # a turn costs as much as a request or two
 SPIN_S = 0.00005  # after an answer, for the next request
-STUCK_S = 0.5  # all workers are busy for so long, and have not read a request each meanwhile
-STUCK_SHARE = 0.25  # of a deadline they have to be so: until then it may be one large answer on a slow link
+STUCK_S = 0.5  # workers are stuck if all are busy for so long, and have not read a request each meanwhile
+STUCK_SHARE = 0.25  # of a deadline, before more are read: until then it may be one large answer on a slow link
 
 R = TypeVar("R")
 Work = Callable[..., Coroutine[Any, Any, None]]
