@@ -258,6 +258,14 @@ class Cluster:
                 mine.append(int(entry))
         return mine
 
+    def segment_bytes(self) -> int:
+        """What the first chunk server has on its disk. Its cleaner may remove a segment while they are counted."""
+        total = 0
+        for path in self.directory.glob("storage-1/segments/*.seg"):
+            with contextlib.suppress(FileNotFoundError):
+                total += path.stat().st_size
+        return total
+
     def mount_pid(self, mount: Path) -> int:
         """The process that serves a mount of this cluster."""
         servers = set(self.server_pids().values())

@@ -68,10 +68,6 @@ def stored(cluster: Cluster) -> int:
     return int(cluster.status()["volume"]["stored_bytes"] or 0)
 
 
-def on_disk(cluster: Cluster) -> int:
-    return sum(path.stat().st_size for path in (cluster.directory / "storage-1" / "segments").glob("*.seg"))
-
-
 def start_writer(top: Path, journal: Path, count: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen([sys.executable, "-c", WRITER, str(top), str(journal), str(count)])
 
@@ -103,7 +99,7 @@ def test_space_returns_beside_a_writer_of_the_same_bytes(cluster: Cluster, tmp_p
         wait_for(lambda: journal.exists() and len(journal.read_text().splitlines()) > 2, 30, "the writer to begin")
         for number in range(FILES):
             (mount / "old" / str(number)).unlink()
-        wait_for(lambda: stored(cluster) < 80 * MIB and on_disk(cluster) < 160 * MIB, 60, "space to come back")
+        wait_for(lambda: stored(cluster) < 80 * MIB and cluster.segment_bytes() < 160 * MIB, 60, "space to come back")
         assert writer.poll() is None, "the writer still writes"
         turns = len(journal.read_text().splitlines())
         wait_for(lambda: len(journal.read_text().splitlines()) > turns + 6, 30, "the writer to go on")
@@ -119,7 +115,7 @@ def test_space_returns_beside_a_writer_of_the_same_bytes(cluster: Cluster, tmp_p
         path.unlink()
     report = json.loads(run(FUSEFS, "gc", cluster.config, "--json").stdout)
     assert report["candidates"] == 0
-    wait_for(lambda: stored(cluster) < MIB and on_disk(cluster) < 3 * MIB, 60, "everything to come back")
+    wait_for(lambda: stored(cluster) < MIB and cluster.segment_bytes() < 3 * MIB, 60, "everything to come back")
     wait_for(lambda: os.statvfs(fresh).f_bavail > free, 60, "statfs to tell")
     assert json.loads(run(FUSEFS, "gc", cluster.config, "--dry-run", "--json").stdout)["candidates"] == 0
     report = json.loads(run(FUSEFS, "fsck", cluster.config, "--json").stdout)
@@ -143,12 +139,12 @@ def test_killing_the_server_while_it_compacts_loses_nothing(cluster: Cluster, tm
         for path in (mount / "drop").iterdir():
             path.unlink()
         begun = time.monotonic()
-        before = on_disk(cluster)
+        before = cluster.segment_bytes()
         for _ in range(4):
             time.sleep(rng.uniform(0.3, 1.5))  # a random moment is the point
             cluster.kill(cluster.server_pids()["storage-1"])
             run(FUSEFS, "up", cluster.directory, "--only", "storage-1", "--detach")
-        wait_for(lambda b=before: on_disk(cluster) < b - 30 * MIB, 90, f"compaction, {begun}")
+        wait_for(lambda b=before: cluster.segment_bytes() < b - 30 * MIB, 90, f"compaction, {begun}")
         for name, data in kept.items():
             assert (mount / "keep" / name).read_bytes() == data, name
     cluster.umount(mount)

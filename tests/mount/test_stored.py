@@ -72,8 +72,7 @@ def test_what_files_cost(cluster: Cluster, tmp_path: Path) -> None:
     wait_for(lambda: cluster.stored_bytes() <= empty + (64 << 10), PATIENCE_S, "everything to come back")
     report = json.loads(run(FUSEFS, "fsck", cluster.config, "--json").stdout)
     assert report["clean"] and report["blocks"] == 0
-    segments = cluster.directory / "storage-1" / "segments"
-    wait_for(lambda: sum(p.stat().st_size for p in segments.glob("*.seg")) < wanted, PATIENCE_S, "the disk to be free")
+    wait_for(lambda: cluster.segment_bytes() < wanted, PATIENCE_S, "the disk to be free")
 
 
 def test_fsck_knows_what_is_still_in_the_log(cluster: Cluster, tmp_path: Path) -> None:
