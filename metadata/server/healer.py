@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from metadata.api import ChangeServer, HealingReply, ServerRecord, SetStrategy, StartScrub
 from metadata.placement import STRATEGIES, WEIGHTED, group_of
 from metadata.server.duty import CallServer, RaftGroup, repeat
-from metadata.server.fleet import Fleet
+from metadata.server.fleet import GONE, Fleet
 from metadata.server.healing import Healing, Volume
 from metadata.server.losses import Losses
 from metadata.state.command import CommandKind, IntroduceServer, SetServerState, SetTable
@@ -260,7 +260,9 @@ class Healer:
             record = ServerRecord(0, b"", name, awaited.address, "", "", 1.0, 0, "out")
         else:
             if request.action == "lost":
-                self._check_silent(self.healing.named(name, self.volume))
+                self._check_heard([self.healing.named(name, self.volume)])
+            elif request.action == "drain":  # it takes what this one stores, and the room of the others
+                self._check_heard([known for known in self.volume.servers if known.state not in GONE])
             change = self.healing.asked_for(request.action, name, self.volume, self._fleet())
             if change is not None:
                 await self._change(change)
@@ -275,10 +277,11 @@ class Healer:
             return None
         return next((known for known in self._machine.introduced if known.name == name), None)
 
-    def _check_silent(self, record: ServerRecord) -> None:
-        """A new leader has heard nobody yet."""
-        if self._fleet().unknown(record.server, self._now_s()):
-            raise FsError(Code.RETRY, f"the leader is new, and does not know yet whether {record.name} answers")
+    def _check_heard(self, records: list[ServerRecord]) -> None:
+        """RETRY until each of these was heard by this leader, or has had its time."""
+        for record in records:
+            if self._fleet().unknown(record.server, self._now_s()):
+                raise FsError(Code.RETRY, f"the leader is new, and does not know yet whether {record.name} answers")
 
     async def _set_strategy(self, call: Call, strategy: str) -> None:
         try:

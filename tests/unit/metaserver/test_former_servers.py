@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from unittest import mock
 
@@ -109,6 +109,27 @@ async def test_a_new_leader_waits_for_the_other_one_only_until_it_would_have_bee
             await made.call(1, beat(1))
         await trio.sleep(FIRST_HEARD_S)
         assert (await made.call(1, beat(1))).server == 1
+
+
+@pytest.mark.parametrize("how, heard, code", [("drain", 1, None), ("drain", 2, Code.NO_SPACE), ("lost", 2, Code.BUSY)])
+async def test_a_new_leader_hears_the_servers_before_it_lets_one_go(
+    tmp_path: Path, how: str, heard: int, code: Code | None
+) -> None:
+    """Of one that it has not heard it knows neither that it lives, nor what it stores, nor its room."""
+    async with world(tmp_path, servers=2) as made:
+        for number in (1, 2):
+            await made.ask(beat(number))
+        await made.running[1].stop()
+        await made.start(1)
+        beats = {1: beat(1, used=1000), 2: beat(2, used=1 << 30 if code else 0)}
+        await made.ask(beats.pop(heard))
+        await made.ask(api.GetHealing())  # it has begun
+        request = api.ChangeServer(how, "storage-1")
+        with pytest.raises(FsError, match="the leader is new"):
+            await made.call(1, request)
+        await made.ask(*beats.values())
+        with pytest.raises(FsError, check=lambda error: error.code is code) if code else nullcontext():
+            await made.call(1, request)
 
 
 def done(order: storage.SyncGroup) -> storage.GroupReport:
