@@ -298,9 +298,11 @@ class Fetcher:
         return [_failure(code) if code else frame for code, frame in zip(answer.body.codes, answer.data)]
 
     def _note(self, server: int, block: bytes, error: FsError) -> None:
-        """Log a failure; that a copy is bad only once."""
+        """Log a failure: a passing one sparingly, that a copy is bad only once."""
         if error.code in TRANSIENT:
-            log.info("block %s from %s: %s", block.hex(), self._placement.name_of(server), error)
+            if (silent := self._sparing.ask((server, error.code))) is not None:  # each reader asks again and again
+                name, more = self._placement.name_of(server), and_more(silent)
+                log.info("block %s from %s: %s%s", block.hex(), name, error, more)
             return
         self.bad += 1
         if (server, block) not in self._named:

@@ -90,6 +90,19 @@ async def test_it_waits_for_no_server_where_the_block_is_replaced(
     assert "cannot be read" not in caplog.text
 
 
+async def test_a_server_that_is_away_is_not_logged_at_each_try(
+    autojump_clock: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    world = World()
+    async with world.mount() as volume, world.mount() as other:
+        handle = await written(volume, b"f", b"first", os.O_RDWR | os.O_DSYNC)
+        world.store.before.append(always(Get, Code.UNREACHABLE))
+        with pytest.raises(FsError):
+            await contents(other, handle.ino)
+    assert sum(line.startswith("block") and " from " in line for line in caplog.messages) == 1
+
+
 @pytest.mark.parametrize("rewriting", [False, True])
 async def test_a_block_that_is_replaced_and_comes_back_is_not_lost(rewriting: bool, autojump_clock: object) -> None:
     """As a flag that is set and cleared: the file consists of the same block at both looks, and did not between."""
