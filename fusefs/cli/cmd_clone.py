@@ -132,6 +132,8 @@ def _check(source: str, parent: str, target: str, name: str) -> None:
     found = os.lstat(source)
     if stat.S_ISDIR(found.st_mode) and found.st_ino in _above(parent):  # by number: there may be two mounts
         raise Failure(f"{target} is inside {source}: a tree cannot be cloned into itself")
+    if os.statvfs(parent).f_flag & os.ST_RDONLY:
+        raise Failure(f"{parent} is mounted read-only")
     if not os.access(parent, os.W_OK | os.X_OK, effective_ids=True):
         raise Failure(f"{parent}: permission denied")
     if os.geteuid():

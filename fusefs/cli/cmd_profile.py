@@ -45,6 +45,8 @@ def profile(context: click.Context, mnt: str) -> None:
     cluster = table.cluster_of(entry.source)
     places = table.places_of(entry.device, entry.source)  # this may be a bind mount
     state = next(filter(None, (find_state(cluster, place) for place in places)), None)
+    if state is None and os.geteuid() != entry.owner:
+        raise FsError(Code.PERMISSION, f"{path} was mounted by user {entry.owner}: only that one may look")
     if state is None:
         raise Failure(f"the process that serves {path} left no trace on this host")
     output = output_of(context)

@@ -49,6 +49,14 @@ def test_what_no_lease_would_have_brought_is_part_of_it(volume: Cluster, work: P
     assert (work / "g").read_bytes() == b"new" + b"old" * 4094 + b"map"
 
 
+def test_nothing_is_cloned_into_a_read_only_mount(volume: Cluster, work: Path, tmp_path: Path) -> None:
+    (work / "f").write_text("data")
+    mount = volume.mount(tmp_path / "own", "-o", "ro")
+    assert "read-only" in refused("clone", work / "f", mount / work.name / "g", code=1)
+    run(FUSEFS, "clone", mount / work.name / "f", work / "g")
+    volume.umount(mount)
+
+
 def test_what_cannot_be_cloned(volume: Cluster, work: Path, tmp_path: Path) -> None:
     (work / "d").mkdir()
     (work / "f").write_text("data")

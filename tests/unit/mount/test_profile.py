@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import socket
 import stat
@@ -15,6 +16,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fusefs.cli.cmd_profile import _follow, document_of, lines_of, read_profile
+from fusefs.cli.main import cli
+from fusefs.mount import table
 from fusefs.mount.metrics import mount_metrics
 from fusefs.mount.observe import serve_profile
 from fusefs.mount.profile import BUCKETS, MountProfile, OperationProfile, Profile, bucket_of, end_ns, flat
@@ -134,6 +137,13 @@ async def test_no_mode_is_changed_by_the_name_of_the_socket(tmp_path: Path, monk
             await until(path.is_symlink)
         nursery.cancel_scope.cancel()
     assert stat.S_IMODE(precious.stat().st_mode) == 0o644
+
+
+def test_another_users_mount_is_called_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    his = table.Mount(str(tmp_path), "0:57", table.FUSE_TYPE, f"{tmp_path}/cluster.toml", owner=os.geteuid() + 1)
+    monkeypatch.setattr(table, "mounted_at", lambda _: his)
+    with pytest.raises(FsError, match=f"mounted by user {his.owner}"):
+        cli.main(["profile", str(tmp_path)], standalone_mode=False)
 
 
 def test_the_panel_spells_out_any_name(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
