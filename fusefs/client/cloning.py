@@ -2,6 +2,7 @@
 
 The source is read page by page and made anew in batches, each one log entry. A file is as the source was when its
 batch was applied; a tree that changes meanwhile is cloned as it is met. What cannot be finished stays and is named.
+From when a file is met until its batch is applied it is held as if open, so that its data outlast a removal.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from typing import Optional
 import msgspec
 import trio
 
+from fusefs.client.files import File
+from fusefs.client.holds import Holds
 from fusefs.client.results import expect, raise_failed
 from fusefs.client.session import Session
 from metadata import api
@@ -61,8 +64,11 @@ class Cloned:
 class Cloner:
     """Makes one clone. ``told`` hears of progress. Runs once. ``user`` None: root."""
 
-    def __init__(self, session: Session, told: Callable[[Cloned], None], user: Optional[User]) -> None:
+    def __init__(self, session: Session, holds: Holds, told: Callable[[Cloned], None], user: Optional[User]) -> None:
         self._session = session
+        self._holds = holds
+        self._held: deque[File] = deque()  # sources, in the order in which they were met
+        self._spent = 0  # so many of them are needed only by the batch
         self._user = user
         self._told = told
         self._cloned = Cloned()
@@ -79,6 +85,12 @@ class Cloner:
         Modes, times (ctime excepted), extended attributes, hard links inside the tree and holes are kept, owners as far
         as the user may. PERMISSION: only root may clone a device.
         """
+        try:
+            return await self._clone(source, parent, name)
+        finally:
+            self._let_go(len(self._held))
+
+    async def _clone(self, source: int, parent: int, name: bytes) -> Cloned:
         attr = (await self._session.query(api.GetAttr(source), api.AttrResult)).attr
         (entry,) = await self._details([api.DirEntry(name, source, attr.mode, attr)])
         if entry.gone:
@@ -111,6 +123,7 @@ class Cloner:
                     ino = await self._make(target, entry)
                     if stat.S_ISDIR(entry.attr.mode):
                         waiting.append((entry.attr.ino, ino))
+                self._spent = len(self._held)
                 if page.entries:
                     after = page.entries[-1].name
 
@@ -138,7 +151,7 @@ class Cloner:
         for entry in found:
             names = results.popleft()
             target = results.popleft() if stat.S_ISLNK(entry.attr.mode) else None
-            if _removed(names) or _removed(target):
+            if _removed(names) or _removed(target) or not await self._hold(entry.attr):
                 entry.gone = True  # removed since the page was read
                 continue
             entry.target = expect(target, api.Target).target if target is not None else b""
@@ -148,6 +161,22 @@ class Cloner:
             if isinstance(answer, api.Value):
                 entry.xattrs.append((name, answer.value))
         return found
+
+    async def _hold(self, attr: api.Attr) -> bool:
+        """False: it was removed, and this session has let go of it already."""
+        try:
+            if stat.S_ISREG(attr.mode):
+                self._held.append(await self._holds.enter(attr.ino))
+        except FsError as error:
+            if error.code is not Code.STALE:
+                raise
+            return False
+        return True
+
+    def _let_go(self, count: int) -> None:
+        self._spent = 0
+        for _ in range(count):
+            self._holds.leave(self._held.popleft())
 
     async def _read(self, queries: Sequence[api.Query]) -> list[api.Result]:
         results: list[api.Result] = []
@@ -240,6 +269,7 @@ class Cloner:
                 failed = expect(results[done], api.Failed)
                 ops = await self._again(ops, failed, deadline)
                 singly |= failed.code == Code.TOO_BIG
+        self._let_go(self._spent)
         self._told(self._cloned)
 
     async def _again(self, ops: list[api.Op], failed: api.Failed, deadline: float) -> list[api.Op]:

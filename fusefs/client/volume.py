@@ -315,7 +315,7 @@ class Volume:
     ) -> Cloned:
         """Copy a file or tree to a new name, sharing its committed blocks. ``told`` is called with the progress;
         ``user`` None means root. EXISTS. See ``Cloner.clone``."""
-        return await Cloner(self._session, told, user).clone(source, parent, name)
+        return await Cloner(self._session, self._holds, told, user).clone(source, parent, name)
 
     # --- files --------------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from fusefs.client import cloning
 from fusefs.client.volume import Volume
 from metadata import acl, api
 from node.wire.errors import Code, FsError
-from node.wire.limits import BODY_BYTES_MAX, KIB
+from node.wire.limits import BODY_BYTES_MAX, KIB, SESSION_RENEW_S
 from node.wire.types import ROOT_INO
 
 from .world import World, contents
@@ -151,6 +151,29 @@ async def test_a_name_that_is_replaced_meanwhile_is_not_left_out() -> None:
         cloned = await volume.clone(source, ROOT_INO, b"e")
         assert not world.member.before and cloned.files == 1
         assert await contents(volume, (await volume.lookup(cloned.ino, b"replaced")).ino) == b"new"
+
+
+async def test_a_file_that_is_removed_while_its_batch_fills_does_not_end_the_clone(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume, world.mount() as other:
+        source = (await other.mkdir(ROOT_INO, b"d", 0o755, 0, 0)).ino
+        later = (await other.mkdir(source, b"later", 0o755, 0, 0)).ino
+        removed = await write(other, source, b"f", (0, b"data"))
+        listing = api.ReadDir(later, b"", cloning.PAGE_ENTRIES, True)
+
+        async def meanwhile(request: object) -> None:
+            if isinstance(request, api.Read) and listing in request.queries:
+                world.member.before.clear()
+                await other.unlink(source, b"f")
+                await trio.sleep(2 * SESSION_RENEW_S)  # the cloner's session hears of it
+
+        world.member.before.append(meanwhile)
+        cloned = await volume.clone(source, ROOT_INO, b"e")
+        assert not world.member.before
+        assert await contents(volume, (await volume.lookup(cloned.ino, b"f")).ino) == b"data"
+        await trio.sleep(1)
+        assert isinstance(world.machine.query([api.GetAttr(removed)])[0], api.Failed), "it is held no longer"
+    world.check()
 
 
 async def test_a_directory_that_is_removed_before_its_turn_does_not_end_the_clone() -> None:
