@@ -1,8 +1,10 @@
-"""A connection that was cut off for a while serves again as soon as packets arrive, however long that took."""
+"""A connection that was cut off for a while serves again as soon as packets arrive, however long that took; and one
+is made where they arrive late."""
 
 from __future__ import annotations
 
 import contextlib
+import select
 import subprocess
 import sys
 import time
@@ -14,16 +16,17 @@ import trio
 from node.rpc.client import Connection
 from node.rpc.context import Transport
 from node.wire.errors import FsError
-from node.wire.limits import CONNECT_TIMEOUT_S
-from tests.harness import need_fuse
+from tests.harness import LONG, need_fuse
 from tests.netns import Network, network
 from tests.unit.node.echo_process import CATALOGUE, CLUSTER, Echo
 
 pytestmark = pytest.mark.root
 
 CUT_S = 7.0  # Linux would repeat the last packet 6 s after that
-BACK_S = CONNECT_TIMEOUT_S + 1.0
+BACK_S = 3.0
 EVERY_S = 0.05
+BEGUN_S = 40.0
+QUEUE_S = 3.0
 
 
 async def call(address: str) -> None:
@@ -44,7 +47,8 @@ def running(net: Network, host: str, *arguments: str) -> Iterator[subprocess.Pop
     command = [*net.inside(host), sys.executable, "-m", *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
-            assert process.stdout is not None and process.stdout.readline()
+            assert process.stdout is not None and select.select([process.stdout], [], [], BEGUN_S)[0]
+            assert process.stdout.readline()
             yield process
         finally:
             process.kill()
@@ -63,6 +67,19 @@ def test_a_connection_is_back_at_once_after_a_long_cut() -> None:
             while float(caller.stdout.readline()) < healed_s:
                 pass
             assert time.monotonic() - healed_s < BACK_S
+
+
+@pytest.mark.skipif(not LONG, reason="runs with LONG=1")
+def test_a_connection_is_made_behind_a_long_queue() -> None:
+    """As in a modem whose buffer somebody else's upload keeps full."""
+    need_fuse()
+    with network("a", "b") as net:
+        address = f"tcp://{net.address['b']}:7000"
+        with running(net, "b", "tests.unit.node.echo_process", address):
+            with running(net, "a", "tests.fault.congestion", net.address["b"], str(QUEUE_S)):
+                began_s = time.monotonic()
+                with running(net, "a", __name__, address):
+                    assert time.monotonic() - began_s > 3 * QUEUE_S, "there was no queue"
 
 
 if __name__ == "__main__":
