@@ -37,6 +37,7 @@ SHOWN_MAX = 20
 AWAY_HINT = "start it; or, if its disk is gone, `fusefs server remove --lost` it"
 
 AskServer = Callable[[msgspec.Struct], Awaitable[Any]]
+Reach = Callable[[ClusterMap], Awaitable[dict[int, AskServer]]]  # the servers of a map that are not out, by number
 
 
 @dataclass(slots=True)
@@ -96,17 +97,22 @@ def _print(output: Output, audit: Audit) -> None:
 
 async def run_audit(config: ClusterConfig, keys: CurveKeys | None) -> Audit:
     """Connect to everybody and compare. Raises FsError where somebody does not answer."""
-    async with asking_leader(config, keys) as ask, Transport() as transport, trio.open_nursery() as nursery:
-        cluster: ClusterMap = await ask(GetClusterMap(), CALL_TIMEOUT_S)
-        public_keys = {server.address: server.public_key for server in config.servers}
-        servers: dict[int, AskServer] = {}
-        for record in cluster.servers:
-            if record.state != "out":
+    public_keys = {server.address: server.public_key for server in config.servers}
+    servers: dict[int, AskServer] = {}
+
+    async def reach(cluster: ClusterMap) -> dict[int, AskServer]:
+        records = [record for record in cluster.servers if record.state != "out"]
+        for record in records:
+            if record.server not in servers:
                 public_key = record.public_key or public_keys.get(record.address, "")
                 connection = _connect(transport, config, keys, record, public_key)
                 await nursery.start(connection.run)
                 servers[record.server] = _asking(connection, record.name)
-        audit = await compare(cluster, ask, servers)
+        return {record.server: servers[record.server] for record in records}
+
+    async with asking_leader(config, keys) as ask, Transport() as transport, trio.open_nursery() as nursery:
+        audit = await compare(ask, reach)
+        cluster: ClusterMap = await ask(GetClusterMap(), CALL_TIMEOUT_S)
         audit.files = await casualties_of(audit.lost, ask, CALL_TIMEOUT_S)
         out = {record.name for record in cluster.servers if record.state == "out" and record.note != "lost"}
         audit.not_asked = [server.name for server in config.servers if server.name in out]
@@ -133,10 +139,12 @@ def _asking(connection: Connection, name: str) -> AskServer:
     return ask
 
 
-async def compare(cluster: ClusterMap, ask: Ask, servers: dict[int, AskServer]) -> Audit:
+async def compare(ask: Ask, reach: Reach) -> Audit:
     """Look up every name that the volume knows on the servers, and every name that a server has in the volume, a page
     at a time; then look again at whatever seemed wrong."""
     audit = Audit()
+    cluster: ClusterMap = await ask(GetClusterMap(), CALL_TIMEOUT_S)
+    servers = await reach(cluster)
     doubtful: list[bytes] = []
     after = b""
     more = True
@@ -157,14 +165,30 @@ async def compare(cluster: ClusterMap, ask: Ask, servers: dict[int, AskServer]) 
             audit.copies += sum(block.state == LIVE for block in unknown.values())
             doubtful += _judge(cluster, References((), False, page.gc_epoch), {server: unknown}, Audit())
             more, after = listed.more, listed.blocks[-1].block if listed.blocks else after
-    doubtful = sorted(set(doubtful))
-    for at in range(0, len(doubtful), PAGE_BLOCKS):
-        blocks = doubtful[at : at + PAGE_BLOCKS]
-        stored = await _stored(blocks, servers)
-        page = await ask(FindReferences(tuple(blocks)), CALL_TIMEOUT_S)
-        _judge(cluster, page, stored, audit)
-    _check_not_only_away(cluster, audit.lost)
+    await _look_again(sorted(set(doubtful)), ask, reach, audit)
     return audit
+
+
+async def _look_again(doubtful: list[bytes], ask: Ask, reach: Reach, into: Audit) -> None:
+    """Groups move meanwhile, also to servers that have just come. So a block is judged by the row that it has now, and
+    has another turn where that changes while it is looked for."""
+    while doubtful:
+        blocks = doubtful[:PAGE_BLOCKS]
+        del doubtful[:PAGE_BLOCKS]
+        cluster: ClusterMap = await ask(GetClusterMap(), CALL_TIMEOUT_S)
+        stored = await _stored(blocks, await reach(cluster))
+        page: References = await ask(FindReferences(tuple(blocks)), CALL_TIMEOUT_S)
+        since: ClusterMap = await ask(GetClusterMap(cluster.pg_epoch), CALL_TIMEOUT_S)
+        changed = {row.group for row in since.rows}
+        moved = {block for block in blocks if cluster.table and group_of(block, len(cluster.table)) in changed}
+        doubtful += sorted(moved)
+        found = Audit()
+        _judge(cluster, page, stored, found)
+        lost = [block for block in found.lost if block not in moved]
+        _check_not_only_away(cluster, lost)
+        into.lost += lost
+        into.short += [block for block in found.short if block not in moved]
+        into.unreferenced += [block for block in found.unreferenced if block not in moved]
 
 
 def _check_not_only_away(cluster: ClusterMap, lost: Sequence[bytes]) -> None:

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 import trio
 
-from fusefs.cli.cmd_fsck import Audit, compare
-from metadata.api import ClusterMap, FindReferences, ListReferences, References, ServerRecord
+from fusefs.cli.cmd_fsck import AskServer, Audit, compare
+from metadata.api import ClusterMap, FindReferences, GetClusterMap, ListReferences, References, ServerRecord, TableRow
 from node.wire.errors import FsError
 from storage.api import FindBlocks, FindBlocksReply, ListBlocks, ListBlocksReply, StoredBlock
 from tests.unit.cli.test_status import record
@@ -24,17 +24,32 @@ def name(number: int) -> bytes:
 
 async def audit(
     known: dict[int, int], *servers: dict[int, tuple[int, int]], page: int = 2, logged: Collection[int] = (),
-    records: tuple[ServerRecord, ...] = (),
+    records: tuple[ServerRecord, ...] = (), moves_after: int = 0,
 ) -> Audit:
     """Compare references by block with (epoch, state) by block of each server; every answer is a short page. The bytes
-    of ``logged`` blocks are in the log."""
+    of ``logged`` blocks are in the log. After ``moves_after`` requests the last server comes, and gets all that the
+    first has."""
     row = tuple(range(1, len(servers) + 1))
+    cluster = ClusterMap(1, EPOCH, len(row), records, (row[:-1] if moves_after else row,) * 4)
+    requests = 0
+
+    async def turn() -> None:
+        nonlocal cluster, requests
+        await trio.lowlevel.checkpoint()
+        if moves_after and requests == moves_after:
+            servers[-1].update(servers[0])
+            servers[0].clear()
+            cluster = msgspec.structs.replace(cluster, pg_epoch=2, table=(row[1:],) * 4)
+        requests += 1
 
     def references(found: list[tuple[bytes, int]], more: bool) -> References:
         return References(tuple(found), more, EPOCH, tuple(name(n) for n in logged if name(n) in dict(found)))
 
     async def ask(request: msgspec.Struct, timeout_s: float) -> Any:
-        await trio.lowlevel.checkpoint()
+        await turn()
+        if isinstance(request, GetClusterMap):
+            changed = cluster.table if 0 < request.known_epoch < cluster.pg_epoch else ()
+            return msgspec.structs.replace(cluster, rows=tuple(TableRow(*one) for one in enumerate(changed)))
         if isinstance(request, FindReferences):
             return references([(name(n), known[n]) for n in known if name(n) in request.blocks], False)
         assert isinstance(request, ListReferences)
@@ -44,7 +59,7 @@ async def audit(
 
     def server(blocks: dict[int, tuple[int, int]]) -> Any:
         async def answer(request: msgspec.Struct) -> Any:
-            await trio.lowlevel.checkpoint()
+            await turn()
             if isinstance(request, FindBlocks):
                 here = [StoredBlock(name(n), *blocks[n]) for n in blocks if name(n) in request.blocks]
                 return FindBlocksReply(tuple(here))
@@ -55,8 +70,11 @@ async def audit(
 
         return answer
 
-    cluster = ClusterMap(1, EPOCH, len(row), records, (row,) * 4)
-    return await compare(cluster, ask, {number: server(blocks) for number, blocks in zip(row, servers)})
+    async def reach(seen: ClusterMap) -> dict[int, AskServer]:
+        await turn()
+        return {number: server(servers[number - 1]) for number in seen.table[0]}
+
+    return await compare(ask, reach)
 
 
 async def test_a_sound_volume() -> None:
@@ -82,6 +100,15 @@ async def test_what_a_server_may_have_that_is_only_away_is_not_called_lost() -> 
         await audit({1: 1}, {}, {}, records=away)
     assert (await audit({1: 1}, {1: (1, 1)}, {}, records=away)).short == [name(1)]
     assert (await audit({1: 1}, {}, {}, records=lost)).lost == [name(1)]
+
+
+async def test_what_moves_meanwhile_is_not_missing() -> None:
+    for requests in range(1, 25):
+        here = {n: (1, 1) for n in (1, 2, 3)}
+        found = await audit({1: 1, 2: 1, 3: 1, 4: 1}, dict(here), {}, moves_after=requests)
+        assert (found.lost, found.short) == ([name(4)], [])
+        found = await audit({1: 1, 2: 1, 3: 1}, dict(here), {1: (1, 1), 2: (1, 1)}, {}, moves_after=requests)
+        assert (found.lost, found.short) == ([], [name(3)])
 
 
 async def test_what_is_still_in_the_log_need_not_be_stored() -> None:
