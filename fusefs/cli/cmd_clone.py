@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import socket
@@ -25,8 +26,11 @@ from fusefs.mount.plan import cluster_for_client
 from node.host.cluster import load_cluster
 from node.host.daemon import handling
 from node.host.identity import own_identity
+from node.host.libc import LIBC, checked
 from node.host.units import format_size
 from node.wire.errors import Code, FsError
+
+_AT_FDCWD, _AT_EACCESS = -100, 0x200
 
 
 @click.command(short_help="Copy a file or tree in a moment and without space.")
@@ -155,10 +159,16 @@ def _check_readable(source: str) -> None:
         if os.path.islink(path):
             continue
         directory = os.path.isdir(path)
-        if not os.access(path, os.R_OK | os.X_OK if directory else os.R_OK, effective_ids=True):
-            raise Failure(f"{path}: permission denied")
-        if directory:
-            waiting += [entry.path for entry in os.scandir(path) if not entry.is_symlink()]
+        wanted = os.R_OK | os.X_OK if directory else os.R_OK
+        try:
+            checked(LIBC.faccessat(_AT_FDCWD, os.fsencode(path), wanted, _AT_EACCESS), path)  # os.access says not why
+            if directory:
+                waiting += [entry.path for entry in os.scandir(path) if not entry.is_symlink()]
+        except PermissionError:
+            raise Failure(f"{path}: permission denied") from None
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ESTALE):  # removed since it was listed
+                raise
 
 
 def _user() -> User | None:

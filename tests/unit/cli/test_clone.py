@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fusefs.cli.cmd_clone import _check, _prepare, _user
+from fusefs.cli.cmd_clone import _check, _check_readable, _prepare, _user
 from fusefs.cli.output import Failure
 from fusefs.mount.table import Mount
 from tests.harness import CI
@@ -79,6 +79,24 @@ def test_what_may_not_be_read_or_made_is_not_cloned(
     with as_nobody(), pytest.raises(Failure) as refused:
         _check(source, parent, f"{parent}/copy", "copy")
     assert "permission denied" in str(refused.value) and f"{named}:" in str(refused.value)
+
+
+@pytest.mark.parametrize("call, name", [("os.path.isdir", "sub/file"), ("os.path.isdir", "sub"), ("os.scandir", "sub")])
+def test_what_is_removed_meanwhile_is_not_refused(
+    place: Path, call: str, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real = os.scandir if call == "os.scandir" else os.path.isdir
+    victim = place / "source" / name
+
+    def removing(path: str) -> object:
+        if path == str(victim):
+            victim.rename(place / "gone")
+        return real(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(call, removing)
+        _check_readable(str(place / "source"))
+    assert not victim.exists()
 
 
 def test_another_users_mount_is_not_believed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
