@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 import trio
@@ -21,6 +22,7 @@ from fusefs.cli.output import Failure, Progress, count
 from fusefs.client.cloning import Cloned, User
 from fusefs.client.connect import open_volume
 from fusefs.client.options import ClientOptions
+from fusefs.client.volume import Volume
 from fusefs.mount import syncing, table
 from fusefs.mount.plan import cluster_for_client
 from node.host.cluster import load_cluster
@@ -31,6 +33,14 @@ from node.host.units import format_size
 from node.wire.errors import Code, FsError
 
 _AT_FDCWD, _AT_EACCESS = -100, 0x200
+
+
+class _Source(NamedTuple):
+    """What is to be cloned and, unless that is a directory or a mount point, where it was found."""
+
+    ino: int
+    directory: int = 0
+    name: bytes = b""
 
 
 @click.command(short_help="Copy a file or tree in a moment and without space.")
@@ -46,7 +56,7 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     and holes are kept; a symbolic link is cloned as such. Whoever clones has to be allowed to read all of SRC and to
     make DST. Root keeps owners; what others clone and is not theirs becomes theirs, without setuid and setgid.
     """
-    path, source_ino, parent_ino, name = interruptibly(_prepare, source, target)
+    path, found, parent_ino, name = interruptibly(_prepare, source, target)
     config = load_cluster(path)
     keys = client_keys(config, path, key)
     begun = time.monotonic()
@@ -66,7 +76,7 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     async def run() -> Cloned:
         options = ClientOptions(leases=False, host=socket.gethostname(), process=own_identity())
         async with open_volume(cluster_for_client(config), keys=keys, mount="fusefs clone", options=options) as volume:
-            return await volume.clone(source_ino, parent_ino, os.fsencode(name), told, _user())
+            return await _clone(volume, found, parent_ino, os.fsencode(name), told)
 
     try:
         with _before_a_stop(warn), progress:
@@ -86,6 +96,22 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     output.line(f"{target}: {count(done.files, 'file')}{directories}, {format_size(done.bytes)} shared")
 
 
+async def _clone(volume: Volume, source: _Source, parent: int, name: bytes, told: Callable[[Cloned], None]) -> Cloned:
+    """Nothing holds a file from when the mount has shown it until the cloner meets it: where it was replaced meanwhile,
+    its successor is taken."""
+    ino = source.ino
+    while True:
+        try:
+            return await volume.clone(ino, parent, name, told, _user())
+        except FsError as error:
+            if error.code is not Code.STALE or not source.directory:
+                raise
+            failure = error
+        gone, ino = ino, (await volume.lookup(source.directory, source.name)).ino
+        if ino == gone:
+            raise failure
+
+
 def _before_a_stop(say: Callable[[], None]) -> AbstractContextManager[None]:
     """Meanwhile SIGTERM and SIGHUP let us have a last word. Then they end us at once, also where no server answers."""
 
@@ -100,8 +126,8 @@ def _before_a_stop(say: Callable[[], None]) -> AbstractContextManager[None]:
     return handling(numbers, stop)
 
 
-def _prepare(source: str, target: str) -> tuple[Path, int, int, str]:
-    """All that asks the mounts. Return their cluster.toml, the inodes of the source and of the target's directory, and
+def _prepare(source: str, target: str) -> tuple[Path, _Source, int, str]:
+    """All that asks the mounts. Return their cluster.toml, the source, the inode of the target's directory, and
     the target's name."""
     parent, name = os.path.split(target.rstrip("/"))
     parent = os.path.realpath(parent or ".")  # a link may lead to another filesystem, whose numbers mean nothing here
@@ -115,7 +141,15 @@ def _prepare(source: str, target: str) -> tuple[Path, int, int, str]:
     _check(source, parent, target, name)
     for mount in {mount.path: mount for mount in mounts}.values():
         _flush(mount.path)
-    return Path(paths[0]), os.lstat(source).st_ino, os.stat(parent).st_ino, name
+    return Path(paths[0]), _find(source), os.stat(parent).st_ino, name
+
+
+def _find(path: str) -> _Source:
+    found = os.lstat(path)
+    directory, name = os.path.split(path)
+    if stat.S_ISDIR(found.st_mode) or (above := os.stat(directory or ".")).st_dev != found.st_dev:
+        return _Source(found.st_ino)
+    return _Source(found.st_ino, above.st_ino, os.fsencode(name))
 
 
 def _flush(path: str) -> None:
