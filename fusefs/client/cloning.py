@@ -1,7 +1,8 @@
 """Copies of files and trees that share the blocks of their originals: no data moves (rule 20).
 
-The source is read page by page and made anew in batches, each one log entry. A file is as the source was when its
-batch was applied; a tree that changes meanwhile is cloned as it is met. What cannot be finished stays and is named.
+The source is read page by page and made anew in batches, each one log entry. A file, or each part of a large one,
+is as the source was when its batch was applied; a tree that changes meanwhile is cloned as it is met. What cannot be
+finished stays and is named.
 From when a file is met until its batch is applied it is held as if open, so that its data outlast a removal.
 """
 
