@@ -80,10 +80,15 @@ class Chunk(RealStore):
 
     def has(self, block: bytes) -> bool:
         """Whether a good copy lives here."""
+        return self._lives(block) and not self.has_rotten(block)
+
+    def has_rotten(self, block: bytes) -> bool:
+        """Whether a bad one does, of which nobody knows yet."""
+        return block in self._rotten and self._lives(block) and self._bytes_of(block) == self._rotten[block]
+
+    def _lives(self, block: bytes) -> bool:
         entry = self.catalog.get(block) if self.exists else None
-        if entry is None or entry.state != State.LIVE:
-            return False
-        return block not in self._rotten or self._bytes_of(block) != self._rotten[block]
+        return entry is not None and entry.state == State.LIVE
 
     def _bytes_of(self, block: bytes) -> bytes:
         entry = self.real.locate(block)
