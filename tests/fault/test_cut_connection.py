@@ -27,6 +27,7 @@ BACK_S = 3.0
 EVERY_S = 0.05
 BEGUN_S = 40.0
 QUEUE_S = 3.0
+SUDDEN_QUEUE_S = 2.8
 
 
 async def call(address: str) -> None:
@@ -80,6 +81,21 @@ def test_a_connection_is_made_behind_a_long_queue() -> None:
                 began_s = time.monotonic()
                 with running(net, "a", __name__, address):
                     assert time.monotonic() - began_s > 3 * QUEUE_S, "there was no queue"
+
+
+@pytest.mark.skipif(not LONG, reason="runs with LONG=1")
+def test_a_connection_outlasts_a_sudden_queue() -> None:
+    """A new one would take longer there than a mount's leases last."""
+    need_fuse()
+    with network("a", "b") as net:
+        address = f"tcp://{net.address['b']}:7000"
+        with running(net, "b", "tests.unit.node.echo_process", address), running(net, "a", __name__, address) as caller:
+            assert caller.stdout is not None
+            with running(net, "a", "tests.fault.congestion", net.address["b"], str(SUDDEN_QUEUE_S)):
+                full_s = time.monotonic()
+                while (answered_s := float(caller.stdout.readline())) < full_s + SUDDEN_QUEUE_S / 2:
+                    pass
+                assert answered_s < full_s + 2 * SUDDEN_QUEUE_S
 
 
 if __name__ == "__main__":
