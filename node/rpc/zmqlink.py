@@ -28,6 +28,7 @@ from node.wire.frames import HEADER_BYTES
 from node.wire.limits import (
     BODY_BYTES_MAX,
     CONNECT_TIMEOUT_S,
+    FIRST_ATTEMPT_S,
     HANDSHAKE_TIMEOUT_S,
     HEARTBEAT_INTERVAL_S,
     HEARTBEAT_TIMEOUT_S,
@@ -97,6 +98,7 @@ class ZmqClientLink:
     ) -> None:
         self._name = name
         self._host = ""  # the number of that name to connect to
+        self._tried: set[str] = set()  # those that have had an attempt
         self._transport = transport
         self._address = address
         self._security = security
@@ -173,6 +175,14 @@ class ZmqClientLink:
             self._backoff_s = RECONNECT_MAX_S / 2
             self.reset()
 
+    def _attempt_s(self) -> float:
+        """How long to wait for an answer. Of several numbers each has a short turn first: a firewall may drop what is
+        sent to one, and commands do not wait for long."""
+        hosts = self._name.hosts if self._name is not None else ()
+        first = len(hosts) > 1 and self._host not in self._tried
+        self._tried = {*self._tried, self._host}.intersection(hosts)
+        return FIRST_ATTEMPT_S if first else CONNECT_TIMEOUT_S
+
     def _open(self) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes]]:
         """Return a socket that connects, and its monitor."""
         sock = self._transport.context.socket(zmq.DEALER)
@@ -200,7 +210,7 @@ class ZmqClientLink:
         sock.set(zmq.IMMEDIATE, 1)  # nothing is queued for a peer that is not there
         sock.set(zmq.RECONNECT_IVL, _ms(RECONNECT_MIN_S))
         sock.set(zmq.RECONNECT_IVL_MAX, _ms(RECONNECT_MAX_S))
-        sock.set(zmq.CONNECT_TIMEOUT, _ms(CONNECT_TIMEOUT_S))
+        sock.set(zmq.CONNECT_TIMEOUT, _ms(self._attempt_s()))
         if self._security.keys is not None:
             assert self._security.server_public is not None, "a client names the server it expects"
             sock.set(zmq.CURVE_PUBLICKEY, self._security.keys.public)

@@ -373,6 +373,7 @@ HEARTBEAT_INTERVAL_S = 5.0
 HEARTBEAT_TIMEOUT_S = 15.0
 HANDSHAKE_TIMEOUT_S = 15.0  # over three round trips, each as long as the longest that CONNECT_TIMEOUT_S allows
 CONNECT_TIMEOUT_S = 4.0  # Linux repeats the first packet after 1 and 3 s, then ever later: beginning anew is faster
+FIRST_ATTEMPT_S = 0.5  # instead, the first time that one of several numbers of a host's name is tried
 UNACKNOWLEDGED_S = 3.0  # the peer's host is silent for so long: then a new connection is faster, too
 LINGER_S = 1.0  # how long a stopping server's last answers may take to leave
 CREDIT_ACK_BYTES = CREDIT_BYTES // 8  # one-way traffic is acknowledged in steps of this
@@ -380,6 +381,7 @@ PEERS_MAX = 16_384  # connections to one server
 PEER_SWEEP_S = 10.0  # idle peers are asked whether they are still there
 
 assert HEARTBEAT_INTERVAL_S < HEARTBEAT_TIMEOUT_S
+assert FIRST_ATTEMPT_S + RECONNECT_MAX_S < RECONNECT_GRACE_S  # a first request waits for the second number
 assert 3 * CONNECT_TIMEOUT_S < HANDSHAKE_TIMEOUT_S
 assert RECONNECT_MIN_S <= RECONNECT_MAX_S < RECONNECT_GRACE_S <= INTRODUCTION_GRACE_S
 assert CREDIT_ACK_BYTES * 2 <= CREDIT_BYTES

@@ -17,6 +17,7 @@ from node.rpc.context import Transport
 from node.rpc.server import Server
 from node.threads import in_thread
 from node.wire.errors import Code, FsError
+from node.wire.limits import CONNECT_TIMEOUT_S
 from tests.harness import free_port
 from tests.unit.node.echo_process import CATALOGUE, CLUSTER, Echo
 
@@ -89,6 +90,16 @@ async def test_a_first_call_reaches_the_last_number_of_a_name(monkeypatch: pytes
         monkeypatch.setattr(zmqlink, "NAME_AGAIN_S", 60)
         await made.serve("127.0.0.2")
         await (await made.connect("alpha")).wait_connected()
+
+
+async def test_a_number_whose_packets_vanish_does_not_hold_up_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As that of IPv6 behind a firewall. Here it is a listener whose queue is full."""
+    async with hosts(monkeypatch, alpha=("127.0.0.3", "127.0.0.2")) as made:
+        await made.serve("127.0.0.2")
+        mute = "127.0.0.3", made.port
+        with socket.create_server(mute, backlog=0), socket.create_connection(mute):
+            with trio.fail_after(CONNECT_TIMEOUT_S / 2):
+                await (await made.connect("alpha")).wait_connected()
 
 
 async def test_the_last_number_serves_while_the_name_server_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
