@@ -36,11 +36,14 @@ _AT_FDCWD, _AT_EACCESS = -100, 0x200
 
 
 class _Source(NamedTuple):
-    """What is to be cloned and, unless that is a directory or a mount point, where it was found."""
+    """What is to be cloned: this inode, or what this name in it means. Nothing keeps a file that is replaced before the
+    cloner has a session."""
 
     ino: int
-    directory: int = 0
     name: bytes = b""
+
+    async def met_by(self, volume: Volume) -> int:
+        return (await volume.lookup(self.ino, self.name)).ino if self.name else self.ino
 
 
 @click.command(short_help="Copy a file or tree in a moment and without space.")
@@ -76,7 +79,7 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     async def run() -> Cloned:
         options = ClientOptions(leases=False, host=socket.gethostname(), process=own_identity())
         async with open_volume(cluster_for_client(config), keys=keys, mount="fusefs clone", options=options) as volume:
-            return await _clone(volume, found, parent_ino, os.fsencode(name), told)
+            return await volume.clone(await found.met_by(volume), parent_ino, os.fsencode(name), told, _user())
 
     try:
         with _before_a_stop(warn), progress:
@@ -94,22 +97,6 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     })
     directories = f" in {count(done.directories, 'directory', 'directories')}" if done.directories else ""
     output.line(f"{target}: {count(done.files, 'file')}{directories}, {format_size(done.bytes)} shared")
-
-
-async def _clone(volume: Volume, source: _Source, parent: int, name: bytes, told: Callable[[Cloned], None]) -> Cloned:
-    """Nothing holds a file from when the mount has shown it until the cloner meets it: where it was replaced meanwhile,
-    its successor is taken."""
-    ino = source.ino
-    while True:
-        try:
-            return await volume.clone(ino, parent, name, told, _user())
-        except FsError as error:
-            if error.code is not Code.STALE or not source.directory:
-                raise
-            failure = error
-        gone, ino = ino, (await volume.lookup(source.directory, source.name)).ino
-        if ino == gone:
-            raise failure
 
 
 def _before_a_stop(say: Callable[[], None]) -> AbstractContextManager[None]:
@@ -147,9 +134,10 @@ def _prepare(source: str, target: str) -> tuple[Path, _Source, int, str]:
 def _find(path: str) -> _Source:
     found = os.lstat(path)
     directory, name = os.path.split(path)
-    if stat.S_ISDIR(found.st_mode) or (above := os.stat(directory or ".")).st_dev != found.st_dev:
+    directory = os.path.realpath(directory or ".")
+    if stat.S_ISDIR(found.st_mode) or table.mounted_at(os.path.join(directory, name)) is not None:
         return _Source(found.st_ino)
-    return _Source(found.st_ino, above.st_ino, os.fsencode(name))
+    return _Source(os.stat(directory).st_ino, os.fsencode(name))
 
 
 def _flush(path: str) -> None:

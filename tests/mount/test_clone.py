@@ -57,6 +57,26 @@ def test_nothing_is_cloned_into_a_read_only_mount(volume: Cluster, work: Path, t
     volume.umount(mount)
 
 
+def test_a_file_that_is_replaced_all_the_time(volume: Cluster, work: Path) -> None:
+    """The one that the command has seen at its start is gone long before it has a session."""
+    (work / "f").write_text("data\n")
+    with subprocess.Popen(["sh", "-c", "while echo data > new && mv new f; do :; done"], cwd=work) as replacing:
+        try:
+            for name in "abc":
+                run(FUSEFS, "clone", work / "f", work / name)
+                assert (work / name).read_text() == "data\n"
+        finally:
+            replacing.kill()
+
+
+def test_a_file_that_is_mounted_over_another_is_the_one(volume: Cluster, work: Path) -> None:
+    (work / "above").write_text("above")
+    (work / "below").write_text("below")
+    script = 'mount --bind above below && "$0" clone below copy'
+    run("unshare", "--mount", "env", "-C", work, "sh", "-c", script, FUSEFS)
+    assert (work / "copy").read_text() == "above"
+
+
 def test_what_cannot_be_cloned(volume: Cluster, work: Path, tmp_path: Path) -> None:
     (work / "d").mkdir()
     (work / "f").write_text("data")

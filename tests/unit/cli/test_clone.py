@@ -10,16 +10,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-import trio
 
-from fusefs.cli.cmd_clone import _check, _check_readable, _clone, _find, _prepare, _Source, _user
+from fusefs.cli.cmd_clone import _check, _check_readable, _prepare, _user
 from fusefs.cli.output import Failure
 from fusefs.mount.table import Mount
-from node.wire.errors import FsError
-from node.wire.types import ROOT_INO
 from tests.harness import CI
-from tests.unit.client.test_cloning import write
-from tests.unit.client.world import World, contents
 
 NOBODY = 65534
 
@@ -102,24 +97,6 @@ def test_what_is_removed_meanwhile_is_not_refused(
         patch.setattr(call, removing)
         _check_readable(str(place / "source"))
     assert not victim.exists()
-
-
-async def test_a_file_that_is_replaced_before_it_is_met_is_cloned_as_it_is_then(autojump_clock: object) -> None:
-    async with World().mount() as volume:
-        source = _Source(await write(volume, ROOT_INO, b"f", (0, b"old")), ROOT_INO, b"f")
-        await write(volume, ROOT_INO, b"new", (0, b"new"))
-        await volume.rename(ROOT_INO, b"new", ROOT_INO, b"f", 0)
-        await trio.sleep(1)
-        cloned = await _clone(volume, source, ROOT_INO, b"copy", lambda _: None)
-        assert await contents(volume, cloned.ino) == b"new"
-        with pytest.raises(FsError, match="does not exist"):
-            await _clone(volume, source, 1 << 30, b"in what is gone", lambda _: None)
-
-
-def test_only_a_file_is_looked_for_again(place: Path) -> None:
-    sub = place / "source" / "sub"
-    assert _find(str(sub / "file")) == ((sub / "file").stat().st_ino, sub.stat().st_ino, b"file")
-    assert not _find(str(sub)).directory
 
 
 def test_another_users_mount_is_not_believed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
