@@ -23,7 +23,7 @@ def tick(core: Core) -> None:
         return
     core.election_elapsed += 1
     patience = core.patience if core.leader != NONE else 0
-    if core.promotable() and core.election_elapsed >= core.election_timeout + patience:
+    if core.promotable() and core.election_elapsed >= core.timeout() + patience:
         core.election_elapsed = 0
         campaign(core)
 
@@ -32,7 +32,7 @@ def _tick_leader(core: Core) -> None:
     config = core.config
     core.heartbeat_elapsed += 1
     core.election_elapsed += 1
-    if core.election_elapsed >= config.election_ticks + core.patience:
+    if core.election_elapsed >= config.election_ticks + core.distance + core.patience:
         core.election_elapsed = 0
         if config.check_quorum:
             check_quorum(core)
@@ -122,7 +122,7 @@ def sticky(core: Core) -> bool:
     """Whether this member heard from a leader so recently that nobody needs another."""
     if core.ticks < core.sticky_until:
         return True
-    lately = core.election_elapsed < core.config.election_ticks + core.patience
+    lately = core.election_elapsed < core.config.election_ticks + core.distance + core.patience
     return core.config.check_quorum and core.leader != NONE and lately
 
 

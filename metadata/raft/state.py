@@ -127,6 +127,7 @@ class Core:
         "election_elapsed", "heartbeat_elapsed", "election_timeout", "ticks", "sticky_until", "transferee",
         "transferred", "pending_conf_index", "uncommitted_bytes", "reads", "read_states", "forwarded", "forward_number",
         "messages", "after_append", "broadcast_due", "self_ack_due", "sessions", "may_campaign", "patience",
+        "distance",
     )  # fmt: skip
 
     def __init__(self, config: Config, storage: Storage, random: Callable[[int], int]) -> None:
@@ -151,6 +152,7 @@ class Core:
         self.ticks = 0
         self.may_campaign = True  # set by the driver
         self.patience = 0  # set by the driver: ticks more for which a leader and its followers wait for each other
+        self.distance = 0  # likewise, because messages take long: so candidates wait for their votes too
         # Before the restart this member may have supported a lease that another member still relies on.
         self.sticky_until = config.election_ticks if config.read_mode == ReadMode.LEASE and hard.term > 0 else 0
         self.transferee = NONE
@@ -175,6 +177,10 @@ class Core:
         self.sessions += 1
         config = self.config
         return Progress(next_index, self.sessions, Inflights(config.max_inflight_messages, config.max_inflight_bytes))
+
+    def timeout(self) -> int:
+        """This member's election time-out. Its random part grows with the distance, or votes would be split."""
+        return self.election_timeout + self.distance * self.election_timeout // self.config.election_ticks
 
     def hard_state(self) -> HardState:
         return HardState(self.term, self.vote, self.log.committed)

@@ -336,7 +336,7 @@ class MetadataMember:
         if self.node.full:
             return "the disk is full"
         core = self.node.core  # a learner never campaigns, so it remembers a leader however long that one is silent
-        silent = self.node.role is not Role.LEADER and core.election_elapsed > core.election_timeout + core.patience
+        silent = self.node.role is not Role.LEADER and core.election_elapsed > core.timeout() + core.patience
         return "no leader" if silent or not self.node.leader else None
 
     def statistics(self) -> dict[str, float]:
@@ -501,6 +501,7 @@ class Parts:
     def _on_tick(self) -> None:
         self._tick()
         self._peers.watch()
+        self.node.core.distance = self._peers.distance.look()
         if self.node.machine.introduced is not self.introduced:
             self.introduced = self.node.machine.introduced
             self._let_in()

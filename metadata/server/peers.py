@@ -18,6 +18,7 @@ import msgspec
 import trio
 
 from metadata.raft.messages import ConfState, Kind, Message, SnapshotMeta
+from metadata.server.distance import Distance
 from metadata.server.pins import Pins
 from metadata.server.roster import MemberRecord, member_of, members_of, record_of
 from metadata.server.snapshots import Receiver, caught_up, stream_snapshot
@@ -113,6 +114,7 @@ class Peers:
         self.on_digest: Callable[[int, int, bytes], None] = _ignore  # sender, index, digest
         self.refounded: Callable[[], bool] = lambda: False  # whether a member has ever gone on alone
         self.on_new: Callable[[], None] = lambda: None  # another member has told of a peer
+        self.distance = Distance()
         self._connect = connect
         self._members: tuple[MemberRecord, ...] = ()  # as the log says
         self._logged = 0  # the highest number that the log has told of
@@ -327,7 +329,9 @@ class Peers:
         connection = peer.append if append else peer.control
         if not incarnation or not connection.connected:
             return False
-        envelope = Envelope(self.member, self.incarnation, peer.member.id, incarnation)
+        now_s = trio.current_time()
+        times = () if append else (now_s, self.distance.echo_s(peer.member.id, now_s))  # appends wait for each other
+        envelope = Envelope(self.member, self.incarnation, peer.member.id, incarnation, *times)
         for part in split(lane) if append else (lane,):
             if not connection.send(envelope, [encode_messages(part)]):
                 return False
@@ -346,6 +350,8 @@ class Peers:
         except msgspec.DecodeError as error:
             raise ProtocolError(f"raft messages: {error}") from None
         self._counts["envelopes_received"] += 1
+        if envelope.sent_s is not None:
+            self.distance.heard(envelope.sender, envelope.sent_s, envelope.echo_s, trio.current_time())
         for message in messages:
             if message.sender == envelope.sender and message.to == self.member and message.kind < _WORKER_KINDS_FROM:
                 if message.kind == Kind.SNAPSHOT and not self._is_loaded(message):

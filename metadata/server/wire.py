@@ -25,6 +25,8 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, gc=False):
     incarnation: bytes
     target: int
     target_incarnation: bytes
+    sent_s: Optional[float] = None  # these two: see ``distance``
+    echo_s: Optional[float] = None
 
 
 class Greet(msgspec.Struct, frozen=True, array_like=True):
