@@ -16,6 +16,9 @@ class SessionChannel:
     def __init__(self, session: Session) -> None:
         self._session = session
 
+    def deadline(self) -> float:
+        return self._session.deadline()
+
     def changed_here(self) -> None:
         self._session.exclusive.changed()
 

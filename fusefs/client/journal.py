@@ -67,6 +67,8 @@ class Channel(Protocol):
 
     def changed_here(self) -> None: ...
 
+    def deadline(self) -> float: ...
+
 
 class Journal:
     """The changes of one session. ``run`` sends them."""
@@ -254,14 +256,15 @@ class Journal:
 
     async def drain(self, deadline: float, ino: int = 0, *, patient: bool = True, while_moving: bool = False) -> None:
         """Return when the service has answered all that is in here now. TIMEOUT at the deadline; with ``while_moving``
-        not before data that are on their way get no further. Who is not ``patient`` is told as soon as it is clear that
-        the service has no room: MEMBER_FULL, and nothing is lost by it.
+        not before data that are on their way have got no further for the time of a request. Who is not ``patient`` is
+        told as soon as it is clear that the service has no room: MEMBER_FULL, and nothing is lost by it.
 
         With ``ino``, of something that is no directory: all up to the last change of it, its names or what they are
         below. That is what fsync has to wait for. Who syncs many files one after the other and renames each (dpkg
         does) would wait for the renaming before it each time.
         """
         last = max(self._concerned.get(ino, 0), self._moved) if ino else self._number
+        latest = deadline
         self._waiting += 1
         try:
             while self._done < last:
@@ -271,7 +274,9 @@ class Journal:
                 with killable(), trio.move_on_at(deadline) as scope:
                     await self._answered.park()
                 if scope.cancelled_caught:
-                    if self._refused or not (while_moving and self.moves()):
+                    if while_moving and self.moves():
+                        latest = self._channel.deadline()  # their commit follows, and may meet an election
+                    if self._refused or trio.current_time() >= latest:
                         raise FsError(Code.TIMEOUT, "changes made here did not reach the metadata service in time")
                     deadline = trio.current_time() + LONGER_S
         finally:

@@ -39,6 +39,9 @@ class Channel:
     def changed_here(self) -> None:
         pass
 
+    def deadline(self) -> float:
+        return trio.current_time()
+
     async def bring(self, ops: tuple[api.Op, ...], *_: object) -> tuple[api.Result, ...]:
         self.batches.append(len(ops))
         await trio.sleep(0.002)

@@ -6,7 +6,7 @@ import os
 import random
 from collections import defaultdict
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import Any
 
 import msgspec
@@ -21,7 +21,7 @@ from fusefs.client.pace import BYTES_MAX, BYTES_MIN, Pace
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import BLOCK_BYTES_MAX, MIB
+from node.wire.limits import BLOCK_BYTES_MAX, MIB, REQUEST_TIMEOUT_S
 from node.wire.types import ROOT_INO
 from storage import api as storage
 
@@ -311,6 +311,30 @@ async def test_a_sync_outlasts_a_put_that_misses_its_time_on_a_slow_line(alone: 
     world.stores[1].before.append(lambda put: trio.sleep(next(takes_s, 0) if isinstance(put, storage.Put) else 0))
     async with world.mount() as volume:
         await volume.fsync(await write(volume, b"f", random.Random(0).randbytes(10 * MIB)))
+
+
+@pytest.mark.parametrize("alone", [False, True])
+@pytest.mark.parametrize("away_s", [9.0, 90.0])
+async def test_a_long_sync_outlasts_an_election_at_its_end(alone: bool, away_s: float, autojump_clock: object) -> None:
+    """But no outage."""
+    world, line = World(servers=1, replicas=1, alone=alone), Line(2 * 125_000)
+    world.stores[1].before.append(line)
+    data, back_s = random.Random(0).randbytes(10 * MIB), 0.0
+
+    def elect(request: Any) -> None:
+        nonlocal back_s
+        if not back_s and line.sent_bytes >= len(data) and trio.current_time() >= line._free_s:
+            back_s = trio.current_time() + away_s
+        if trio.current_time() < back_s:
+            raise FsError(Code.UNREACHABLE, "no leader")
+
+    async with world.mount() as volume:
+        world.member.before.append(elect)
+        handle = await write(volume, b"f", data)
+        with pytest.raises(FsError) if away_s > REQUEST_TIMEOUT_S else nullcontext():
+            await volume.fsync(handle)
+        assert back_s and trio.current_time() < line._free_s + 1.5 * REQUEST_TIMEOUT_S
+        world.member.before.clear()
 
 
 @pytest.mark.parametrize("alone", [False, True])
