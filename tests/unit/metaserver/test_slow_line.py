@@ -96,11 +96,11 @@ async def test_members_behind_full_buffers_keep_a_leader_and_find_the_next(
 
 def test_neither_a_process_that_stood_still_nor_a_line_that_was_full_long_ago_delays_an_election() -> None:
     distance = Distance()
-    for waited_s in range(5):
-        distance.heard(2, 1000.0, 10.0 - waited_s, 10.0)
-    assert distance.look() < RAFT_ELECTION_TICKS
+    for number in range(71):  # it goes on at 8 s, and takes a moment for what has waited
+        distance.heard(2, 1000.0, 3 + number / 10, max(3 + number / 10, 8 + number / 500))
+        assert not distance.look()
     assert (distance.echo_s(2, 11.0), distance.echo_s(2, 60.0), distance.echo_s(3, 11.0)) == (1001.0, None, None)
-    for _ in range(20):
-        distance.heard(2, 1000.0, 9.0, 10.0)
-        assert distance.look()
+    for number in range(8):
+        distance.heard(2, 1000.0, 10 + number / 10, 11 + number / 10)
+    assert distance.look() > RAFT_ELECTION_TICKS
     assert not [distance.look() for _ in range(round(90 / RAFT_TICK_S))][-1]
