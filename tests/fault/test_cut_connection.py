@@ -55,47 +55,51 @@ def running(net: Network, host: str, *arguments: str) -> Iterator[subprocess.Pop
             process.kill()
 
 
-def test_a_connection_is_back_at_once_after_a_long_cut() -> None:
+@pytest.fixture
+def net() -> Iterator[Network]:
+    """Host a, and b with a server."""
     need_fuse()
-    with network("a", "b") as net:
-        address = f"tcp://{net.address['b']}:7000"
-        with running(net, "b", "tests.unit.node.echo_process", address), running(net, "a", __name__, address) as caller:
-            assert caller.stdout is not None
-            net.unplug("b")
-            time.sleep(CUT_S)
-            net.heal()
-            healed_s = time.monotonic()
-            while float(caller.stdout.readline()) < healed_s:
-                pass
-            assert time.monotonic() - healed_s < BACK_S
+    with network("a", "b") as made, running(made, "b", "tests.unit.node.echo_process", address_of(made)):
+        yield made
+
+
+def address_of(net: Network) -> str:
+    return f"tcp://{net.address['b']}:7000"
+
+
+def answered(caller: subprocess.Popen[str], after_s: float) -> float:
+    """When the first answer after this time came."""
+    assert caller.stdout is not None
+    while (answered_s := float(caller.stdout.readline())) < after_s:
+        pass
+    return answered_s
+
+
+def test_a_connection_is_back_at_once_after_a_long_cut(net: Network) -> None:
+    with running(net, "a", __name__, address_of(net)) as caller:
+        net.unplug("b")
+        time.sleep(CUT_S)
+        net.heal()
+        healed_s = time.monotonic()
+        assert answered(caller, healed_s) < healed_s + BACK_S
 
 
 @pytest.mark.skipif(not LONG, reason="runs with LONG=1")
-def test_a_connection_is_made_behind_a_long_queue() -> None:
+def test_a_connection_is_made_behind_a_long_queue(net: Network) -> None:
     """As in a modem whose buffer somebody else's upload keeps full."""
-    need_fuse()
-    with network("a", "b") as net:
-        address = f"tcp://{net.address['b']}:7000"
-        with running(net, "b", "tests.unit.node.echo_process", address):
-            with running(net, "a", "tests.fault.congestion", net.address["b"], str(QUEUE_S)):
-                began_s = time.monotonic()
-                with running(net, "a", __name__, address):
-                    assert time.monotonic() - began_s > 3 * QUEUE_S, "there was no queue"
+    with running(net, "a", "tests.fault.congestion", net.address["b"], str(QUEUE_S)):
+        began_s = time.monotonic()
+        with running(net, "a", __name__, address_of(net)):
+            assert time.monotonic() - began_s > 3 * QUEUE_S, "there was no queue"
 
 
 @pytest.mark.skipif(not LONG, reason="runs with LONG=1")
-def test_a_connection_outlasts_a_sudden_queue() -> None:
+def test_a_connection_outlasts_a_sudden_queue(net: Network) -> None:
     """A new one would take longer there than a mount's leases last."""
-    need_fuse()
-    with network("a", "b") as net:
-        address = f"tcp://{net.address['b']}:7000"
-        with running(net, "b", "tests.unit.node.echo_process", address), running(net, "a", __name__, address) as caller:
-            assert caller.stdout is not None
-            with running(net, "a", "tests.fault.congestion", net.address["b"], str(SUDDEN_QUEUE_S)):
-                full_s = time.monotonic()
-                while (answered_s := float(caller.stdout.readline())) < full_s + SUDDEN_QUEUE_S / 2:
-                    pass
-                assert answered_s < full_s + 2 * SUDDEN_QUEUE_S
+    with running(net, "a", __name__, address_of(net)) as caller:
+        with running(net, "a", "tests.fault.congestion", net.address["b"], str(SUDDEN_QUEUE_S)):
+            full_s = time.monotonic()
+            assert answered(caller, full_s + SUDDEN_QUEUE_S / 2) < full_s + 2 * SUDDEN_QUEUE_S
 
 
 if __name__ == "__main__":
