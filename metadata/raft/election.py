@@ -32,7 +32,7 @@ def _tick_leader(core: Core) -> None:
     config = core.config
     core.heartbeat_elapsed += 1
     core.election_elapsed += 1
-    if core.election_elapsed >= config.election_ticks + core.distance + core.patience:
+    if not _lately(core):
         core.election_elapsed = 0
         if config.check_quorum:
             check_quorum(core)
@@ -122,8 +122,12 @@ def sticky(core: Core) -> bool:
     """Whether this member heard from a leader so recently that nobody needs another."""
     if core.ticks < core.sticky_until:
         return True
-    lately = core.election_elapsed < core.config.election_ticks + core.distance + core.patience
-    return core.config.check_quorum and core.leader != NONE and lately
+    return core.config.check_quorum and core.leader != NONE and _lately(core)
+
+
+def _lately(core: Core) -> bool:
+    """Whether the shortest election time-out has yet to pass, as far as slow disks and lines have made it longer."""
+    return core.election_elapsed < core.config.election_ticks + core.distance + core.patience
 
 
 def handle_vote_request(core: Core, message: Message) -> None:
