@@ -28,11 +28,11 @@ from fusefs.mount.plan import cluster_for_client
 from node.host.cluster import load_cluster
 from node.host.daemon import handling
 from node.host.identity import own_identity
-from node.host.libc import LIBC, checked
+from node.host.libc import AT_FDCWD, LIBC, checked
 from node.host.units import format_size
 from node.wire.errors import Code, FsError
 
-_AT_FDCWD, _AT_EACCESS = -100, 0x200
+_AT_EACCESS = 0x200
 
 
 class _Source(NamedTuple):
@@ -183,7 +183,7 @@ def _check_readable(source: str) -> None:
         directory = os.path.isdir(path)
         wanted = os.R_OK | os.X_OK if directory else os.R_OK
         try:
-            checked(LIBC.faccessat(_AT_FDCWD, os.fsencode(path), wanted, _AT_EACCESS), path)  # os.access says not why
+            checked(LIBC.faccessat(AT_FDCWD, os.fsencode(path), wanted, _AT_EACCESS), path)  # os.access says not why
             if directory:
                 waiting += [entry.path for entry in os.scandir(path) if not entry.is_symlink()]
         except PermissionError:

@@ -13,13 +13,12 @@ import tempfile
 from collections.abc import Callable
 
 from fusefs.mount import table
-from node.host.libc import syscall
+from node.host.libc import AT_FDCWD, syscall
 from node.host.logging import get_logger
 
 log = get_logger(__name__)
 
 _SYS_OPEN_TREE, _SYS_MOVE_MOUNT = 428, 429  # the same on every architecture
-_AT_FDCWD = -100
 _OPEN_TREE_CLONE = 1
 _MOVE_MOUNT_F_EMPTY_PATH, _MOVE_MOUNT_BENEATH = 0x4, 0x200
 
@@ -75,7 +74,7 @@ def _detached(stage: str, mount: Callable[[str], None]) -> int:
     """Open a new mount that is in no tree. It ends with the descriptor, unless it is moved into one."""
     mount(stage)
     try:
-        return syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(stage), _OPEN_TREE_CLONE | os.O_CLOEXEC)
+        return syscall(_SYS_OPEN_TREE, AT_FDCWD, os.fsencode(stage), _OPEN_TREE_CLONE | os.O_CLOEXEC)
     finally:
         table.unmount(stage, lazy=True)
 
@@ -93,4 +92,4 @@ def _exchange(tree_fd: int, path: str) -> None:
 
 
 def _move(tree_fd: int, path: str, flags: int) -> None:
-    syscall(_SYS_MOVE_MOUNT, tree_fd, b"", _AT_FDCWD, os.fsencode(path), _MOVE_MOUNT_F_EMPTY_PATH | flags)
+    syscall(_SYS_MOVE_MOUNT, tree_fd, b"", AT_FDCWD, os.fsencode(path), _MOVE_MOUNT_F_EMPTY_PATH | flags)

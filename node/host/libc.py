@@ -6,6 +6,7 @@ import ctypes
 import os
 
 LIBC = ctypes.CDLL(None, use_errno=True)
+AT_FDCWD = -100
 
 _MFD_CLOEXEC = 1
 _SYS_PIDFD_SEND_SIGNAL = 424  # both the same on all architectures but Alpha and MIPS
