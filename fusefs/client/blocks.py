@@ -280,7 +280,8 @@ class Blocks:
         left = dict(batch)
         try:
             if len(batch) > 1:
-                for block, plain in (await self._fetcher.batch(server, batch)).items():
+                deadline = trio.current_time() + self._timeout_s
+                for block, plain in (await self._fetcher.batch(server, batch, deadline)).items():
                     self._finish(block, plain)
                     del left[block]
         except Exception:

@@ -11,7 +11,6 @@ A block that no server has, or whose servers are away, may be one whose bytes th
 from __future__ import annotations
 
 import logging
-import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple, Optional
@@ -19,7 +18,7 @@ from typing import Any, NamedTuple, Optional
 import trio
 
 from fusefs.client.codec import Codec, Encoded
-from fusefs.client.hedging import PATIENCE_S_FIRST, SMALL_BYTES, Hedging
+from fusefs.client.hedging import PATIENCE_S_FIRST, PATIENCE_S_MIN, SMALL_BYTES, Hedging
 from fusefs.client.newest import keep_newest
 from fusefs.client.pace import Pace
 from fusefs.client.placement import Placement
@@ -61,11 +60,7 @@ class _Race:
         self.plain: Optional[Buffer] = None
         self.failures: list[tuple[int, FsError]] = []
         self.running = 0
-        self.changed = trio.Event()
-
-    def tell(self) -> None:
-        self.changed.set()
-        self.changed = trio.Event()
+        self.waiting = trio.CancelScope()  # cancelled when one of them has answered or failed
 
 
 Logged = Callable[[bytes, float], Awaitable[Optional[bytes]]]
@@ -174,44 +169,59 @@ class Fetcher:
     async def _run(
         self, race: _Race, servers: list[int], wanted: Wanted, deadline: float, nursery: trio.Nursery
     ) -> None:
-        patience_s, began_s, crowded = self._patience_s(wanted.length), trio.current_time(), False
         while race.plain is None and (servers or race.running):
-            if servers and not race.running:
-                nursery.start_soon(self._enter, race, servers.pop(0), wanted, deadline)
+            race.waiting = trio.CancelScope()
+            with race.waiting:
+                if not servers:
+                    await trio.sleep_until(deadline)
+                    return
+                server = await self._overdue(wanted.length, servers, deadline) if race.running else servers[0]
+                servers.remove(server)
+                nursery.start_soon(self._enter, race, server, wanted, deadline)
                 race.running += 1
-            with trio.move_on_at(trio.current_time() + patience_s if servers else deadline) as scope:
-                await race.changed.wait()
-            if not scope.cancelled_caught:
-                continue
-            if not servers:
-                return
-            free = [one for one in servers if wanted.length <= SMALL_BYTES or not self._is_behind(one)]
-            if not free:  # then it is the line that is slow, and a second answer would take its share of it
-                patience_s, crowded = max(patience_s, BEHIND_S), True
-            elif crowded and trio.current_time() < began_s + 2.0 * self.pace.took_s:
-                continue  # the line has not become faster because one server is through
-            elif self.hedging.spend():
-                servers.remove(free[0])
-                nursery.start_soon(self._enter, race, free[0], wanted, deadline)
-                race.running += 1
-            else:
-                patience_s = math.inf  # who is asked answers, or fails, by the deadline
+
+    async def _overdue(self, size_bytes: int, others: Sequence[int], deadline: float, requests: int = 1) -> int:
+        """Return one of ``others`` when it is time to ask it too for what is being asked for, in so many requests.
+
+        A second answer of some size would take its share of a slow line. So that is not asked for while the line may
+        still be bringing the first; nor, until a try's time is over, of a server that is behind itself."""
+        began_s, flying_bytes = trio.current_time(), self._flying_bytes + size_bytes
+        await trio.sleep(self.hedging.patience_s(size_bytes))
+        if size_bytes <= SMALL_BYTES:
+            if not self.hedging.spend(requests):
+                await trio.sleep_forever()  # who is asked answers, or fails, within a try's time
+            return others[0]
+        while True:
+            waited_s = trio.current_time() - began_s
+            guess_s = min(self.pace.expected_s(flying_bytes), (deadline - began_s) / 4)  # the other needs time too
+            left_s = 2.0 * max(guess_s, self.pace.took_s) - waited_s
+            if left_s <= 0:
+                free = [one for one in others if not self._is_behind(one)]
+                if free and self.hedging.spend(requests):
+                    return free[0]
+                if waited_s >= self.pace.timeout_s:
+                    self.pace.missed(waited_s)
+                    return (free or others)[0]
+            await trio.sleep(max(left_s, PATIENCE_S_MIN) if 0 < left_s < BEHIND_S else BEHIND_S)
 
     def _is_behind(self, server: int) -> bool:
         """Whether a server has owed an answer for a while."""
         owed = self._owed[server]
         return bool(owed) and owed[0] < trio.current_time() - BEHIND_S
 
-    def _patience_s(self, length: int) -> float:
-        """How long to wait before another server is asked too. Not for what a slow line is still bringing."""
-        patience_s = self.hedging.patience_s(length)
-        return patience_s if length <= SMALL_BYTES else max(patience_s, 2.0 * self.pace.took_s)
+    def _timeout_s(self, wanted: Sequence[Wanted], deadline: float) -> float:
+        """Of one try. What is large has all the time that is left: given up, it would go on taking the line, ahead of
+        its repetition. Not blocks that may be in the log, where they are looked for after a try."""
+        left_s = max(0.001, deadline - trio.current_time())
+        large = sum([one.length for one in wanted]) > SMALL_BYTES
+        if large and all([one.block_length > LOG_DATA_COMMIT_BYTES for one in wanted]):
+            return left_s
+        return min(self.pace.timeout_s, left_s)
 
     async def _enter(self, race: _Race, server: int, wanted: Wanted, deadline: float) -> None:
         """Ask one server, as one of a race."""
         try:
-            timeout_s = max(0.001, min(self.pace.timeout_s, deadline - trio.current_time()))
-            frame = (await self._get(server, (wanted,), timeout_s))[0]
+            frame = (await self._get(server, (wanted,), deadline))[0]
             if isinstance(frame, FsError):
                 raise frame
             race.plain = await self._codec.decode(
@@ -222,12 +232,12 @@ class Fetcher:
             self._note(server, wanted.block, error)
         finally:
             race.running -= 1
-            race.tell()
+            race.waiting.cancel()
 
-    async def batch(self, server: int, blocks: Sequence[tuple[bytes, int]]) -> dict[bytes, Buffer]:
+    async def batch(self, server: int, blocks: Sequence[tuple[bytes, int]], deadline: float) -> dict[bytes, Buffer]:
         """Ask one server for whole blocks (name, length) in one request; return those that came intact in time."""
         wanted = [Wanted(block, 0, length, length) for block, length in blocks]
-        frames = await self._frames(server, wanted)
+        frames = await self._frames(server, wanted, deadline)
         coded = [
             Encoded(one.block, one.block_length, frame)
             for one, frame in zip(wanted, frames)
@@ -239,39 +249,40 @@ class Fetcher:
                 plain[one.block] = result
         return plain
 
-    async def _frames(self, server: int, wanted: Sequence[Wanted]) -> Sequence[Buffer | FsError]:
-        """Ask for a batch. Where another server could be asked it is given up when it takes long, within the budget."""
+    async def _frames(self, server: int, wanted: Sequence[Wanted], deadline: float) -> Sequence[Buffer | FsError]:
+        """Ask for a batch. Where another server could be asked it is given up when it is overdue."""
         frames: Sequence[Buffer | FsError] = ()
 
         async def ask() -> None:
             nonlocal frames
             try:
-                frames = await self._get(server, wanted, self.pace.timeout_s)
+                frames = await self._get(server, wanted, deadline)
             except FsError as error:
                 log.info("%d blocks from %s: %s", len(wanted), self._placement.name_of(server), error)
 
-        if len(self._placement.servers_of(wanted[0].block)) == 1:
+        others = [one for one in self._placement.servers_of(wanted[0].block) if one != server]
+        if not others:
             await ask()
             return frames
         async with trio.open_nursery() as nursery:
 
             async def impatient() -> None:
-                await trio.sleep(self._patience_s(sum(one.length for one in wanted)))
-                if self.hedging.spend(len(wanted)):
-                    nursery.cancel_scope.cancel()
+                await self._overdue(sum(one.length for one in wanted), others, deadline, len(wanted))
+                nursery.cancel_scope.cancel()
 
             nursery.start_soon(impatient)
             await ask()
             nursery.cancel_scope.cancel()
         return frames
 
-    async def _get(self, server: int, wanted: Sequence[Wanted], timeout_s: float) -> list[Buffer | FsError]:
+    async def _get(self, server: int, wanted: Sequence[Wanted], deadline: float) -> list[Buffer | FsError]:
         """One request; a frame or an error for each block."""
         size_bytes = sum(one.length for one in wanted)
         self.hedging.ask()
         self.requests += 1
         begun = trio.current_time()
         self.pace.begin(begun)
+        timeout_s = self._timeout_s(wanted, deadline)
         flying_bytes = self._flying_bytes = self._flying_bytes + size_bytes
         self._owed[server].append(begun)
         answered = False

@@ -70,6 +70,11 @@ class Pace:
             shown = max(self.bytes_max, 2 * flying_bytes)
             self.bytes_max = min(self.bytes_max + more, shown, BYTES_MAX)
 
+    def expected_s(self, flying_bytes: int) -> float:
+        """How long a request takes that has begun with so much under way, if the line is as it was for the last one."""
+        then_bytes = self._peaks[-1][1] if self._peaks else 0
+        return self.took_s * max(1.0, flying_bytes / max(then_bytes, self._bytes_min))
+
     def missed(self, timeout_s: float) -> None:
         """A request was not answered in so long. Where many share the line, none might ever be."""
         self.timeout_s = min(max(self.timeout_s, 2.0 * timeout_s), TIMEOUT_S_MAX)

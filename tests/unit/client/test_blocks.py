@@ -40,7 +40,7 @@ class Source(Fetcher):
             raise FsError(self.errors.pop(0))
         return STORED[wanted.block][wanted.offset : wanted.offset + wanted.length]
 
-    async def batch(self, server: int, blocks: Sequence[tuple[bytes, int]]) -> dict[bytes, bytes]:
+    async def batch(self, server: int, blocks: Sequence[tuple[bytes, int]], deadline: float) -> dict[bytes, bytes]:
         return {blocks[0][0]: await self.fetch(Wanted(blocks[0][0], 0, 1, 1), 0.0)}
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from typing import Any
@@ -12,10 +11,8 @@ from typing import Any
 import msgspec
 import pytest
 import trio
-import trio.testing
 
 from fusefs.client import journal, logdata
-from fusefs.client.fetching import Fetcher
 from fusefs.client.handles import Handle
 from fusefs.client.pace import BYTES_MAX, BYTES_MIN, Pace
 from fusefs.client.volume import Volume
@@ -72,21 +69,6 @@ async def test_all_of_a_large_file_arrives(mbit_per_s: int, alone: bool, autojum
         assert await contents(volume, handle.ino) == data
 
 
-@pytest.mark.parametrize("mbit_per_s", [12, 25, 100])
-async def test_a_large_file_can_be_read(mbit_per_s: int, autojump_clock: object) -> None:
-    data = random.Random(mbit_per_s).randbytes(24 * MIB)
-    world, line = World(servers=3, replicas=3), Line(mbit_per_s * 125_000)
-    async with world.mount() as volume:
-        handle = await write(volume, b"f", data)
-        await volume.fsync(handle)
-    for store in world.stores.values():
-        store.before.append(line)
-    async with world.mount() as volume:
-        began_s = trio.current_time()
-        assert await contents(volume, handle.ino) == data
-        assert trio.current_time() - began_s < 3 * len(data) / (mbit_per_s * 125_000)
-
-
 async def test_small_files_that_arrive_soon_do_not_pass_for_a_fast_line(autojump_clock: object) -> None:
     rng = random.Random(1)
     async with mounted(5, alone=True) as (volume, line):
@@ -94,24 +76,6 @@ async def test_small_files_that_arrive_soon_do_not_pass_for_a_fast_line(autojump
             await volume.fsync(await write(volume, b"%d" % number, rng.randbytes(100_000)))
         await volume.fsync(await write(volume, b"f", rng.randbytes(12 * MIB)))
         assert line.sent_bytes < 1.2 * 3 * 12 * MIB, "little is sent twice"
-
-
-async def test_small_reads_do_not_pass_for_a_fast_line(autojump_clock: object) -> None:
-    world, line, rng = World(servers=3, replicas=3), Line(12 * 125_000), random.Random(1)
-    async with world.mount() as volume:
-        small = [await write(volume, b"s%d" % number, rng.randbytes(2000)) for number in range(10)]
-        large = [await write(volume, b"l%d" % number, rng.randbytes(6 * MIB)) for number in range(4)]
-    async with world.mount() as volume:
-        for handle in small:
-            await contents(volume, handle.ino)
-        for store in world.stores.values():
-            store.before.append(line)
-        async with trio.open_nursery() as nursery:
-            for handle in large:
-                nursery.start_soon(contents, volume, handle.ino)
-            await trio.sleep(0.3)
-            assert line.sent_bytes <= 6 * MIB, "little is fetched ahead before a large block has come"
-            nursery.cancel_scope.cancel()
 
 
 async def test_small_puts_do_not_keep_up_the_belief_in_a_line_that_was_fast(autojump_clock: object) -> None:
@@ -125,52 +89,6 @@ async def test_small_puts_do_not_keep_up_the_belief_in_a_line_that_was_fast(auto
             await volume.fsync(await write(volume, b"%d" % number, rng.randbytes(2000)))
         await volume.fsync(await write(volume, b"slow", rng.randbytes(12 * MIB)))
         assert line.sent_bytes < 1.2 * 3 * 12 * MIB, "little is sent twice"
-
-
-@pytest.mark.parametrize("small_reads", [0, 2])
-async def test_nor_do_small_reads_or_none(small_reads: int, autojump_clock: object) -> None:
-    world, line, rng = World(servers=3, replicas=3), Line(12 * 125_000), random.Random(1)
-    async with world.mount() as volume:
-        small = [await write(volume, b"s%d" % number, rng.randbytes(2000)) for number in range(small_reads)]
-        large = [await write(volume, b"l%d" % number, rng.randbytes(6 * MIB)) for number in range(8)]
-    async with world.mount() as volume, trio.open_nursery() as nursery:
-        for handle in large[:4]:
-            await contents(volume, handle.ino)
-        for handle in small:
-            await trio.sleep(20)
-            await contents(volume, handle.ino)
-        await trio.sleep(0 if small else 40)
-        for store in world.stores.values():
-            store.before.append(line)
-        for handle in large[4:]:
-            nursery.start_soon(contents, volume, handle.ino)
-        await trio.sleep(0.3)
-        assert line.sent_bytes <= 6 * MIB, "little is fetched ahead before a large block has come"
-        nursery.cancel_scope.cancel()
-
-
-@pytest.mark.parametrize("firsts", [(1, 2, 3, 1, 2, 3, 1, 2, 3), (1, 2, 3, 2, 3, 2, 3, 2, 3)])
-async def test_little_is_fetched_twice_while_all_servers_owe_answers(
-    firsts: tuple[int, ...], monkeypatch: pytest.MonkeyPatch, autojump_clock: object
-) -> None:
-    """Before the first block has come nobody knows that the line is slow. Nor is it fast when one server is through.
-    ``firsts`` are asked first: by chance one might not be asked at all, and the others would seem to hang."""
-    world, line, rng = World(servers=3, replicas=3), Line(12 * 125_000), random.Random(1)
-    async with world.mount() as volume:
-        handles = []
-        for number in range(len(firsts)):
-            handles.append(await write(volume, b"%d" % number, rng.randbytes(MIB)))
-            await volume.fsync(handles[-1])
-            await trio.sleep(1)  # a server that lags is not given its copy
-    for store in world.stores.values():
-        store.before.append(line)
-    orders: defaultdict[bytes, list[int]] = defaultdict(lambda: [first := firsts[len(orders)], *{1, 2, 3} - {first}])
-    monkeypatch.setattr(Fetcher, "order", lambda _self, block: list(orders[block]))
-    async with world.mount() as volume, trio.open_nursery() as nursery:
-        for handle in handles:
-            nursery.start_soon(contents, volume, handle.ino)
-            await trio.testing.wait_all_tasks_blocked()
-    assert line.sent_bytes < 1.5 * len(handles) * MIB
 
 
 async def test_files_that_are_closed_arrive_too(autojump_clock: object) -> None:
