@@ -5,6 +5,7 @@ A block whose bytes the metadata service still has itself need not be anywhere e
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -32,6 +33,8 @@ from storage.api import CATALOGUE, LIVE, FindBlocks, FindBlocksReply, ListBlocks
 PAGE_BLOCKS = 4096
 FIND_BLOCKS = 256  # asked of a server at once: each may be a seek in its catalog
 CALL_TIMEOUT_S = 30.0
+AWAY_S = 5.0  # enough for a restart, or a lost packet while connecting
+PAUSE_S = 0.2
 WINDOW_EPOCHS = 3  # a block that nobody references is a candidate, or young, for so long
 SHOWN_MAX = 20
 AWAY_HINT = "start it; or, if its disk is gone, `fusefs server remove --lost` it"
@@ -107,7 +110,7 @@ async def run_audit(config: ClusterConfig, keys: CurveKeys | None) -> Audit:
                 public_key = record.public_key or public_keys.get(record.address, "")
                 connection = _connect(transport, config, keys, record, public_key)
                 await nursery.start(connection.run)
-                servers[record.server] = _asking(connection, record.name)
+                servers[record.server] = asking(connection, record)
         return {record.server: servers[record.server] for record in records}
 
     async with asking_leader(config, keys) as ask, Transport() as transport, trio.open_nursery() as nursery:
@@ -127,14 +130,22 @@ def _connect(
     return Connection(transport, record.address, CATALOGUE, cluster_id=config.cluster_id_bytes, security=security)
 
 
-def _asking(connection: Connection, name: str) -> AskServer:
+def asking(connection: Connection, record: ServerRecord) -> AskServer:
+    """Return how to ask a server. One that the leader has heard of lately may be away for ``AWAY_S`` at a time: a pass
+    takes hours on a large volume, and would end with the first connection that breaks."""
+
     async def ask(request: msgspec.Struct) -> Any:
-        try:
-            return (await connection.call(request, timeout_s=CALL_TIMEOUT_S)).body
-        except FsError as error:
-            if exit_code(error) is not Exit.UNREACHABLE:
-                raise
-            raise FsError(error.code, f"{name} does not answer ({error.detail}): {AWAY_HINT}") from error
+        until = math.inf if record.alive else -math.inf
+        while True:
+            try:
+                return (await connection.call(request, timeout_s=CALL_TIMEOUT_S)).body
+            except FsError as error:
+                if exit_code(error) is not Exit.UNREACHABLE:
+                    raise
+                until = min(until, trio.current_time() + AWAY_S)
+                if error.code is Code.TIMEOUT or trio.current_time() >= until:
+                    raise FsError(error.code, f"{record.name} does not answer ({error.detail}): {AWAY_HINT}") from error
+            await trio.sleep(PAUSE_S)
 
     return ask
 

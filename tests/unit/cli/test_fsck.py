@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 import trio
 
-from fusefs.cli.cmd_fsck import AskServer, Audit, compare
+from fusefs.cli.cmd_fsck import AWAY_S, PAUSE_S, AskServer, Audit, asking, compare
 from metadata.api import ClusterMap, FindReferences, GetClusterMap, ListReferences, References, ServerRecord, TableRow
-from node.wire.errors import FsError
+from node.wire.errors import Code, FsError
 from storage.api import FindBlocks, FindBlocksReply, ListBlocks, ListBlocksReply, StoredBlock
 from tests.unit.cli.test_status import record
 
@@ -119,3 +120,25 @@ async def test_what_is_still_in_the_log_need_not_be_stored() -> None:
 async def test_an_empty_volume() -> None:
     assert (await audit({}, {})).clean
     assert (await audit({}, {3: (1, 1)})).unreferenced == [name(3)]
+
+
+@pytest.mark.parametrize(("alive", "code", "away_s", "fails_at_s"), [
+    (True, Code.UNREACHABLE, 3.0, None), (True, Code.SHUTTING_DOWN, 3.0, None), (True, Code.UNREACHABLE, 60.0, AWAY_S),
+    (False, Code.UNREACHABLE, 3.0, 0.0), (True, Code.TIMEOUT, 3.0, 0.0), (True, Code.UNAUTHORIZED, 3.0, 0.0),
+])
+async def test_a_server_may_be_away_for_a_moment(
+    alive: bool, code: Code, away_s: float, fails_at_s: float | None, autojump_clock: object
+) -> None:
+    async def call(request: msgspec.Struct, timeout_s: float) -> SimpleNamespace:
+        if trio.current_time() < away_s:
+            raise FsError(code)
+        return SimpleNamespace(body="answer")
+
+    connection: Any = SimpleNamespace(call=call)
+    ask = asking(connection, ServerRecord(1, b"", "storage-1", "", "", "", 1.0, 0, "serving", alive=alive))
+    if fails_at_s is None:
+        assert await ask(FindBlocks(())) == "answer"
+        return
+    with pytest.raises(FsError) as raised:
+        await ask(FindBlocks(()))
+    assert raised.value.code is code and fails_at_s <= trio.current_time() <= fails_at_s + PAUSE_S
