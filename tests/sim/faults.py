@@ -145,6 +145,18 @@ class Faults:
         self.world.network.weather = replace(usual, loss=loss, slow=slow)
         return True
 
+    def _fault_distance(self) -> bool:
+        """A member thinks that the others are far, or near again, whatever they think; that does not heal.
+
+        Not without pre-votes, which servers always have: there each hopeless election of the hastiest member puts off
+        those of all others."""
+        member = self._any()
+        if member is None or member.node is None or not member.node.core.config.pre_vote:
+            return False
+        core = member.node.core
+        core.distance = self.world.random.choice((0, 1, 1, 3)) * core.config.election_ticks
+        return True
+
     def _fault_flip(self) -> bool:
         member = self._any()
         if member is None or not self._can_spare(member):

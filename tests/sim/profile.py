@@ -35,7 +35,7 @@ class Profile:
 FAULTS = {
     "kill": 1.0, "power": 1.0, "power_all": 0.5, "cut": 1.0, "sync": 0.5, "full": 1.0, "flip": 1.0, "lose": 1.0,
     "pause": 1.0, "jump": 0.5, "wall": 0.3, "partition": 1.5, "heal": 1.0, "weather": 0.7, "forget": 0.7,
-    "member": 3.0, "transfer": 1.5, "campaign": 0.3,
+    "member": 3.0, "transfer": 1.5, "campaign": 0.3, "distance": 0.7,
 }  # fmt: skip
 
 
