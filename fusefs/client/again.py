@@ -14,7 +14,7 @@ from typing import NamedTuple, Optional
 from fusefs.client.facts import NO_END, Record
 from fusefs.client.newest import keep_newest
 from metadata import api
-from node.wire.limits import MIB, READDIR_PAGE_MAX
+from node.wire.limits import FILE_BYTES_MAX, MIB, READDIR_PAGE_MAX
 
 SOON_S = 1.0
 WATCHED_S = 0.5
@@ -123,7 +123,7 @@ def _questions(ino: int, record: Record) -> list[api.Query]:
     layout = record.layout
     if layout is not None and not layout.start and len(layout.extents) <= EXTENTS_MAX:
         size = max((extent.offset + extent.length for extent in layout.extents), default=0)
-        found.append(api.GetExtents(ino, 0, 2 * size + GROWN_BYTES))
+        found.append(api.GetExtents(ino, 0, min(2 * size + GROWN_BYTES, FILE_BYTES_MAX)))
     elif layout is not None and layout.start and layout.end == NO_END and record.attr:  # its end was read: tail -f
         found.append(api.GetExtents(ino, record.attr.size - record.attr.size % PAGESIZE, GROWN_BYTES))
     if found and record.attr is not None:

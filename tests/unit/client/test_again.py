@@ -23,8 +23,9 @@ from fusefs.client.questions import ALONG_S
 from fusefs.client.volume import Volume
 from metadata import api
 from metadata.state.logged import Logged
+from node.wire.codec import encode
 from node.wire.errors import Code, FsError
-from node.wire.limits import READ_QUERIES_MAX
+from node.wire.limits import FILE_BYTES_MAX, READ_QUERIES_MAX
 from node.wire.types import ROOT_INO
 
 from .test_leases import Truth, attr_of, with_two_mounts
@@ -66,6 +67,14 @@ def test_extents_are_asked_for_along() -> None:
     again.recalled(INO, known(b"a"), 0.0)
     assert again.along([api.GetAttr(INO)], 0.0, own=True) == (), "others keep the files of a directory"
     assert again.along([api.GetAttr(INO)], 0.0)
+
+
+def test_extents_of_the_longest_file_can_be_asked_for() -> None:
+    record, again = known(), Again()
+    record.layout = Layout(1, 0, NO_END, (api.Extent(FILE_BYTES_MAX - 10, 10, b"b" * 32, 0, 10),))
+    again.recalled(INO, record, 0.0)
+    (extents,) = again.along([api.GetAttr(INO)], 0.0)
+    assert encode(extents)
 
 
 def test_where_files_are_read_the_content_of_a_name_is_asked_for_along() -> None:
