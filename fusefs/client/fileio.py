@@ -174,6 +174,11 @@ class FileIO:
         if handle.flags & os.O_ACCMODE:
             self._writeback.losses.tell_closer(file.ino)
 
+    async def sync(self, handle: Handle) -> None:
+        """As ``flush``, with what was done to the file on other mounts."""
+        await self.flush(handle)
+        await self._namespace.collect(handle.ino)
+
     async def flush(self, handle: Handle) -> None:
         """Have what was written made durable."""
         await self._arrive(handle.file, partial(self._writeback.told, handle), durable=True)

@@ -436,10 +436,10 @@ class Volume:
             raise failed
 
     async def fsync(self, handle: Handle) -> None:
-        """Make all data written here before durable and visible everywhere, with the file's attributes, its names and
+        """Make all data written before, on any mount, durable and visible, with the file's attributes, its names and
         those of the directories above. An error leaves the data dirty, to be tried again by the next fsync or close.
         Also waits until the kernel has dropped mapped pages whose leases have ended meanwhile."""
-        await self._fileio.flush(handle)
+        await self._fileio.sync(handle)
         await self._lapsed()
 
     async def release(self, handle: Handle) -> None:
@@ -475,6 +475,7 @@ class Volume:
         """Make all completed operations on names in this directory durable. IO: any change through this volume was lost
         since the handle was opened, or an earlier loss in this directory has not been reported yet."""
         await self._session.journal.drain(self._session.deadline(), patient=False, while_moving=True)
+        await self._namespace.collect(handle.ino)
         self.losses.tell(handle.ino)
         self._check_lost(handle.times_lost)
 
