@@ -29,12 +29,13 @@ from fusefs.client.turns import Turns
 from fusefs.client.unwritten import Unwritten
 from metadata.api import Commit, Op, PunchHole, Result, SetAttr
 from node.wire.errors import Code, FsError
-from node.wire.limits import FILE_BYTES_MAX, GROUP_BYTES_MAX
+from node.wire.limits import FILE_BYTES_MAX, GROUP_BYTES_MAX, MIB
 
 log = logging.getLogger(__name__)
 
 THROUGH_WAIT_S = 0.5  # for writes from before a file became ours again: beside those nothing may stay here
 TICK_S = 0.25
+FOLLOWED_END_MAX = FILE_BYTES_MAX - 64 * MIB  # more is never gathered behind one append
 
 OWN_OPS = (Commit, SetAttr, PunchHole)  # operations on nothing but the file itself
 
@@ -130,6 +131,8 @@ class WriteBack:
         if flags & os.O_DSYNC or (append and not handle.direct) or append != (file.append_base is not None):
             return False  # without direct I/O the kernel may have put it elsewhere in its pages
         if append and not file.dirty:  # the last one is committed already, and only ``write`` finds the end
+            return False
+        if append and file.dirty.end > FOLLOWED_END_MAX:  # the kernel goes by the end that it saw last
             return False
         return file.exclusive and self._unhindered(file)
 

@@ -16,7 +16,8 @@ import trio
 from fusefs.client.handles import Handle
 from fusefs.client.volume import Volume
 from metadata import api
-from node.wire.errors import FsError
+from node.wire.errors import Code, FsError
+from node.wire.limits import FILE_BYTES_MAX
 
 from .world import Gate, World, contents, own_directory, submits
 
@@ -112,3 +113,16 @@ async def test_an_append_is_not_gathered_behind_one_that_is_committed_already(au
         await volume.write(other, 0, b"x")
         await volume.fsync(other)
         assert not handle.file.dirty and not volume.follows(handle, flags)
+
+
+async def test_no_append_is_gathered_that_may_pass_the_largest_size(autojump_clock: object) -> None:
+    """The kernel goes by the size that it saw last, and would let it pass."""
+    async with owned() as (_, volume, _directory, handle):
+        flags, handle.direct = os.O_WRONLY | os.O_APPEND, True
+        await volume.setattr(handle.ino, size=FILE_BYTES_MAX - 10)
+        await volume.write(handle, 0, b"first\n", flags=flags)
+        assert handle.file.dirty and not volume.follows(handle, flags)
+        with pytest.raises(FsError) as refused:
+            await volume.write(handle, 6, b"second\n", flags=flags)
+        assert refused.value.code is Code.FILE_TOO_BIG
+        await volume.fsync(handle)
