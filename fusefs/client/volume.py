@@ -474,8 +474,8 @@ class Volume:
     async def fsyncdir(self, handle: DirHandle) -> None:
         """Make all completed operations on names in this directory durable. IO: any change through this volume was lost
         since the handle was opened, or an earlier loss in this directory has not been reported yet."""
+        await self._namespace.collect(handle.ino)  # first: a recall that comes meanwhile needs the kernel's lock
         await self._session.journal.drain(self._session.deadline(), patient=False, while_moving=True)
-        await self._namespace.collect(handle.ino)
         self.losses.tell(handle.ino)
         self._check_lost(handle.times_lost)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from typing import Any
 from unittest import mock
 
 import trio
@@ -63,5 +64,32 @@ def test_under_a_lease_nobody_is_asked() -> None:
             with mock.patch.object(first._session, "read", side_effect=AssertionError):
                 await first.fsync(writer)
                 await first.fsyncdir(first.opendir(ROOT_INO))
+
+    with_two_mounts(scene)
+
+
+def test_a_recall_that_meets_the_sync_of_a_directory_is_not_waited_for() -> None:
+    """Linux holds the directory's lock for the sync, and needs it to forget the names."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        ino = (await first.mkdir(ROOT_INO, b"d", 0o755, 0, 0)).ino
+        syncer, unlocked = first.opendir(ino), trio.Event()
+        await first.fsyncdir(syncer)
+        drain = first._session.journal.drain
+
+        async def forget(inos: object) -> None:
+            await unlocked.wait()
+
+        async def slowly(*args: Any, **kwargs: Any) -> None:
+            await trio.sleep(0.1)
+            await drain(*args, **kwargs)
+
+        first.caches(mock.Mock(forget=forget))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(second.mkdir, ino, b"other", 0o755, 0, 0)
+            with mock.patch.object(first._session.journal, "drain", slowly), trio.fail_after(1.0):
+                await first.fsyncdir(syncer)
+            assert first._session.recalls.giving(ino)
+            unlocked.set()
 
     with_two_mounts(scene)
