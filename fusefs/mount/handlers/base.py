@@ -295,6 +295,20 @@ class Handlers(pyfuse3.Operations):
         self.misled.changes(ctx.pid)
         self.complaints.gaps.changes(ctx.pid, ino)
 
+    @contextmanager
+    def _syncing(self, handle: Handle | DirHandle, thread: int) -> Iterator[None]:
+        """Around a sync, for which the kernel holds the inode's lock: others of the same inode queue behind it."""
+        self.askers.serves(thread)
+        queues = self.complaints.queues
+        came_s = queues.now_s()
+        try:
+            queues.turn(handle.ino, thread, came_s)
+            yield
+        except FsError as error:
+            queues.note(handle.ino, thread, came_s, error)
+            self.complaints.gaps.failed(handle.thread, error)
+            raise
+
     def _umask(self, ctx: pyfuse3.RequestContext) -> int:
         return int(ctx.umask) if self.unmasked() else 0
 

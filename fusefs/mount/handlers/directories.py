@@ -154,10 +154,6 @@ class DirectoryHandlers(Handlers):
 
     @handler
     async def fsyncdir(self, fh: int, datasync: bool) -> None:
-        self.askers.serves(self.thread())
         handle = self._directories[fh]
-        try:
+        with self._syncing(handle, self.thread()):
             await self.volume.fsyncdir(handle)
-        except FsError as error:
-            self.complaints.gaps.failed(handle.thread, error)
-            raise

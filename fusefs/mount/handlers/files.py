@@ -396,13 +396,9 @@ class FileHandlers(Handlers):
     @handler
     async def fsync(self, fh: int, datasync: bool) -> None:
         self._has_written(thread := self.thread())  # before anything is awaited
-        self.askers.serves(thread)
         handle = self.files[fh]
-        try:
+        with self._syncing(handle, thread):
             await self.volume.fsync(handle)
-        except FsError as error:
-            self.complaints.gaps.failed(handle.thread, error)
-            raise
 
     @handler
     async def release(self, fh: int) -> None:

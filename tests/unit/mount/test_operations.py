@@ -236,6 +236,22 @@ async def test_nobody_waits_for_the_deadlines_of_all_who_came_before(monkeypatch
     assert await asked(1, 3)
 
 
+@pytest.mark.parametrize("name", ["fsync", "fsyncdir"])
+async def test_nor_for_those_of_all_who_sync_the_same(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(endured, "LONG_S", 0.0)
+    operations, volume = mounted(**{name: FsError(Code.TIMEOUT, "nobody answers")})
+    operations.complaints.queues = endured.Queues(lambda: 1000.0, lambda thread: 100.0)
+    table = operations.files if name == "fsync" else operations._directories
+    asked = []
+    for ino, thread in ((5, 1), (5, 2), (5, 3), (6, 4), (5, 2)):
+        monkeypatch.setattr(operations, "thread", lambda thread=thread: thread)
+        with pytest.raises(pyfuse3.FUSEError) as caught:
+            await getattr(operations, name)(table.add(handle(ino)), False)
+        assert caught.value.errno == errno.ETIMEDOUT
+        asked.append(len(volume.calls))
+    assert asked == [1, 1, 1, 2, 3]
+
+
 @pytest.mark.parametrize("last_s, waits", [(0.1, True), (29.0, False)])
 def test_nobody_has_waited_for_a_look_up_beside_which_others_were_served(last_s: float, waits: bool) -> None:
     now = 0.0
