@@ -5,7 +5,7 @@ page that could not be read ahead. Nobody should wait twice for that.
 
 And it lets programs change a directory one after the other. Who comes at once when a change has failed has most likely
 waited for as long already, in a way that cannot be interrupted, and the last of many would wait for as many deadlines.
-The same goes for syncs of one directory or file.
+The same goes for syncs of one directory or file, and for appends.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Endured:
 
 
 class Queues:
-    """Requests about names, and syncs, that ended at a deadline, by the directory or file that was locked for them.
+    """Requests about names, syncs and appends that ended at a deadline, by the inode that was locked for them.
     Whoever was told goes on with something else, and gets all the time that there is; and so does who has begun since.
     Look-ups run side by side: as long as others come, nobody has waited for one that fails."""
 

@@ -251,6 +251,8 @@ class FileHandlers(Handlers):
     async def _write(self, handle: Handle, off: int, buf: bytes, paged: bool, uid: int, thread: int, flags: int) -> int:
         held = None if handle.direct or paged else self.mappable.holds(handle.ino, off, off + len(buf), fills=False)
         written, mapped = 0, paged or self.paged is None
+        queues, queued = self.complaints.queues, not paged and flags & os.O_APPEND  # the kernel lets in one at a time
+        came_s = queues.now_s()
         if mapped:
             self._handover.comes()
             self.mappable.hands_over(handle.ino)
@@ -259,6 +261,8 @@ class FileHandlers(Handlers):
         try:
             if not paged:  # nobody has waited for those, and the kernel does not bring them again
                 self.complaints.endured.again(handle.ino)
+            if queued:
+                queues.turn(handle.ino, thread, came_s)
             if held is not None and self._clearings.spoil(handle.ino, off, buf, thread):
                 raise FsError(Code.INTERRUPTED, "the file was given another size meanwhile")
             strips = not paged and (handle.direct or self.paged is not None)  # else it may hold up a recall
@@ -292,6 +296,8 @@ class FileHandlers(Handlers):
             if not paged and ((sizes := self.kernel.sizes(handle.ino)).lags or misplaced):
                 sizes.crosses(thread, self._crossings.now_s())
         except (FsError, Killed) as error:
+            if queued:
+                queues.note(handle.ino, thread, came_s, error)
             self.complaints.gaps.failed(handle.thread, error)
             if not paged and (handle.direct or flags & os.O_DIRECT):
                 self._rollbacks.failed(handle, error.code if isinstance(error, FsError) else Code.INTERRUPTED)

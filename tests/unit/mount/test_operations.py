@@ -252,6 +252,20 @@ async def test_nor_for_those_of_all_who_sync_the_same(name: str, monkeypatch: py
     assert asked == [1, 1, 1, 2, 3]
 
 
+@pytest.mark.parametrize("flags, asked", [(os.O_APPEND, 1), (0, 3)])
+async def test_nor_for_those_of_all_who_append(flags: int, asked: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(endured, "LONG_S", 0.0)
+    operations, volume = mounted(write=FsError(Code.TIMEOUT, "nobody answers"))
+    operations.complaints.queues = endured.Queues(lambda: 1000.0, lambda thread: 100.0)
+    fh = operations.files.add(handle(5))
+    for thread in (1, 2, 3):
+        operations.writer = MagicMock(return_value=(0, thread, flags))
+        with pytest.raises(pyfuse3.FUSEError) as caught:
+            await operations.write(fh, 0, b"x")
+        assert caught.value.errno == errno.ETIMEDOUT
+    assert [call[0] for call in volume.calls].count("write") == asked
+
+
 @pytest.mark.parametrize("last_s, waits", [(0.1, True), (29.0, False)])
 def test_nobody_has_waited_for_a_look_up_beside_which_others_were_served(last_s: float, waits: bool) -> None:
     now = 0.0
