@@ -31,13 +31,14 @@ R = TypeVar("R")
 
 class Complaints:
     """Keep one broken server from filling the log: a complaint that was just made is counted instead. Also holds
-    the records by which an earlier failure fails a later request: ``endured``, ``queues`` and ``gaps``."""
+    the records by which an earlier failure fails a later request: ``endured``, ``queues``, ``syncs`` and ``gaps``."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._made: dict[tuple[str, str], tuple[float, int]] = {}  # when last logged, how many were swallowed since
         self.endured = Endured(clock)
         self.queues = Queues(clock)
+        self.syncs = Queues(clock)  # whose failures concern only other syncs
         self.gaps = Gaps(clock)
         self.unserved = 0  # requests that have failed for the servers' sake, or whose thread was killed
 

@@ -297,15 +297,17 @@ class Handlers(pyfuse3.Operations):
 
     @contextmanager
     def _syncing(self, handle: Handle | DirHandle, thread: int) -> Iterator[None]:
-        """Around a sync, for which the kernel holds the inode's lock: others of the same inode queue behind it."""
+        """Around a sync, for which the kernel holds the inode's lock: others of the same inode queue behind it. Its
+        failure says nothing of changes that this mount can make by itself, as while only chunk servers are away."""
         self.askers.serves(thread)
-        queues = self.complaints.queues
+        queues, syncs = self.complaints.queues, self.complaints.syncs
         came_s = queues.now_s()
         try:
             queues.turn(handle.ino, thread, came_s)
+            syncs.turn(handle.ino, thread, came_s)
             yield
         except FsError as error:
-            queues.note(handle.ino, thread, came_s, error)
+            (syncs if self.volume.leased.alone(handle.ino) else queues).note(handle.ino, thread, came_s, error)
             self.complaints.gaps.failed(handle.thread, error)
             raise
 

@@ -39,7 +39,9 @@ class FakeVolume:
         self.answers = answers
         self.calls: list[tuple[Any, ...]] = []
         self.shown: list[Any] = []
-        self.leased = SimpleNamespace(last_commit=lambda ino: self.answers.get("commit"), shown=self.shown.append)
+        self.leased = SimpleNamespace(
+            last_commit=lambda ino: self.answers.get("commit"), shown=self.shown.append, alone=lambda ino: False
+        )
 
     def forgotten(self, ino: int) -> None:
         self.calls.append(("forgotten", ino))
@@ -236,11 +238,15 @@ async def test_nobody_waits_for_the_deadlines_of_all_who_came_before(monkeypatch
     assert await asked(1, 3)
 
 
+@pytest.mark.parametrize("alone", [False, True])
 @pytest.mark.parametrize("name", ["fsync", "fsyncdir"])
-async def test_nor_for_those_of_all_who_sync_the_same(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nor_for_those_of_all_who_sync_the_same(name: str, alone: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """But a change that the mount can make by itself is still tried."""
     monkeypatch.setattr(endured, "LONG_S", 0.0)
     operations, volume = mounted(**{name: FsError(Code.TIMEOUT, "nobody answers")})
     operations.complaints.queues = endured.Queues(lambda: 1000.0, lambda thread: 100.0)
+    operations.complaints.syncs = endured.Queues(lambda: 1000.0, lambda thread: 100.0)
+    volume.leased.alone = lambda ino: alone
     table = operations.files if name == "fsync" else operations._directories
     asked = []
     for ino, thread in ((5, 1), (5, 2), (5, 3), (6, 4), (5, 2)):
@@ -250,6 +256,7 @@ async def test_nor_for_those_of_all_who_sync_the_same(name: str, monkeypatch: py
         assert caught.value.errno == errno.ETIMEDOUT
         asked.append(len(volume.calls))
     assert asked == [1, 1, 1, 2, 3]
+    assert operations.complaints.queues.lets_in(5) is alone
 
 
 @pytest.mark.parametrize("flags, asked", [(os.O_APPEND, 1), (0, 3)])
