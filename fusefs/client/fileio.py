@@ -176,8 +176,10 @@ class FileIO:
 
     async def sync(self, handle: Handle) -> None:
         """As ``flush``, with what was done to the file on other mounts."""
+        elsewhere = self._namespace.may_change_elsewhere(handle.ino)  # before: the commit may give the lease back
         await self.flush(handle)
-        await self._namespace.collect(handle.ino)
+        if elsewhere:
+            await self._namespace.collect(handle.ino)
 
     async def flush(self, handle: Handle) -> None:
         """Have what was written made durable."""

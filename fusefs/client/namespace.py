@@ -120,11 +120,15 @@ class Namespace:
             return replace(self._files.overlay(attr), size=attr.size + file.dirty.bytes)
         return self._files.overlay(attr)
 
-    async def collect(self, ino: int) -> None:
-        """Return when what other mounts have changed of an inode by themselves is durable. While it is leased here
-        there is no such thing; else they bring it before a question is answered."""
+    def may_change_elsewhere(self, ino: int) -> bool:
+        """Whether another mount may have changed an inode by itself. Any lease here rules that out."""
         leases, now_s = self._session.leases, self._session.now_s()
-        if not leases.alone(ino, now_s) and leases.attr(ino, now_s) is None:
+        return not leases.alone(ino, now_s) and leases.attr(ino, now_s) is None
+
+    async def collect(self, ino: int) -> None:
+        """Return when what other mounts have changed of an inode by themselves is durable: they bring it before a
+        question is answered."""
+        if self.may_change_elsewhere(ino):
             await self._session.read(api.GetAttr(ino))  # it may be gone
 
     async def setattr(self, op: api.SetAttr, opened: Optional[File] = None) -> Attr:

@@ -93,3 +93,18 @@ def test_a_recall_that_meets_the_sync_of_a_directory_is_not_waited_for() -> None
             unlocked.set()
 
     with_two_mounts(scene)
+
+
+def test_nobody_is_asked_for_a_lease_that_is_recalled_during_the_sync_of_a_file() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        writer, attr = await first.create(ROOT_INO, b"a", 0o644, os.O_WRONLY, 0, 0)
+        await first.fsync(writer)
+
+        async def flush(handle: object) -> None:
+            await second.setattr(attr.ino, mode=0o600)
+
+        with mock.patch.object(first._fileio, "flush", flush), mock.patch.object(first._session, "read") as read:
+            await first.fsync(writer)
+        assert not read.called
+
+    with_two_mounts(scene)
