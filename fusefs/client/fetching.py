@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, Optional
 
 import trio
@@ -58,8 +59,8 @@ class _Race:
 
     def __init__(self) -> None:
         self.plain: Optional[Buffer] = None
-        self.failures: list[tuple[int, FsError]] = []
-        self.running = 0
+        self.failures: dict[int, FsError] = {}  # the last of each server
+        self.running: set[int] = set()
         self.waiting = trio.CancelScope()  # cancelled when one of them has answered or failed
 
 
@@ -116,12 +117,12 @@ class Fetcher:
             if race.plain is not None:
                 return race.plain
             lost = self._placement.lost
-            lacking = any(error.code is Code.MISSING_BLOCK or lost(server) for server, error in race.failures)
+            lacking = any(error.code is Code.MISSING_BLOCK or lost(server) for server, error in race.failures.items())
             if lacking or (not refreshed and wanted.block_length <= LOG_DATA_COMMIT_BYTES):
                 plain = await self._from_log(wanted, deadline)
                 if plain is not None:
                     return plain
-            away = [server for server, error in race.failures if error.code in TRANSIENT]
+            away = [server for server, error in race.failures.items() if error.code in TRANSIENT]
             passing = not race.failures or not all(map(lost, away))
             late = trio.current_time() + pause_s >= deadline
             if late or (refreshed and not passing):
@@ -145,8 +146,8 @@ class Fetcher:
         self.from_log += 1
         return memoryview(plain)[wanted.offset : wanted.offset + wanted.length]
 
-    def _hopeless(self, block: bytes, failures: Sequence[tuple[int, FsError]], passing: bool) -> FsError:
-        story = "; ".join(f"{self._placement.name_of(server)}: {error}" for server, error in failures)
+    def _hopeless(self, block: bytes, failures: dict[int, FsError], passing: bool) -> FsError:
+        story = "; ".join(f"{self._placement.name_of(server)}: {error}" for server, error in failures.items())
         log.error("block %s cannot be read: %s", block.hex(), story or "no chunk server is known")
         return FsError(Code.TIMEOUT if passing else Code.IO, f"block {block.hex()} cannot be read: {story}")
 
@@ -161,7 +162,7 @@ class Fetcher:
                 await self._run(race, servers, wanted, deadline, nursery)
                 nursery.cancel_scope.cancel()
         if race.plain is not None:
-            for server, error in race.failures:
+            for server, error in race.failures.items():
                 if error.code not in TRANSIENT:
                     self._suspect(server, wanted.block)
         return race
@@ -172,13 +173,27 @@ class Fetcher:
         while race.plain is None and (servers or race.running):
             race.waiting = trio.CancelScope()
             with race.waiting:
-                if not servers:
-                    await trio.sleep_until(deadline)
+                if servers:
+                    server = await self._overdue(wanted.length, servers, deadline) if race.running else servers[0]
+                elif servers := await self._again(race, wanted, deadline):
+                    server = servers[0]
+                else:
                     return
-                server = await self._overdue(wanted.length, servers, deadline) if race.running else servers[0]
                 servers.remove(server)
                 nursery.start_soon(self._enter, race, server, wanted, deadline)
-                race.running += 1
+                race.running.add(server)
+
+    async def _again(self, race: _Race, wanted: Wanted, deadline: float) -> list[int]:
+        """All were asked. Return whom to ask after a try's time; nobody at the deadline. A large request to a server
+        that hangs does not end, and meanwhile those who failed may be back, or the block elsewhere."""
+        while wanted.length > SMALL_BYTES and trio.current_time() + TRY_TIMEOUT_S < deadline:
+            await trio.sleep(TRY_TIMEOUT_S)
+            with suppress(FsError):  # the map that there is may do
+                await self._placement.ready(deadline)
+            if idle := [one for one in self.order(wanted.block) if one not in race.running]:
+                return idle
+        await trio.sleep_until(deadline)
+        return []
 
     async def _overdue(self, size_bytes: int, others: Sequence[int], deadline: float, requests: int = 1) -> int:
         """Return one of ``others`` when it is time to ask it too for what is being asked for, in so many requests.
@@ -228,10 +243,10 @@ class Fetcher:
                 frame, wanted.block, wanted.offset, wanted.length, wanted.block_length
             )
         except FsError as error:
-            race.failures.append((server, error.anew()))
+            race.failures[server] = error.anew()
             self._note(server, wanted.block, error)
         finally:
-            race.running -= 1
+            race.running.discard(server)
             race.waiting.cancel()
 
     async def batch(self, server: int, blocks: Sequence[tuple[bytes, int]], deadline: float) -> dict[bytes, Buffer]:

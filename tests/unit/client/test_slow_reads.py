@@ -11,11 +11,13 @@ import trio.testing
 
 from fusefs.client.fetching import TRY_TIMEOUT_S, Fetcher
 from fusefs.client.hedging import Hedging
+from metadata.state.command import CommandKind, SetTable, TableItem
+from node.wire.errors import Code
 from node.wire.limits import MIB
 from storage import api as storage
 
 from .test_slow_line import Line, write
-from .world import Gate, World, contents
+from .world import GROUPS, Gate, World, always, contents
 
 
 async def stored(world: World, *sizes_mib: int) -> dict[int, bytes]:
@@ -77,6 +79,31 @@ async def test_a_server_that_hangs_is_got_round(
         assert await contents(volume, ino) == data
         lost_s = trio.current_time() - began_s - len(data) / (mbit_per_s * 125_000)
         assert gate.reached.is_set() and lost_s < (1 if budget else 3) * TRY_TIMEOUT_S
+
+
+@pytest.mark.parametrize("moves", [False, True])
+async def test_beside_a_server_that_hangs_another_is_asked_when_it_is_back_or_new(
+    moves: bool, autojump_clock: object
+) -> None:
+    world = World(servers=2, replicas=2)
+    ((ino, data),) = (await stored(world, 1)).items()
+    world.stores[1].before.append(Gate(lambda request: isinstance(request, storage.Get)))
+    world.stores[2].before.append(always(storage.Get, Code.UNREACHABLE))
+
+    async def mend() -> None:
+        await trio.sleep(2)
+        if moves:
+            world.add_server(3)
+            world.stores[3].blocks = world.stores[2].blocks
+            items = tuple(TableItem(group, (1, 3)) for group in range(GROUPS))
+            world.apply(CommandKind.SET_TABLE, SetTable(world.machine.pg_epoch, items, 0))
+        else:
+            world.stores[2].before.clear()
+
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        nursery.start_soon(mend)
+        with trio.fail_after(1.5 * TRY_TIMEOUT_S):
+            assert await contents(volume, ino) == data
 
 
 async def test_small_reads_do_not_pass_for_a_fast_line(autojump_clock: object) -> None:
