@@ -206,6 +206,7 @@ class Fetcher:
             if not self.hedging.spend(requests):
                 await trio.sleep_forever()  # who is asked answers, or fails, within a try's time
             return others[0]
+        try_s = self.pace.timeout_s  # as of now: each who misses it doubles it
         while True:
             waited_s = trio.current_time() - began_s
             guess_s = min(self.pace.expected_s(flying_bytes), (deadline - began_s) / 4)  # the other needs time too
@@ -214,7 +215,7 @@ class Fetcher:
                 free = [one for one in others if not self._is_behind(one)]
                 if free and self.hedging.spend(requests):
                     return free[0]
-                if waited_s >= self.pace.timeout_s:
+                if waited_s >= try_s:
                     self.pace.missed(waited_s)
                     return (free or others)[0]
             await trio.sleep(max(left_s, PATIENCE_S_MIN) if 0 < left_s < BEHIND_S else BEHIND_S)

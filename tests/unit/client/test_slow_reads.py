@@ -81,6 +81,22 @@ async def test_a_server_that_hangs_is_got_round(
         assert gate.reached.is_set() and lost_s < (1 if budget else 3) * TRY_TIMEOUT_S
 
 
+async def test_readers_that_wait_for_a_server_that_hangs_do_not_prolong_each_others_wait(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    world = World(servers=3, replicas=3)
+    files = await stored(world, *[1] * 8)
+    monkeypatch.setattr(Hedging, "spend", lambda _self, _requests=1: False)
+    monkeypatch.setattr(Fetcher, "order", lambda _self, _block: [1, 2, 3])
+    for server in (1, 2):
+        world.stores[server].before.append(Gate(lambda request: isinstance(request, storage.Get)))
+    async with world.mount() as volume:
+        with trio.fail_after(3.5 * TRY_TIMEOUT_S):  # the second try has twice the time
+            async with trio.open_nursery() as nursery:
+                for ino in files:
+                    nursery.start_soon(contents, volume, ino)
+
+
 @pytest.mark.parametrize("moves", [False, True])
 async def test_beside_a_server_that_hangs_another_is_asked_when_it_is_back_or_new(
     moves: bool, autojump_clock: object
