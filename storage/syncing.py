@@ -194,11 +194,11 @@ class GroupSync:
 
     # -- what came of it
 
-    def digested(self, server: int, digest: GroupDigest, own: GroupDigest) -> None:
-        """A source's digest came; ``own`` is ours by now."""
+    def digested(self, server: int, digest: GroupDigest, own: GroupDigest, *, trusted: bool = True) -> None:
+        """A source's digest came; ``own`` is ours by now. Unless that is ``trusted``, an equal one is listed too."""
         source = self._answered(server)
         source.digested = True
-        same = (digest.blocks, digest.digest, digest.touches) == (own.blocks, own.digest, own.touches)
+        same = trusted and (digest.blocks, digest.digest, digest.touches) == (own.blocks, own.digest, own.touches)
         source.listing = (not same and digest.blocks > 0) or digest.doubtful > 0
 
     def listed(self, server: int, page: Sequence[GroupBlock], more: bool, local: Local) -> None:

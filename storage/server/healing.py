@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Optional, Union
 
@@ -24,7 +24,7 @@ from node.wire.types import BLOCK_ID_BYTES
 from storage import api
 from storage.block import verify
 from storage.entry import State
-from storage.order import group_of, is_table_length
+from storage.order import group_of, is_table_length, key_of
 from storage.records import RECORD_HEADER_BYTES, Kind
 from storage.server.committer import Committer
 from storage.server.forward import Connection
@@ -51,6 +51,7 @@ class _Sync:
     changed: trio.Event
     again: bool = False  # blocks of the group were found damaged meanwhile
     unasked: int = 0  # rounds that have failed since the order last came
+    checked: dict[int, bytes] = field(default_factory=dict)  # by source: up to which key our own copies were read
 
 
 @dataclass(slots=True)
@@ -84,6 +85,7 @@ class Healing:
         self._in_thread = in_thread
         self._call_s = SYNC_CALL_S
         self._pacer = Pacer(SYNC_BYTES_PER_S)
+        self._check_pacer = Pacer(SYNC_BYTES_PER_S)
         self._jobs: dict[Key, Union[_Sync, _Drop]] = {}
         self._queue: dict[Key, None] = {}  # in this order
         self._arrived = trio.Event()
@@ -288,13 +290,14 @@ class Healing:
 
     async def _ask(self, job: _Sync, action: Union[AskDigest, AskList]) -> None:
         order = job.order
+        heir = self._table.sole_heir(action.server, order.group, order.groups, order.pg_epoch)
         if isinstance(action, AskDigest):
             question = api.GroupDigests(order.groups, (order.group,), action.server)
             digests = (await self._call(action.server, question)).body.digests
             if len(digests) != 1 or digests[0].group != order.group:
                 raise FsError(Code.PROTOCOL, f"digests of {[digest.group for digest in digests]}")
             own = digest_of(self._store, order.group, order.groups)
-            job.core.digested(action.server, digests[0], own)
+            job.core.digested(action.server, digests[0], own, trusted=not heir)
             return
         wanted = api.ListGroup(order.groups, order.group, action.after, SYNC_PAGE_BLOCKS, action.server)
         page = (await self._call(action.server, wanted)).body
@@ -305,7 +308,19 @@ class Healing:
         ]
         if alien or len(page.blocks) > SYNC_PAGE_BLOCKS:
             raise FsError(Code.PROTOCOL, f"a list of {len(page.blocks)} blocks, {len(alien)} that cannot be in it")
+        if heir:
+            await self._check(job, action.server, page.blocks)
         job.core.listed(action.server, page.blocks, page.more, self._local)
+
+    async def _check(self, job: _Sync, source: int, listed: Sequence[api.GroupBlock]) -> None:
+        """Read our copies of what a source is about to drop, once for each order: they will be the only ones, and may
+        have rotted unnoticed. Those count as damaged then, and so are pulled."""
+        for found in listed:
+            key, entry = key_of(found.block), self._store.find(found.block)
+            if key > job.checked.get(source, b"") and entry is not None and entry.state == State.LIVE:
+                await self._check_pacer.spend(entry.stored)
+                await self._in_thread(partial(self._store.intact, found.block), limiter=self._threads)
+                job.checked[source] = key
 
     def _local(self, block: bytes) -> Optional[int]:
         entry = self._store.find(block)

@@ -108,6 +108,14 @@ class KnownTable:
         row = self.table.rows[group]
         return row.changed > pg_epoch and (self.server not in row.servers or self.server in row.leaving)
 
+    def sole_heir(self, source: int, group: int, groups: int, pg_epoch: int) -> bool:
+        """Whether ``source`` leaves a group to this server alone; or may, as the row of ``pg_epoch`` is yet to come."""
+        if groups != len(self.table):
+            return False
+        row = self.table.rows[group]
+        complete = set(row.servers).difference(row.filling, row.leaving)
+        return row.changed < pg_epoch or (source in row.leaving and complete == {self.server})
+
     def statistics(self) -> dict[str, int]:
         """Return the epoch that is known, and counters since the start."""
         return {"pg_epoch": self.table.epoch, **self._counts}

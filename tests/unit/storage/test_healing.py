@@ -357,6 +357,37 @@ async def test_a_group_that_comes_back_does_not_rest_on_what_rotted_in_quarantin
         assert await get(one.client, *map(api.BlockRange, names)) == datas
 
 
+@pytest.mark.parametrize("shared", [8, 5], ids=["moved", "withdrawn"])
+@pytest.mark.parametrize("changed", [5, 4], ids=["known", "behind"])
+async def test_the_only_one_to_stay_does_not_rest_on_copies_that_have_rotted(shared: int, changed: int) -> None:
+    datas = [plain(seed) for seed in range(8)]
+    names = [api.name_block(data) for data in datas]
+    async with chunk_servers(2) as (one, two):
+        await fill(one, datas)
+        await fill(two, datas[:shared])
+        flip(one, names[3])
+        row = GroupRow(0, changed, (1, 2), (), (2,) if changed == 5 else ())
+        one.table.take(TableDifference((0, 0), place_of(changed), changed, 1, (row,)))
+        one.healing.take(api.SyncGroup(1, 0, 1, 5, (2,)))
+        await _told(one, lambda report: report.complete)
+        assert await get(one.client, *map(api.BlockRange, names)) == datas
+
+
+@pytest.mark.parametrize("servers, read", [((1, 2), 3), ((1, 2, 3), 0)], ids=["alone", "with another"])
+async def test_own_copies_are_read_only_where_no_other_stays_and_once(servers: tuple[int, ...], read: int) -> None:
+    """Not all of a server that is back after an outage, and not in each round of an order that does not get on."""
+    datas = [plain(seed) for seed in range(9)]
+    async with chunk_servers(2) as (one, two):
+        await fill(one, datas[:8])
+        await fill(two, datas[5:])
+        one.store.options.capacity_bytes = 1
+        one.table.take(TableDifference((0, 0), place_of(5), 5, 1, (GroupRow(0, 5, servers, (), (2,)),)))
+        one.healing.take(api.SyncGroup(1, 0, 1, 5, (2,)))
+        await _told(one, lambda report: report.stuck)
+        await trio.sleep(2 * SYNC_PAUSE_S_MIN)
+        assert one.store.statistics()["fetched"] == read
+
+
 @pytest.mark.parametrize("size", [1000, 200_000])
 @pytest.mark.parametrize("deleted", [False, True])
 async def test_a_put_replaces_a_copy_that_has_rotted_unnoticed(size: int, deleted: bool) -> None:
