@@ -39,6 +39,21 @@ def behind_a_line(world: World, mbit_per_s: float) -> Line:
     return line
 
 
+@pytest.mark.parametrize("mbit_per_s", [12, 25, 100])
+async def test_a_large_file_can_be_read(mbit_per_s: int, autojump_clock: object) -> None:
+    data = random.Random(mbit_per_s).randbytes(24 * MIB)
+    world, line = World(servers=3, replicas=3), Line(mbit_per_s * 125_000)
+    async with world.mount() as volume:
+        handle = await write(volume, b"f", data)
+        await volume.fsync(handle)
+    for store in world.stores.values():
+        store.before.append(line)
+    async with world.mount() as volume:
+        began_s = trio.current_time()
+        assert await contents(volume, handle.ino) == data
+        assert trio.current_time() - began_s < 3 * len(data) / (mbit_per_s * 125_000)
+
+
 @pytest.mark.parametrize(("copies", "mbit_per_s", "readers", "was_fast"), [
     (1, 1, 1, False), (1, 3, 4, False), (1, 5, 4, True),
     (3, 2, 1, False), (3, 5, 1, False), (3, 10, 1, False), (3, 10, 1, True), (3, 5, 4, True), (3, 100, 1, False),
