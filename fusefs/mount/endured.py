@@ -63,37 +63,37 @@ class Queues:
         self._came: dict[int, float] = {}  # when the last one was let in
         self._ended: dict[int, tuple[float, float, FsError, set[int]]] = {}  # since when others wait, end, who was told
 
-    def note(self, directory: int, thread: int, came_s: float, error: Exception) -> None:
+    def note(self, ino: int, thread: int, came_s: float, error: Exception) -> None:
         """A request that came then has failed."""
         now_s = self.now_s()
         if now_s - came_s < LONG_S or not isinstance(error, FsError) or error.code is not Code.TIMEOUT:
             return
-        since_s, ended_s, _, told = self._ended.get(directory, (0.0, 0.0, error, set()))
+        since_s, ended_s, _, told = self._ended.get(ino, (0.0, 0.0, error, set()))
         if now_s - ended_s >= AGAIN_S:
-            since_s, told = self._came.get(directory, came_s), set()
+            since_s, told = self._came.get(ino, came_s), set()
             if now_s - since_s < (now_s - came_s) / 2:
                 return
         if len(self._ended) >= ENDURED_MAX:
             self._ended.clear()
-        self._ended[directory] = since_s, now_s, error.anew(), told | {thread}
+        self._ended[ino] = since_s, now_s, error.anew(), told | {thread}
 
-    def lets_in(self, directory: int) -> bool:
-        """As ``turn``, where no request has ended so in this directory; return whether that is so."""
-        if directory in self._ended:
+    def lets_in(self, ino: int) -> bool:
+        """As ``turn``, where no request has ended so for this inode; return whether that is so."""
+        if ino in self._ended:
             return False
-        self.turn(directory, 0, self.now_s())
+        self.turn(ino, 0, self.now_s())
         return True
 
-    def turn(self, directory: int, thread: int, now_s: float) -> None:
+    def turn(self, ino: int, thread: int, now_s: float) -> None:
         """Somebody's turn has come. Raise what the request before has ended with, if he has waited for that."""
-        if directory in self._ended:
-            since_s, ended_s, error, told = self._ended[directory]
+        if ino in self._ended:
+            since_s, ended_s, error, told = self._ended[ino]
             if now_s - ended_s >= AGAIN_S:
-                del self._ended[directory]
+                del self._ended[ino]
             elif thread not in told and self._age_s(thread) > now_s - since_s:
                 told.add(thread)
-                self._ended[directory] = since_s, now_s, error, told
+                self._ended[ino] = since_s, now_s, error, told
                 raise FsError(error.code, f"{error.detail} (for who came before)")
         if len(self._came) >= ENDURED_MAX:
             self._came.clear()
-        self._came[directory] = now_s
+        self._came[ino] = now_s
