@@ -176,7 +176,7 @@ class FileIO:
 
     async def sync(self, handle: Handle) -> None:
         """As ``flush``, with what was done to the file on other mounts."""
-        elsewhere = self._namespace.may_change_elsewhere(handle.ino)  # before: the commit may give the lease back
+        elsewhere = self._namespace.may_change_elsewhere(handle.ino)  # what others do from now on is not covered
         await self.flush(handle)
         if elsewhere:
             await self._namespace.collect(handle.ino)
