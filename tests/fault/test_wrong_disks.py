@@ -72,7 +72,12 @@ def test_a_mount_waits_for_its_own_volume(tmp_path: Path) -> None:
         write_synced(mount / "more", "February")
 
 
+def past_pages(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_DIRECT)
+
+
 def test_a_mount_does_not_go_on_with_a_state_that_was_put_back(tmp_path: Path) -> None:
+    """Whatever reaches it fails at once. Pages go a moment later: a sync does not wait for the kernel to drop them."""
     need_fuse()
     with cluster(tmp_path / "data") as made:
         made.down()
@@ -82,16 +87,19 @@ def test_a_mount_does_not_go_on_with_a_state_that_was_put_back(tmp_path: Path) -
         for number in range(20):
             write_synced(old / str(number), "mine")
         time.sleep(SESSION_RENEW_S + 1)
-        with open(old / "3") as opened:
+        with open(old / "3", "rb", opener=past_pages) as direct, open(old / "4", "rb") as cached:
+            assert cached.read() == b"mine"
             asleep = made.mount_pid(old)
             with stopped(asleep):
                 swap_member(made, tmp_path / "lost", tmp_path / "backup")
                 new = made.mount(tmp_path / "new")
                 for number in range(40):  # the same session, the same inodes, and a longer log
                     write_synced(new / str(number), "secret")
-            for look in partial(write_synced, old / "more", ""), opened.read, partial(os.listdir, old):
+            for look in partial(write_synced, old / "more", ""), direct.read, partial(os.listdir, old):
                 with pytest.raises(OSError, match="Input/output"):
-                    look()
+                    pytest.fail(f"{look} has returned {look()!r}")
+            with pytest.raises(OSError, match="Input/output"):
+                wait_for(lambda: os.pread(cached.fileno(), 100, 0) != b"mine", 2, "the pages to go")
         made.command("umount", old)
         assert not os.path.ismount(old)
 
