@@ -206,7 +206,8 @@ class Hours(Schedule):
                     holders = [world.chunk(server) for server in group.servers if world.chunk(server).has(block)]
                     # A copy that has missed the last touch is none of the quorum: a late delete may still take it
                     touches = {entry.epoch for store in holders if (entry := store.catalog.get(block))}
-                    whole = copies == len(group.servers) and not group.changing and len(touches) == 1
+                    # Of a row with a member too many, as after a drain that was called off, the good one may go next
+                    whole = copies == len(group.servers) == world.replicas and not group.changing and len(touches) == 1
                     # Nor is one read that a former member brings back: with it, all of a row could have rotted unseen
                     whole = whole and not any(store.has_rotten(block) for store in world.chunks.values())
                     for store in rng.sample(holders, rng.randrange(1, copies) if whole else 1):
