@@ -13,10 +13,11 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 import pyfuse3
 
 from fusefs.client.askers import Askers, Killed
-from fusefs.mount.endured import Endured, Queues
+from fusefs.mount.endured import Endured
 from fusefs.mount.gaps import Gaps
 from fusefs.mount.names import Busy
 from fusefs.mount.profile import Profile
+from fusefs.mount.queues import SOME_LOCK, Queues
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
 
@@ -31,14 +32,13 @@ R = TypeVar("R")
 
 class Complaints:
     """Keep one broken server from filling the log: a complaint that was just made is counted instead. Also holds
-    the records by which an earlier failure fails a later request: ``endured``, ``queues``, ``syncs`` and ``gaps``."""
+    the records by which an earlier failure fails a later request: ``endured``, ``queues`` and ``gaps``."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._made: dict[tuple[str, str], tuple[float, int]] = {}  # when last logged, how many were swallowed since
         self.endured = Endured(clock)
         self.queues = Queues(clock)
-        self.syncs = Queues(clock)  # whose failures concern only other syncs
         self.gaps = Gaps(clock)
         self.unserved = 0  # requests that have failed for the servers' sake, or whose thread was killed
 
@@ -79,20 +79,26 @@ def handler(
     name = function.__name__
     sign = {"getxattr": 1, "setattr": 1, "read": -1}.get(name)  # of the first argument, as a subject of ``Endured``
     has_context = "ctx" in inspect.signature(function).parameters  # the others say themselves whom they serve
+    under_locks = name in ("getattr", "getxattr", "setattr")  # the others tell ``Queues`` themselves, or wait for none
 
     @functools.wraps(function)
     async def wrapped(self: S, /, *args: P.args, **kwargs: P.kwargs) -> R:
         row, began_ns = self.profile.operations[name], perf_counter_ns()
         thread = args[-1].pid if has_context else 0  # type: ignore[attr-defined]
+        came_s = self.complaints.queues.now_s() if under_locks else 0.0
         self.askers.serves(thread)
         try:
             if sign:
                 self.complaints.endured.again(sign * cast(int, args[0]))
+            if under_locks:
+                self.complaints.queues.behind(thread)
             return await function(self, *args, **kwargs)
         except Exception as error:
             row.errors += 1
             if sign:
                 self.complaints.endured.note(sign * cast(int, args[0]), (perf_counter_ns() - began_ns) / 1e9, error)
+            if under_locks:
+                self.complaints.queues.note(SOME_LOCK, thread, came_s, error)
             if has_context:
                 self.complaints.gaps.failed(thread, error)
             raise _answer(self.complaints, name, error) from None

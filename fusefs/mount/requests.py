@@ -241,8 +241,9 @@ class KernelRequests:
     async def _fallocate(self, request: Request, ino: int, fh: int, mode: int, offset: int, length: int) -> None:
         handle = self._files[fh]
         self._complaints.endured.again(ino)
-        await self._kernel.strip(handle, request.uid, request.pid, before=True)
-        await self._volume.allocate(handle, mode, offset, length)
+        with self._complaints.queues.holding(ino, request.pid, "fallocate"):
+            await self._kernel.strip(handle, request.uid, request.pid, before=True)
+            await self._volume.allocate(handle, mode, offset, length)
         await self._kernel.strip(handle, request.uid, request.pid)
         if mode & KEEP_SIZE:
             self._kernel.overtake(request.pid, ino)
@@ -253,9 +254,10 @@ class KernelRequests:
     async def _lseek(self, request: Request, ino: int, fh: int, offset: int, whence: int) -> None:
         if whence not in (os.SEEK_DATA, os.SEEK_HOLE):
             raise FsError(Code.INVALID, f"whence {whence}")
-        await self._kernel.bring(ino)  # else a hole is told where a program has just stored something
-        # By whole pages, as on a disk: qemu aborts at a hole that begins where it cannot read with O_DIRECT
-        found = await self._volume.seek(self._files[fh], offset, data=whence == os.SEEK_DATA, unit=mmap.PAGESIZE)
+        with self._complaints.queues.holding(ino, request.pid, "lseek"):
+            await self._kernel.bring(ino)  # else a hole is told where a program has just stored something
+            # By whole pages, as on a disk: qemu aborts at a hole that begins where it cannot read with O_DIRECT
+            found = await self._volume.seek(self._files[fh], offset, data=whence == os.SEEK_DATA, unit=mmap.PAGESIZE)
         request.position(found)
 
     def _copy_at_once(
@@ -277,10 +279,11 @@ class KernelRequests:
         length = min(length, COPY_BYTES_MAX)
         source, target = self._files[fh], self._files[target_fh]
         self._complaints.endured.again(target.ino)
-        await self._kernel.strip(target, request.uid, request.pid, before=True)
-        # The kernel drops pages only when the copier runs again: who is told the new size before would read zeros
-        self._kernel.doubt(target.ino)
-        copied = await self._volume.copy(source, offset, target, target_offset, length)
+        with self._complaints.queues.holding(target.ino, request.pid, "copy"):
+            await self._kernel.strip(target, request.uid, request.pid, before=True)
+            # The kernel drops pages only when the copier runs again: who is told the new size before would read zeros
+            self._kernel.doubt(target.ino)
+            copied = await self._volume.copy(source, offset, target, target_offset, length)
         self._kernel.doubt(target.ino)
         await self._kernel.strip(target, request.uid, request.pid)
         await self._kernel.uncover(target.ino, target_offset + copied)

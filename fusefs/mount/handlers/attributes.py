@@ -214,9 +214,10 @@ class AttributeHandlers(Handlers):
         check_xattr(name)
         if self.incapable is not None:
             self.incapable.forget((inode,))
-        drop_setgid = name == acl.ACCESS and await self._loses_setgid(inode, ctx)
-        change = partial(self.volume.setxattr, inode, name, value, flags, drop_setgid=drop_setgid)
-        await (self._as_owner(inode, ctx, change) if name in ACLS else change())
+        with self.complaints.queues.holding(inode, ctx.pid, "xattr"):
+            drop_setgid = name == acl.ACCESS and await self._loses_setgid(inode, ctx)
+            change = partial(self.volume.setxattr, inode, name, value, flags, drop_setgid=drop_setgid)
+            await (self._as_owner(inode, ctx, change) if name in ACLS else change())
         if self.incapable is not None:  # who looked meanwhile may have found none
             self.incapable.forget((inode,))
         self.overtake(ctx.pid, inode)
@@ -249,7 +250,8 @@ class AttributeHandlers(Handlers):
         check_xattr(name)
         change = partial(self.volume.removexattr, inode, name)
         try:
-            await (self._as_owner(inode, ctx, change) if name in ACLS else change())
+            with self.complaints.queues.holding(inode, ctx.pid, "xattr"):
+                await (self._as_owner(inode, ctx, change) if name in ACLS else change())
         except FsError as error:
             if error.code is not Code.NO_ATTRIBUTE or name not in ACLS:  # a list that is not there is removed
                 raise

@@ -65,6 +65,8 @@ class Handlers(pyfuse3.Operations):
         self.volume = volume
         self.askers = Askers(is_killed)
         self.complaints = Complaints()
+        self.complaints.queues.away = lambda: volume.unready() is not None
+        self.complaints.queues.alone = lambda ino: volume.leased.alone(ino)
         self._crossings = crossings or Crossings()
         self.kernel = KernelView(self._crossings)
         self._clearings = Clearings(self._crossings.now_s)
@@ -297,17 +299,12 @@ class Handlers(pyfuse3.Operations):
 
     @contextmanager
     def _syncing(self, handle: Handle | DirHandle, thread: int) -> Iterator[None]:
-        """Around a sync, for which the kernel holds the inode's lock: others of the same inode queue behind it. Its
-        failure says nothing of changes that this mount can make by itself, as while only chunk servers are away."""
+        """Around a sync, for which the kernel holds the inode's lock: others of the same inode queue behind it."""
         self.askers.serves(thread)
-        queues, syncs = self.complaints.queues, self.complaints.syncs
-        came_s = queues.now_s()
         try:
-            queues.turn(handle.ino, thread, came_s)
-            syncs.turn(handle.ino, thread, came_s)
-            yield
+            with self.complaints.queues.holding(handle.ino, thread, "sync"):
+                yield
         except FsError as error:
-            (syncs if self.volume.leased.alone(handle.ino) else queues).note(handle.ino, thread, came_s, error)
             self.complaints.gaps.failed(handle.thread, error)
             raise
 

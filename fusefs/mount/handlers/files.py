@@ -15,6 +15,7 @@ import trio
 from fusefs.client.askers import Killed
 from fusefs.mount.arrival import LOOK_S, LOOKS_MAX, pauses
 from fusefs.mount.attributes import permitted
+from fusefs.mount.endured import place
 from fusefs.mount.errors import handler, locked
 from fusefs.mount.groups import is_member
 from fusefs.mount.handlers.base import Handlers
@@ -181,6 +182,7 @@ class FileHandlers(Handlers):
         least, deadline = sizes.least, trio.current_time() + self.timeout_s
         if thread == self._copier:
             self._copier = None
+        self.complaints.endured.again(place(ino, off))
         held = self.mappable.holds(ino, off, off + size, fills=True)
         sizes.fills += off + size > least
         held.moves, came_s = lambda: handle.file.fetching, self._crossings.now_s()
@@ -199,6 +201,10 @@ class FileHandlers(Handlers):
                     return data
                 held.overtaken = False
                 held.again += 1
+        except FsError as error:
+            for offset in off, off + size - 1:
+                self.complaints.endured.note(place(ino, offset), self._crossings.now_s() - came_s, error)
+            raise
         finally:
             self.mappable.gives(ino, held)
             self._clearings.waited(ino, came_s)
@@ -251,7 +257,7 @@ class FileHandlers(Handlers):
     async def _write(self, handle: Handle, off: int, buf: bytes, paged: bool, uid: int, thread: int, flags: int) -> int:
         held = None if handle.direct or paged else self.mappable.holds(handle.ino, off, off + len(buf), fills=False)
         written, mapped = 0, paged or self.paged is None
-        queues, queued = self.complaints.queues, not paged and flags & os.O_APPEND  # the kernel lets in one at a time
+        queues = self.complaints.queues
         came_s = queues.now_s()
         if mapped:
             self._handover.comes()
@@ -261,8 +267,7 @@ class FileHandlers(Handlers):
         try:
             if not paged:  # nobody has waited for those, and the kernel does not bring them again
                 self.complaints.endured.again(handle.ino)
-            if queued:
-                queues.turn(handle.ino, thread, came_s)
+                queues.turn(handle.ino, thread, came_s, "write")
             if held is not None and self._clearings.spoil(handle.ino, off, buf, thread):
                 raise FsError(Code.INTERRUPTED, "the file was given another size meanwhile")
             strips = not paged and (handle.direct or self.paged is not None)  # else it may hold up a recall
@@ -296,8 +301,8 @@ class FileHandlers(Handlers):
             if not paged and ((sizes := self.kernel.sizes(handle.ino)).lags or misplaced):
                 sizes.crosses(thread, self._crossings.now_s())
         except (FsError, Killed) as error:
-            if queued:
-                queues.note(handle.ino, thread, came_s, error)
+            if not paged:
+                queues.note(handle.ino, thread, came_s, error, "write")
             self.complaints.gaps.failed(handle.thread, error)
             if not paged and (handle.direct or flags & os.O_DIRECT):
                 self._rollbacks.failed(handle, error.code if isinstance(error, FsError) else Code.INTERRUPTED)

@@ -13,6 +13,7 @@ from fusefs.mount.attributes import entry_of, missing_entry
 from fusefs.mount.errors import handler, locked
 from fusefs.mount.groups import may_override
 from fusefs.mount.handlers.base import Handlers
+from fusefs.mount.queues import RENAMES
 from fusefs.mount.sources import Refused
 from metadata.api import RENAME_EXCHANGE, RENAME_NOREPLACE, Attr
 from node.wire.errors import Code, FsError
@@ -206,9 +207,11 @@ class NameHandlers(Handlers):
         self._creating(parent_inode_new, name_new)
         cache, old, new = self.cache, (parent_inode_old, name_old), (parent_inode_new, name_new)
         moved = () if cache is None else cache.names.renaming(*old, *new)
+        within = parent_inode_old == parent_inode_new
+        in_turn = nullcontext() if within else self.complaints.queues.holding(RENAMES, ctx.pid)
         self.busy.enter(parent_inode_new)
         try:
-            with self.whereabouts.removing(new, ctx.pid) as meant:  # with flags nothing is to be replaced
+            with in_turn, self.whereabouts.removing(new, ctx.pid) as meant:  # with flags nothing is to be replaced
                 change = partial(self.volume.rename, *old, *new, wanted, whiteout, meant=0 if wanted else meant)
                 await self._take_away(ctx, change, old, new)
             self.whereabouts.renamed(old, new, exchanged=bool(wanted & RENAME_EXCHANGE))
@@ -229,7 +232,9 @@ class NameHandlers(Handlers):
     ) -> pyfuse3.EntryAttributes:
         self._changes(ctx, new_parent_inode)
         self._creating(new_parent_inode, new_name)
+        queues = self.complaints.queues
         with self.busy.during(new_parent_inode):
-            attr = await self.volume.link(inode, new_parent_inode, new_name)
+            with queues.holding(new_parent_inode, ctx.pid), queues.holding(inode, ctx.pid, "link"):
+                attr = await self.volume.link(inode, new_parent_inode, new_name)
             self.kernel.linked(attr)
             return await self._entry(new_parent_inode, new_name, attr, ctx.pid)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import ANY, MagicMock
@@ -209,80 +208,6 @@ async def test_nobody_waits_twice_where_the_kernel_asks_twice(monkeypatch: pytes
     assert await operations.write(other, 0, b"x") == 1
     now = endured.AGAIN_S
     assert await operations.write(fh, 0, b"x") == 1
-
-
-async def test_nobody_waits_for_the_deadlines_of_all_who_came_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel lets programs change a directory one after the other; threads 1 to 3 have waited for their turn."""
-    monkeypatch.setattr(endured, "LONG_S", 0.0)
-    operations, volume = mounted(unlink=FsError(Code.TIMEOUT, "nobody answers"))
-    now = 1000.0
-    operations.complaints.queues = endured.Queues(lambda: now, lambda thread: 0.0 if thread == 4 else 100.0)
-
-    async def asked(parent: int, thread: int) -> bool:
-        """Whether the service is, for a change by this thread."""
-        before = len(volume.calls)
-        with pytest.raises(pyfuse3.FUSEError) as caught:
-            await operations.unlink(parent, b"name", SimpleNamespace(**{**vars(CTX), "pid": thread}))
-        assert caught.value.errno == errno.ETIMEDOUT
-        return len(volume.calls) > before
-
-    assert await asked(1, 1)
-    now += endured.AGAIN_S / 2
-    assert not await asked(1, 2)
-    now += endured.AGAIN_S / 2
-    assert not await asked(1, 3), "the queue may be long"
-    assert await asked(7, 3), "there is no queue in another directory"
-    assert await asked(1, 2), "whoever was told may try again"
-    assert await asked(1, 4), "who has begun only now has not waited"
-    now += endured.AGAIN_S
-    assert await asked(1, 3)
-
-
-@pytest.mark.parametrize("alone", [False, True])
-@pytest.mark.parametrize("name", ["fsync", "fsyncdir"])
-async def test_nor_for_those_of_all_who_sync_the_same(name: str, alone: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """But a change that the mount can make by itself is still tried."""
-    monkeypatch.setattr(endured, "LONG_S", 0.0)
-    operations, volume = mounted(**{name: FsError(Code.TIMEOUT, "nobody answers")})
-    operations.complaints.queues = endured.Queues(lambda: 1000.0, lambda thread: 100.0)
-    operations.complaints.syncs = endured.Queues(lambda: 1000.0, lambda thread: 100.0)
-    volume.leased.alone = lambda ino: alone
-    table = operations.files if name == "fsync" else operations._directories
-    asked = []
-    for ino, thread in ((5, 1), (5, 2), (5, 3), (6, 4), (5, 2)):
-        monkeypatch.setattr(operations, "thread", lambda thread=thread: thread)
-        with pytest.raises(pyfuse3.FUSEError) as caught:
-            await getattr(operations, name)(table.add(handle(ino)), False)
-        assert caught.value.errno == errno.ETIMEDOUT
-        asked.append(len(volume.calls))
-    assert asked == [1, 1, 1, 2, 3]
-    assert operations.complaints.queues.lets_in(5) is alone
-
-
-@pytest.mark.parametrize("flags, asked", [(os.O_APPEND, 1), (0, 3)])
-async def test_nor_for_those_of_all_who_append(flags: int, asked: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(endured, "LONG_S", 0.0)
-    operations, volume = mounted(write=FsError(Code.TIMEOUT, "nobody answers"))
-    operations.complaints.queues = endured.Queues(lambda: 1000.0, lambda thread: 100.0)
-    fh = operations.files.add(handle(5))
-    for thread in (1, 2, 3):
-        operations.writer = MagicMock(return_value=(0, thread, flags))
-        with pytest.raises(pyfuse3.FUSEError) as caught:
-            await operations.write(fh, 0, b"x")
-        assert caught.value.errno == errno.ETIMEDOUT
-    assert [call[0] for call in volume.calls].count("write") == asked
-
-
-@pytest.mark.parametrize("last_s, waits", [(0.1, True), (29.0, False)])
-def test_nobody_has_waited_for_a_look_up_beside_which_others_were_served(last_s: float, waits: bool) -> None:
-    now = 0.0
-    queues = endured.Queues(lambda: now, lambda thread: 100.0)
-    for thread, came_s in enumerate((0.0, last_s)):
-        queues.turn(1, thread, came_s)
-    now = 30.0
-    queues.note(1, 0, 0.0, FsError(Code.TIMEOUT, "nobody answers"))
-    with pytest.raises(FsError) if waits else nullcontext():
-        queues.turn(1, 1, now)
 
 
 def test_complaints_come_again_after_a_while() -> None:
