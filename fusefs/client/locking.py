@@ -410,9 +410,9 @@ class Locking:
                 self._turns[ticket].set()
 
     def _waits_there(self) -> bool:
-        """Whether somebody here waits for a range at the service."""
+        """Whether somebody here waits for a range at the service. Whose turn has come may not have run yet."""
         return any(
-            ticket and not flock and not self._tables.waits(ino, ticket)
+            ticket and not flock and not self._turns[ticket].is_set() and not self._tables.waits(ino, ticket)
             for ticket, (ino, flock) in self._waiting.items()
         )
 

@@ -116,3 +116,22 @@ async def test_a_late_release_ends_the_ranges_of_its_own_description(alone: bool
         await lock(volume, other, 2, high=9)
         with pytest.raises(FsError, match="LOCKED"):
             await lock(volume, other, 2, low=20, high=29)
+
+
+async def test_who_has_just_got_his_turn_here_makes_no_table_go_to_the_service(autojump_clock: object) -> None:
+    """Programs that queue for a range, as tdb's do: the next one asks before the last one has heard of his turn."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle, _ = await volume.create(await own_directory(volume), b"f", 0o644, os.O_RDWR, 0, 0)
+        await lock(volume, handle, 1)
+
+        async def in_turn(owner: int) -> None:
+            await lock(volume, handle, owner, wait=trio.CancelScope())
+            await unlock(volume, handle, owner)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(in_turn, 2)
+            await trio.testing.wait_all_tasks_blocked()
+            await unlock(volume, handle, 1)
+            await in_turn(1)
+        assert volume.locking.statistics()["handed_over"] == 0
