@@ -53,7 +53,7 @@ _ALL = ((0, END),)
 class _Owner:
     """Who may hold locks on one file."""
 
-    __slots__ = ("handles", "pending", "asked", "holds", "pids", "left")
+    __slots__ = ("handles", "pending", "asked", "holds", "pids", "left", "since_s")
 
     def __init__(self) -> None:
         self.handles: dict[Handle, _Range] = {}  # and the range around all that was asked for through each
@@ -62,6 +62,7 @@ class _Owner:
         self.asked = 0  # of all there were
         self.holds = False
         self.left: set[int] = set()  # tickets that may wait at the service still, for nobody
+        self.since_s = trio.current_time()
 
 
 def _outside(ranges: Sequence[_Range]) -> Sequence[_Range]:
@@ -340,11 +341,14 @@ class Locking:
         return ino in self._tables or self._session.leases.unlocked(ino)
 
     async def _ask(self, ino: int) -> None:
-        """Ask whether we are alone with a file that nobody here has locks on."""
+        """Ask whether we are alone with a file that nobody here has locks on. An owner who has been there for long may
+        have none: who unlocks range by range is remembered until he closes the file."""
         session, now_s = self._session, trio.current_time()
-        if not session.leases.on or not session.journal.enabled or ino in self._owners:
+        if not session.leases.on or not session.journal.enabled:
             return
         if now_s < self._asked.get(ino, -LOCK_ALONE_ASK_S) + LOCK_ALONE_ASK_S:
+            return
+        if any(one.pending or now_s < one.since_s + LOCK_ALONE_ASK_S for one in self._owners.get(ino, {}).values()):
             return
         if len(self._asked) >= ASKED_MAX:
             self._asked.clear()

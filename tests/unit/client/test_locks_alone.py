@@ -603,6 +603,27 @@ def test_transactions_of_two_mounts_in_turns_are_a_mount_s_own_business() -> Non
     scene(play)
 
 
+def test_who_locks_ranges_of_a_file_that_stays_open_decides_again_after_another_mount_has_looked() -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        handle, attr = await first.create(await own_directory(first), b"f", 0o644, os.O_RDWR, 0, 0)
+        await first.fsync(handle)
+
+        async def decided_here() -> int:
+            before: int = first.locking.statistics()["here"]
+            for _ in range(20):
+                await first.locking.lock(handle, 1, flock=False, low=5, high=5, exclusive=True, pid=7, wait=None)
+                await first.locking.unlock(handle, 1, flock=False, low=5, high=5)
+                await trio.sleep(0.1)
+            return int(first.locking.statistics()["here"]) - before
+
+        assert await decided_here() == 40
+        await second.getattr(attr.ino)
+        await decided_here()
+        assert await decided_here() == 40
+
+    scene(play)
+
+
 def test_who_tries_again_and_again_is_refused_without_an_entry_of_the_log() -> None:
     async def play(truth: Locks, first: Volume, second: Volume) -> None:
         one, two = await one_file(first, second)
