@@ -283,6 +283,11 @@ def wanted(session: int, op: Lock | Unlock | GetLock) -> Held:
     return Held(op.flock, session, op.owner, low, high, exclusive, pid)
 
 
+def operation(ino: int, want: Held, ticket: int = 0) -> Lock:
+    """The operation that is about this."""
+    return Lock(ino, want.owner, want.flock, want.low, want.high, want.exclusive, want.pid, ticket)
+
+
 def check_number(number: int) -> None:
     """An owner or a ticket. INVALID."""
     if not 0 <= number <= NUMBER_MAX:

@@ -450,6 +450,7 @@ class LockState(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
     session: int = 0
     pid: int = 0
     held: bool = False
+    table: tuple[Lock, ...] = ()  # if asked for: all locks of the file, where they are few, all the session's, and held
 
 
 class DirEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -580,6 +581,7 @@ class GetLock(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     high: int
     exclusive: bool
     ticket: int = 0
+    table: bool = False
 
 
 Query = Union[

@@ -282,6 +282,10 @@ class Leases:
         record = self.facts.peek(ino)
         return record is not None and record.unlocked and ino not in self._locking
 
+    def locking(self, ino: int) -> bool:
+        """Whether a change of the locks on an inode is on its way to the service, or may be."""
+        return ino in self._locking
+
     def bringing_locks(self, ino: int) -> None:
         """Locks that were decided here are given to the journal now."""
         if ino not in self._bringing:

@@ -26,6 +26,7 @@ from typing import Any, Optional
 
 import trio
 
+from fusefs.client.adopting import Adopting
 from fusefs.client.handles import Handle
 from fusefs.client.locktables import LockTables
 from fusefs.client.newest import keep_newest
@@ -80,6 +81,7 @@ class Locking:
         self._session = session
         self._now_ns = now_ns
         self._tables = LockTables()
+        self._adopting = Adopting(session, self._tables)
         self._asked: dict[int, float] = {}  # inode -> when it was last asked whether we are alone with it
         self._written: dict[int, bool] = {}  # inodes that were locked exclusively since then, and may be again
         self._refused: OrderedDict[tuple[int, bool], float] = OrderedDict()  # (inode, exclusive) -> when, if last
@@ -124,9 +126,11 @@ class Locking:
         known = self._owners.get(ino, {}).get(key)
         if ino in self._left or (known is not None and (known.pending or known.left)):
             return False
-        if not (file.idle_data or file.exclusive) or not self._decides(ino) or self._tables.full(ino):
+        if not (file.idle_data or file.exclusive) or not self._decides(ino):
             return False
         want = lockset.wanted(self._session.id, api.Lock(ino, owner, flock, low, high, bool(exclusive), pid))
+        if self._tables.refuses(ino, want):
+            return False
         if exclusive is None:
             self._counts["unlocks"] += 1
             self._here(self._tables.unlock(ino, want))
@@ -165,6 +169,7 @@ class Locking:
         wish = handle.ino, exclusive
         if not self._decides(handle.ino):
             await self._ask(handle.ino)
+            await self._adopting.passed(handle.ino)
             if wait is None and not self._decides(handle.ino):
                 await self._refuse(api.GetLock(self._session.id, handle.ino, owner, flock, low, high, exclusive))
         await self._after_closes(handle.ino)  # one may have come meanwhile
@@ -321,6 +326,7 @@ class Locking:
 
         A circle of owners is found by whoever knows all its parts. So ranges are waited for either here or there.
         """
+        self._adopting.spoil(inos)
         if not self._tables:
             return
         ending = self._tables.all() if inos is None else [ino for ino in inos if ino in self._tables]
@@ -341,23 +347,25 @@ class Locking:
         return ino in self._tables or self._session.leases.unlocked(ino)
 
     async def _ask(self, ino: int) -> None:
-        """Ask whether we are alone with a file that nobody here has locks on. An owner who has been there for long may
-        have none: who unlocks range by range is remembered until he closes the file."""
+        """Ask whether we are alone with a file that nobody here has locks on; or somebody for long, as SQLite has on
+        the index of its WAL. He may have none: who unlocks range by range is remembered until he closes the file."""
         session, now_s = self._session, trio.current_time()
         if not session.leases.on or not session.journal.enabled:
             return
         if now_s < self._asked.get(ino, -LOCK_ALONE_ASK_S) + LOCK_ALONE_ASK_S:
             return
-        if any(one.pending or now_s < one.since_s + LOCK_ALONE_ASK_S for one in self._owners.get(ino, {}).values()):
+        if ino in self._owners and all(now_s < one.since_s + LOCK_ALONE_ASK_S for one in self._owners[ino].values()):
             return
         if len(self._asked) >= ASKED_MAX:
             self._asked.clear()
         self._asked[ino] = now_s
         try:
             await session.read(api.GetAttr(ino), own=self._written.pop(ino, False))
+            if ino in self._owners and not self._decides(ino):
+                await self._adopting.attempt(ino)
         except FsError as error:
             log.info("inode %d: %s", ino, error)  # and so will say whoever is asked for the lock
-        if self._decides(ino):
+        if self._decides(ino) and ino not in self._tables:
             self._asked.pop(ino, None)  # when that has ended it is worth another question
 
     async def _refuse(self, query: api.GetLock) -> None:
@@ -377,7 +385,8 @@ class Locking:
         ino, want = op.ino, lockset.wanted(self._session.id, op)
         ranged = op.ticket != 0 and not op.flock
         if self._decides(ino):
-            if not self._tables.full(ino) and not (ranged and self._waits_there() and self._tables.blocked(ino, want)):
+            there = ranged and self._waits_there() and self._tables.blocked(ino, want)
+            if not there and not self._tables.refuses(ino, want):
                 granted = self._request(ino, want, op.ticket)
                 self._waiting[op.ticket] = ino, op.flock
                 return granted
@@ -398,7 +407,7 @@ class Locking:
         """Sync. Unlock here; False: the service has to be asked."""
         if not self._decides(ino):
             return False
-        if self._tables.full(ino):
+        if self._tables.refuses(ino, want):
             self.hand_over((ino,))
             return False
         if ino in self._tables:

@@ -2,11 +2,14 @@
 
 Pure, and the same code as the service's. A table is made when the first lock is taken here, and goes with the last one,
 or when the locks are handed over to the service (``take``).
+
+It may also begin with what this mount holds at the service (``adopt``). Those locks stay there too, where others may be
+told of them without a recall: so they are not changed here.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from metadata import api
 from metadata.api import Held, LockRow, lockset
@@ -19,6 +22,7 @@ class LockTables:
     def __init__(self) -> None:
         self._rows: dict[int, LockRow] = {}
         self._ranged: dict[int, LockRow] = {}  # those in which somebody waits for a range
+        self._adopted: dict[int, tuple[Held, ...]] = {}
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -33,6 +37,19 @@ class LockTables:
             return len(self._rows) >= LOCAL_LOCKED_FILES_MAX
         # One more may split one that is held, and so may each that waits, when its turn comes
         return len(row.held) + 2 * len(row.waiting) >= LOCAL_LOCKS_MAX - 2
+
+    def refuses(self, ino: int, want: Held) -> bool:
+        """Whether the service has to take it from here, for this lock or unlock."""
+        for one in self._adopted.get(ino, ()):
+            if lockset.same_owner(one, want) and one.low <= want.high and want.low <= one.high:
+                return True
+        return self.full(ino)
+
+    def adopt(self, ino: int, held: Sequence[Held]) -> None:
+        """Begin a table with all that the service has of an inode."""
+        if ino not in self._rows and not self.full(ino):
+            self._rows[ino] = LockRow(tuple(held))
+            self._adopted[ino] = tuple(held)
 
     def blocked(self, ino: int, want: Held) -> bool:
         """Whether something is in the way of a lock."""
@@ -81,12 +98,14 @@ class LockTables:
         """Take a table away, as the service wants it."""
         row = self._rows.pop(ino)
         self._ranged.pop(ino, None)
-        held = [(one, 0) for one in row.held]
-        return tuple([_lock(ino, *one) for one in (*held, *((one.want, one.ticket) for one in row.waiting))])
+        self._adopted.pop(ino, None)
+        held = [lockset.operation(ino, one) for one in row.held]
+        return (*held, *[lockset.operation(ino, one.want, one.ticket) for one in row.waiting])
 
     def clear(self) -> None:
         self._rows.clear()
         self._ranged.clear()
+        self._adopted.clear()
 
     def _settle(self, ino: int, row: LockRow) -> list[int]:
         row, granted = lockset.settled(row)
@@ -106,7 +125,3 @@ class LockTables:
             for row in self._ranged.values()
             if any((one.want.session, one.want.owner) == owner and not one.want.flock for one in row.waiting)
         ]
-
-
-def _lock(ino: int, want: Held, ticket: int) -> api.Lock:
-    return api.Lock(ino, want.owner, want.flock, want.low, want.high, want.exclusive, want.pid, ticket)

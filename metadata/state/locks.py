@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from metadata import lockset
 from metadata.api import CancelLock, Done, GetLock, Lock, Locked, LockState, PutLocks, Unlock
 from metadata.lockset import Held, LockRow, Owner, Waiter, blockers, check_number, put, take_out, wanted, without
@@ -103,7 +105,12 @@ class Locks:
         return Done()
 
     def get(self, query: GetLock) -> LockState:
-        return lockset.look(self._rows.get(query.ino, LockRow()), wanted(query.session, query), query.ticket)
+        row = self._rows.get(query.ino, LockRow())
+        state = lockset.look(row, wanted(query.session, query), query.ticket)
+        if query.table and len(row.held) <= LOCAL_LOCKS_MAX // 2 and not row.waiting:
+            if _sessions(row) == {query.session}:
+                return replace(state, table=tuple([lockset.operation(query.ino, one) for one in row.held]))
+        return state
 
     def among(self, inos: Iterable[int], but: int = 0) -> tuple[int, ...]:
         """Those of these inodes on which anybody holds or wants a lock, who is not session ``but``."""

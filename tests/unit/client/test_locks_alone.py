@@ -21,10 +21,12 @@ from msgspec.structs import replace
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from fusefs.client.adopting import Adopting
 from fusefs.client.askers import LOOK_S, Askers, Killed
 from fusefs.client.handles import Handle
 from fusefs.client.leases import Leases
 from fusefs.client.locking import END, Locking, _Owner
+from fusefs.client.locktables import LockTables
 from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
 from metadata import api
@@ -408,6 +410,11 @@ WEAKENINGS: dict[str, tuple[Any, dict[str, Any]]] = {
     "locks end with a fence": (
         lambda patch: patch.setattr(Locking, "_owner", _owner_unnoted), {"cuts": 2, "elections": 1}
     ),
+    "leave what was adopted": (
+        lambda patch: patch.setattr(LockTables, "refuses", lambda self, ino, want: self.full(ino)), {}
+    ),
+    "adopt nothing that is changing": (lambda patch: patch.setattr(Leases, "locking", lambda self, ino: False), {}),
+    "adopt nothing that has changed": (lambda patch: patch.setattr(Adopting, "spoil", lambda self, inos: None), {}),
 }
 
 
@@ -620,6 +627,56 @@ def test_who_locks_ranges_of_a_file_that_stays_open_decides_again_after_another_
         await second.getattr(attr.ino)
         await decided_here()
         assert await decided_here() == 40
+
+    scene(play)
+
+
+async def byte(volume: Volume, handle: Handle, at: int, exclusive: Optional[bool]) -> None:
+    """Lock one; None: unlock it."""
+    if exclusive is None:
+        await volume.locking.unlock(handle, 1, flock=False, low=at, high=at)
+    else:
+        await volume.locking.lock(handle, 1, flock=False, low=at, high=at, exclusive=exclusive, pid=7, wait=None)
+
+
+def test_a_lock_that_is_held_for_good_does_not_keep_all_others_at_the_service() -> None:
+    """As SQLite has one on the index of its WAL."""
+
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await one_file(first, second)
+        await byte(first, one, 128, False)
+        await second.getattr(two.ino)
+        await trio.sleep(2)
+        await byte(first, one, 120, True)
+        before = first._session.statistics()["leader"]["calls"]
+        for _ in range(20):
+            await byte(first, one, 120, None)
+            await byte(first, one, 120, True)
+        assert first._session.statistics()["leader"]["calls"] == before
+        for at in (128, 120):
+            with pytest.raises(FsError, match="LOCKED"):
+                await byte(second, two, at, True)
+        await byte(first, one, 128, None)
+        await byte(second, two, 128, True)
+
+    scene(play)
+
+
+def test_locks_are_adopted_also_beside_programs_that_never_pause(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await one_file(first, second)
+        await byte(first, one, 128, False)
+        await second.getattr(two.ino)
+
+        async def work(at: int) -> None:
+            while not first.locking.statistics()["files_here"]:
+                await byte(first, one, at, True)
+                await byte(first, one, at, None)
+
+        with trio.fail_after(20):
+            async with trio.open_nursery() as nursery:
+                for at in range(0, 12, 2):
+                    nursery.start_soon(work, at)
 
     scene(play)
 

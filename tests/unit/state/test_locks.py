@@ -179,6 +179,24 @@ def test_kinds_do_not_see_each_other_and_owners_of_sessions_differ(world: World)
     assert not world.do(lock(ino, 1), 2).granted  # the same number, another mount
 
 
+def test_a_session_is_told_all_locks_of_a_file_only_where_they_are_its_own_and_nobody_waits(world: World) -> None:
+    ino = world.make(b"f")
+
+    def table(session: int) -> tuple[api.Lock, ...]:
+        told: api.LockState = world.ask(api.GetLock(session, ino, 0, False, 0, END, True, table=True))
+        return told.table
+
+    held = lock(ino, 1, 3, 4), lock(ino, 2, flock=True)
+    for one in held:
+        world.do(one)
+    assert table(1) == held and not table(2)
+    world.do(lock(ino, 1, 9, 9), 2)
+    assert not table(1)
+    world.do(unlock(ino, 1), 2)
+    world.do(lock(ino, 3, ticket=5))
+    assert not table(1)
+
+
 def test_waiters_come_to_their_turn_in_order(world: World) -> None:
     ino = world.make(b"f")
     world.do(lock(ino, 1))
