@@ -348,6 +348,7 @@ class Leasing:
         table.come(concerned.inos, session, self._node.running_s)
         table.contend(concerned.named, session, self._node.running_s)
         self._about_to_change(concerned.inos, heir=session)  # it may turn out to be the first of many
+        self._followed.locked(concerned.locked)
         if busy := table.applying(concerned.guessed):  # also where nobody owns anything yet: he may by then
             table.wait_applied(busy, self._park(call, then), concerned.inos)
             return True

@@ -44,6 +44,11 @@ class Followed:
             while len(last) > INODES_MAX:
                 del last[next(iter(last))]
 
+    def locked(self, inos: Iterable[int]) -> None:
+        """These are locked exclusively. Each such lock announces a change, and to a lock file none ever comes."""
+        for ino in inos:
+            self._last.pop(ino, None)
+
     def shown(self, inos: Iterable[int], to: int, now_s: float) -> None:
         """A session is about to be told of these."""
         for ino in filter(self._last.__contains__, inos):

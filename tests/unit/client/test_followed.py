@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import stat
 
 import pytest
@@ -15,6 +16,7 @@ from node.wire.types import ROOT_INO
 from .test_again import Shown
 from .test_awaited import recalls
 from .test_leases import Truth, with_two_mounts
+from .test_locking import lock, unlock
 
 pytestmark = pytest.mark.usefixtures("quick_line")
 
@@ -53,6 +55,20 @@ def test_who_follows_rare_changes_waits_for_no_recall(pause_s: float) -> None:
             await trio.sleep(pause_s)
             await first.setattr(ino, mode=mode)
         assert first.leased.alone(ino), "nobody has looked at the last but one"
+
+    with_two_mounts(scene)
+
+
+def test_a_file_that_is_only_locked_from_then_on_does_not_stay_nobodys() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        ino = await status_file(truth, first, second)
+        await waits_of_looks(truth, first, second, ino, 0.5, 0.0)
+        handle = await first.open(ino, os.O_RDWR)
+        for _ in range(3):
+            await trio.sleep(2.0)
+            await lock(first, handle, flock=True)
+            await unlock(first, handle, flock=True)
+        assert first.leased.alone(ino)
 
     with_two_mounts(scene)
 
