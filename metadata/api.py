@@ -195,6 +195,7 @@ class Read(msgspec.Struct, frozen=True, array_like=True):
     journal: bool = False  # to bring what it changed of inodes that it has exclusively: answered in grace too, no lease
     own: bool = False  # the session is about to change these inodes: others are asked for their leases on them before
     covered: bool = False
+    delegate: bool = False  # the session would like to grant shared locks of these inodes by itself
 
 
 class ReadReply(msgspec.Struct, frozen=True, array_like=True):
@@ -210,6 +211,9 @@ class ReadReply(msgspec.Struct, frozen=True, array_like=True):
 
     ``confirmed`` False, only to a Read that is ``covered``: no quorum was asked whether this member still leads. What
     it grants ends with the leases that the session has, and does not prolong them.
+
+    ``delegated``: of the inodes that were leased, those of which no other session gets an exclusive lock before this
+    one has acknowledged a recall, or was fenced. It grants shared ones by itself, and brings them as above.
     """
 
     results: tuple[Result, ...]
@@ -217,6 +221,7 @@ class ReadReply(msgspec.Struct, frozen=True, array_like=True):
     shared: Optional[tuple[int, ...]] = None
     locked: tuple[int, ...] = ()
     confirmed: bool = True
+    delegated: tuple[int, ...] = ()
 
 
 class OpenSession(msgspec.Struct, frozen=True, array_like=True):

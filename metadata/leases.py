@@ -27,7 +27,7 @@ reader is answered from the state after the acknowledgement, and a mutation is n
 is silent until its leases have ended keeps them as long as nobody needs them, so a machine that slept loses nothing.
 An inode that two want to change is given to nobody exclusively for a while. And nobody has any lease on a directory in
 which several change names in turns (``contend``). Neither holds where their turns are long, or are made so
-(``metadata.sharing``).
+(``metadata.sharing``). A shared lease with a delegation of locks ends as an exclusive one (``metadata.delegations``).
 
 Leases are this leader's memory. One that begins does not know what its predecessors granted, so until every session
 has said that it holds nothing of theirs, or the longest of their leases has ended, it answers neither reads nor
@@ -44,6 +44,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 
 from metadata.debts import Debt, Debts, Fire, Recall
+from metadata.delegations import Delegations
 from metadata.holdings import Holdings
 from metadata.sharing.cooling import Cooling
 from metadata.sharing.precedence import Precedence
@@ -82,6 +83,7 @@ class LeaseTable:
         self._graced: list[Fire] = []  # wait for the end of grace
         self._exclusive: dict[int, int] = {}  # inode -> the session that may change it by itself, its only holder
         self._owned: dict[int, int] = {}  # session -> how many inodes it has exclusively
+        self.delegations = Delegations()
         self._pending: dict[int, list[int]] = {}  # inode -> sessions with mutations of it that are not applied yet
         self._applying: dict[int, list[Fire]] = {}  # inode -> who waits until nothing is pending
         self._behind: dict[int, int] = {}  # inode that one of them is about -> the inode that he waits at
@@ -118,6 +120,7 @@ class LeaseTable:
         self.debts.clear()
         self._exclusive.clear()
         self._owned.clear()
+        self.delegations = Delegations()
         self._pending.clear()
         self._applying.clear()
         self._behind.clear()
@@ -219,6 +222,10 @@ class LeaseTable:
                 self._possess(session, ino)
                 self.slices.owned(ino, session, now_s)
         return tuple(shared)
+
+    def delegate(self, session: int, ino: int) -> bool:
+        """Let a lease that was just granted cover shared locks. The state has no exclusive one of another session's."""
+        return not self.precedence.covers((ino,)) and self.delegations.grant(session, ino)
 
     def _possess(self, session: int, ino: int) -> None:
         self._exclusive[ino] = session
@@ -383,9 +390,14 @@ class LeaseTable:
                 self.debts.acknowledge(session, other)
 
     def _release(self, session: int, ino: int) -> bool:
-        """Take a lease from the table; return whether it was exclusive."""
+        """Take a lease from the table; return whether the session may have done something by right of it."""
         self.holdings.discard(session, ino)
-        return self._dispossess(session, ino)
+        return self._dispossess(session, ino) | self.delegations.release(session, ino)
+
+    def exclude(self, inos: Iterable[int], asking: int) -> list[Recall]:
+        """``asking`` wants exclusive locks of these, or to know what is in their way: recall others' delegations."""
+        delegates = [(session, ino) for ino in dict.fromkeys(inos) for session in self.delegations.holders(ino)]
+        return [self.recall(session, (ino,)) for session, ino in delegates if session != asking]
 
     def seize(self, inos: Iterable[int], asking: int, now_s: float, *, reading: bool = False) -> list[Recall]:
         """``asking`` is about to see or to change these inodes: recall what others may change by themselves. Who only
@@ -415,13 +427,15 @@ class LeaseTable:
 
     # --- mutations under way ----------------------------------------------------------------------------------
 
-    def pend(self, session: int, inos: Iterable[int]) -> None:
-        """A mutation of these inodes is proposed now."""
+    def pend(self, session: int, inos: Iterable[int], locked: Iterable[int] = ()) -> None:
+        """A mutation of these inodes is proposed now; on those that are ``locked`` it wants exclusive locks."""
+        self.delegations.pend(locked)
         for ino in inos:
             self._pending.setdefault(ino, []).append(session)
 
-    def unpend(self, session: int, inos: Iterable[int]) -> None:
+    def unpend(self, session: int, inos: Iterable[int], locked: Iterable[int] = ()) -> None:
         """It was applied, or never will be."""
+        self.delegations.unpend(locked)
         for ino in inos:
             pending = self._pending.get(ino)
             if pending is None or session not in pending:
@@ -475,8 +489,12 @@ class LeaseTable:
         return broken
 
     def _silence(self, session: int) -> None:
-        """The session's time is over. Its exclusive leases stand, and what it owes of such, until it is fenced."""
-        mine = {ino for ino in self.holdings.of(session) if self._exclusive.get(ino) == session}
+        """The session's time is over. Its exclusive leases and delegations stand, and what it owes of such, until it is
+        fenced."""
+        mine = {
+            ino for ino in self.holdings.of(session)
+            if self._exclusive.get(ino) == session or session in self.delegations.holders(ino)
+        }
         owed = {debt for debts in self.debts.exclusive.values() for debt in debts if debt[0] == session}
         if mine or owed:
             self._silent.add(session)
@@ -522,6 +540,7 @@ class LeaseTable:
         return {
             "leases": len(self.holdings),
             "exclusive": len(self._exclusive),
+            "delegated": len(self.delegations),
             "owed": len(self.debts.recalls),
             "released": self.debts.released,
             "doubtful": len(self._doubtful),

@@ -300,6 +300,7 @@ class CancelLock(msgspec.Struct, frozen=True, array_like=True, tag=22):
 class PutLocks(msgspec.Struct, frozen=True, array_like=True, tag=23):
     """The session had the inode exclusively and nobody any lock on it, so it decided about its locks by itself: these
     are held (``ticket`` 0), and those wait for their turn, in order. They replace what the session has there.
+    ``delegated``: they are shared ones that it has granted by right of a delegation, and are added to that.
     At most LOCAL_LOCKS_MAX. Result: Done, also where the inode is gone.
 
     Failed: LOCKED where they are in the way of one another or of another session's.
@@ -307,6 +308,7 @@ class PutLocks(msgspec.Struct, frozen=True, array_like=True, tag=23):
 
     ino: int
     locks: tuple[Lock, ...]
+    delegated: bool = False
 
 
 Op = Union[

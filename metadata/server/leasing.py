@@ -353,6 +353,7 @@ class Leasing:
             table.wait_applied(busy, self._park(call, then), concerned.inos)
             return True
         debts = table.debts.on(concerned.written, session)
+        self.excludes(concerned.locked, session)
         if table.others_own(session):
             for recall in table.seize(concerned.inos, session, self._node.running_s):
                 self._send(*recall)
@@ -361,6 +362,11 @@ class Leasing:
             table.debts.wait(debts, self._park(call, partial(then, told=True)))
             return True
         return False
+
+    def excludes(self, inos: Sequence[int], session: int) -> None:
+        """Have the shared locks of these brought that others have granted by themselves."""
+        for recall in self.table.exclude(inos, session):
+            self._send(*recall)
 
     def asked(self, inos: Sequence[int], session: int, *, own: bool) -> None:
         """A session asks for these inodes. ``own``: it is about to change them by itself; who waits for them waits for
@@ -409,9 +415,14 @@ class Leasing:
         behind = self.table.precedence.end(call)
         leased = request.lease and leasable(request.queries) and not api.no_inode(results)
         grant = self.grant(request.session, inos) if leased else NOTHING
-        call.reply(api.ReadReply(results, *grant, confirmed=confirmed))
+        delegated = self._delegate(request.session, inos) if request.delegate and grant.shared is not None else ()
+        call.reply(api.ReadReply(results, *grant, confirmed=confirmed, delegated=delegated))
         for fire in behind:
             fire()
+
+    def _delegate(self, session: int, inos: Sequence[int]) -> tuple[int, ...]:
+        sharable = [ino for ino in dict.fromkeys(inos) if self._machine.sharable(ino, session)]
+        return tuple([ino for ino in sharable if self.table.delegate(session, ino)])
 
     def _recall_for(self, session: int, inos: Sequence[int]) -> None:
         """Recall what has to be before this session may see these; 0: anybody."""
@@ -532,6 +543,11 @@ def spoken_of(queries: Sequence[api.Query], results: Sequence[api.Result]) -> li
         elif type(result) is api.Entries:
             inos.extend([entry.ino for entry in result.entries if entry.attr is not None])
     return inos
+
+
+def probed(queries: Sequence[api.Query], inos: Sequence[int]) -> list[int]:
+    """Of the inodes that answers depend on, those of which it is asked what is in the way of an exclusive lock."""
+    return [query.ino for query in queries if type(query) is api.GetLock and query.exclusive and query.ino in inos]
 
 
 def leasable(queries: Sequence[api.Query]) -> bool:

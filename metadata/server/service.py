@@ -16,7 +16,7 @@ import msgspec
 from metadata import api
 from metadata.raft.core import Role
 from metadata.server.leader import Leader
-from metadata.server.leasing import Leasing, Then, concerned, spoken_of
+from metadata.server.leasing import Leasing, Then, concerned, probed, spoken_of
 from metadata.server.lineage import standing
 from metadata.server.node import Node
 from metadata.server.status import Reporter
@@ -140,12 +140,12 @@ class Service:
         again = partial(self._submit, told=told, yielded=yielded)
         if self.leasing.withholds(call, about, request.session, again, yielded=yielded):
             return
-        table.pend(request.session, about.inos)
+        table.pend(request.session, about.inos, about.locked)
         term = table.term
 
         def applied(call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
             if table.term == term:
-                table.unpend(request.session, about.inos)
+                table.unpend(request.session, about.inos, about.locked)
                 if outcome is not None and request.foreseen:
                     self.leasing.unforeseen(request.session, set(outcome.touched).difference(request.foreseen))
             self._submitted(call, outcome, error)
@@ -153,7 +153,7 @@ class Service:
         try:
             self._propose(call, CommandKind.SUBMIT, applied)
         except FsError:
-            table.unpend(request.session, about.inos)
+            table.unpend(request.session, about.inos, about.locked)
             raise
 
     def _submitted(self, call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
@@ -290,6 +290,7 @@ class Service:
             return
         if not again:  # once: who is faster than this one keeps what he gets
             self.leasing.asked(inos, request.session, own=request.own)
+        self.leasing.excludes(probed(request.queries, inos), request.session)
         if not self.leasing.waits(call, inos, request.session, partial(self._question, again=True), again=again):
             self._counts["reads_covered"] += not confirmed
             self.leasing.answer(call, results, inos, confirmed=confirmed)

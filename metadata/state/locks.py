@@ -84,13 +84,15 @@ class Locks:
         return Locked(False)
 
     def put_locks(self, op: PutLocks, turn: Turn) -> Done:
-        """The session decided about these locks by itself while nobody else could have any."""
+        """The session decided about these locks by itself while nobody else could have any that are in their way."""
         if len(op.locks) > LOCAL_LOCKS_MAX:
             raise FsError(Code.TOO_BIG, f"{len(op.locks)} locks of inode {op.ino} at once")
         turn.work += len(op.locks)
         if self._inodes.find(op.ino) is None:
             return Done()  # as with forget
-        row = without(self._rows.get(op.ino, LockRow()), turn.session)
+        row = self._rows.get(op.ino, LockRow())
+        if not op.delegated:
+            row = without(row, turn.session)
         held, waiting = list(row.held), list(row.waiting)
         for one in op.locks:
             want = wanted(turn.session, one)
@@ -118,6 +120,13 @@ class Locks:
         if not rows:
             return ()
         return tuple([ino for ino in inos if ino in rows and without(rows[ino], but) != LockRow()])
+
+    def sharable(self, ino: int, session: int) -> bool:
+        """Whether no other session holds or wants an exclusive lock of an inode, and it has room for many more."""
+        row = self._rows.get(ino, LockRow())
+        locks = [*row.held, *[waiter.want for waiter in row.waiting]]
+        excluded = any(one.exclusive and one.session != session for one in locks)
+        return not excluded and 2 * len(locks) < LOCKS_PER_INODE_MAX
 
     def any_of(self, inos: Iterable[int], session: int) -> bool:
         """Whether a session holds or wants a lock on one of these inodes."""

@@ -262,6 +262,10 @@ class Machine:
         """Those of these inodes on which anybody holds or wants a lock, who is not session ``but``."""
         return self._shard.locks.among(inos, but)
 
+    def sharable(self, ino: int, session: int) -> bool:
+        """Whether a session could be given any shared lock of an inode, and many, whatever others hold and wait for."""
+        return self._shard.locks.sharable(ino, session)
+
     def has_locks(self, inos: Iterable[int], session: int) -> bool:
         """Whether a session holds or wants a lock on one of these inodes."""
         return self._shard.locks.any_of(inos, session)
