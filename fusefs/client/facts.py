@@ -69,6 +69,7 @@ class Record(Struct, eq=False, gc=False):
     owned_at: int = 0  # since when, in the order of what happens here; names that were changed here since are known
     changes: int = 0  # that were made here since then
     unlocked: bool = False  # nobody had a lock on it when it was leased exclusively, so we decide about its locks
+    delegated: bool = False  # no other mount gets an exclusive lock of it before we are asked
     order: Optional[list[bytes]] = None  # of ``ordered``, since the names changed last
 
     @property

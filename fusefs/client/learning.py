@@ -65,6 +65,9 @@ def heard(
         inos = subjects(queries, reply.results)
         fresh = inos if leases.calm(ticket) else [ino for ino in inos if leases.fresh(ticket, ino)]
         leases.own(ticket, fresh, frozenset(reply.shared), frozenset(reply.locked), now_s)
+        for ino in reply.delegated:
+            if ino in fresh and (record := leases.facts.peek(ino)) is not None:
+                record.delegated = True
     return True
 
 

@@ -76,6 +76,7 @@ class Leases:
         self.on_drop: Callable[[], None] = lambda: None
         self.on_changed: Callable[[Sequence[int]], None] = lambda inos: None  # by right of exclusive leases; sync
         self.on_end: Callable[[Optional[Collection[int]]], None] = lambda inos: None
+        self.on_locking: Callable[[Collection[int]], None] = lambda inos: None  # a change of their locks is sent now
         self._lease_s = lease_s
         self._count = 0
         self._floor = 0  # answers to what was sent before are not remembered
@@ -103,6 +104,10 @@ class Leases:
             return True
         self.drop_all()
         return False
+
+    def lasting(self, now_s: float) -> bool:
+        """The same, and they last so long that something may be done here by right of them."""
+        return self.held(now_s) and now_s < self.until_s - OWN_MARGIN_S
 
     def left_s(self, now_s: float) -> float:
         """How long what is remembered stays true at least."""
@@ -231,9 +236,7 @@ class Leases:
 
     def owned(self, ino: int, now_s: float) -> Record | None:
         """What is known of an inode that this mount may change by itself, now and for a while; None: it may not."""
-        if not self.held(now_s) or now_s >= self.until_s - OWN_MARGIN_S or ino in self._changing:
-            return None
-        record = self.facts.find(ino)
+        record = self.facts.find(ino) if self.lasting(now_s) and ino not in self._changing else None
         return record if record is not None and record.exclusive and record.attr is not None else None
 
     def unseen(self, ino: int) -> bool:
@@ -272,9 +275,7 @@ class Leases:
 
     def alone(self, ino: int, now_s: float) -> bool:
         """Whether nobody else sees or changes an inode, now and for a while, before we have acknowledged a recall."""
-        if not self.held(now_s) or now_s >= self.until_s - OWN_MARGIN_S:
-            return False
-        record = self.facts.find(ino)
+        record = self.facts.find(ino) if self.lasting(now_s) else None
         return record is not None and record.exclusive
 
     def unlocked(self, ino: int) -> bool:
@@ -500,7 +501,7 @@ class Leases:
         """A mutation that touches these is sent from now on; of ``locks`` it changes the locks, which may have come
         to be decided here while it waited for its turn."""
         if locks:
-            self.on_end(locks)
+            self.on_locking(locks)
         change = Change(frozenset(inos), frozenset(names), self.ask(now_s), frozenset(locks))
         for ino in change.locks:
             self._lock(ino)

@@ -9,7 +9,7 @@ by itself (``LockTables``), without a word to the service; what was written stay
 lock has the lease recalled first. When that lease ends, however it does, the table goes into the journal at once and
 the service decides from then on (``hand_over``): so it is there before a recall is acknowledged, a new leader's term is
 named, or any question about the inode is answered. A mount that is fenced before is told so by that, and its session
-has ended.
+has ended. Where others have the file too, the same goes for shared locks under a delegation (``Delegating``).
 
 The service does not know processes and descriptors. Who may hold something is noted here, by the number that the
 kernel gives an owner and by the handle that the lock was taken through: a process loses its fcntl locks of a file
@@ -27,7 +27,9 @@ from typing import Any, Optional
 import trio
 
 from fusefs.client.adopting import Adopting
+from fusefs.client.delegating import Delegating
 from fusefs.client.handles import Handle
+from fusefs.client.lockowners import ALL, Key, Owner, Range, outside
 from fusefs.client.locktables import LockTables
 from fusefs.client.newest import keep_newest
 from fusefs.client.results import expect
@@ -46,33 +48,6 @@ AGAIN_S = 1.0  # until a close that the service has not heard of is told again
 REFUSED_S = 1.0  # who was refused a lock is likely to try again in this time
 TELL_S = 1.0  # to tell it of a lock, also where having the file written back has taken all the time there was
 
-_Key = tuple[bool, int]  # flock or fcntl, the kernel's number of the owner
-_Range = tuple[int, int]  # first and last byte
-_ALL = ((0, END),)
-
-
-class _Owner:
-    """Who may hold locks on one file."""
-
-    __slots__ = ("handles", "pending", "asked", "holds", "pids", "left", "since_s")
-
-    def __init__(self) -> None:
-        self.handles: dict[Handle, _Range] = {}  # and the range around all that was asked for through each
-        self.pids: set[int] = set()  # who asked
-        self.pending = 0  # requests for locks under way
-        self.asked = 0  # of all there were
-        self.holds = False
-        self.left: set[int] = set()  # tickets that may wait at the service still, for nobody
-        self.since_s = trio.current_time()
-
-
-def _outside(ranges: Sequence[_Range]) -> Sequence[_Range]:
-    """What of a file is before and behind all of these."""
-    if not ranges:
-        return _ALL
-    sides = (0, min(low for low, _ in ranges) - 1), (max(high for _, high in ranges) + 1, END)
-    return [(low, high) for low, high in sides if low <= high]
-
 
 class Locking:
     """The locks of the programs on this mount."""
@@ -82,21 +57,23 @@ class Locking:
         self._now_ns = now_ns
         self._tables = LockTables()
         self._adopting = Adopting(session, self._tables)
+        self._delegating = Delegating(session)
         self._asked: dict[int, float] = {}  # inode -> when it was last asked whether we are alone with it
-        self._written: dict[int, bool] = {}  # inodes that were locked exclusively since then, and may be again
+        self._written: OrderedDict[int, bool] = OrderedDict()  # inodes locked exclusively since, and perhaps again
         self._refused: OrderedDict[tuple[int, bool], float] = OrderedDict()  # (inode, exclusive) -> when, if last
         self._waiting: dict[int, tuple[int, bool]] = {}  # ticket -> (inode, flock)
         self._writeback = writeback
-        self._owners: dict[int, dict[_Key, _Owner]] = {}
+        self._owners: dict[int, dict[Key, Owner]] = {}
         # Inode -> what ends with closes, and has not
-        self._left: dict[int, dict[tuple[_Key, Handle], Sequence[_Range]]] = {}
+        self._left: dict[int, dict[tuple[Key, Handle], Sequence[Range]]] = {}
         self._releasing: dict[int, trio.Event] = {}  # inodes of which a last close is being told to the service
         self._untold = trio.Event()  # some could not be told
         self._turns: dict[int, trio.Event] = {}
         self._tickets = 0
-        self._counts = {"locks": 0, "unlocks": 0, "waits": 0, "asked": 0, "here": 0, "handed_over": 0}
+        self._counts = dict.fromkeys(("locks", "unlocks", "waits", "asked", "here", "delegated", "handed_over"), 0)
         self.on_lost: Callable[[Collection[int], Collection[Handle]], None] = lambda pids, handles: None
         session.leases.on_end = self.hand_over
+        session.leases.on_locking = lambda inos: self.hand_over([i for i in inos if i not in self._tables.delegated])
         session.holds_locks = lambda: bool(self._owners)
 
     # --- what programs ask ----------------------------------------------------------------------------------------
@@ -110,6 +87,8 @@ class Locking:
         query = api.GetLock(self._session.id, handle.ino, owner, flock, low, high, exclusive)
         if self._decides(handle.ino):
             return self._tables.look(handle.ino, lockset.wanted(self._session.id, query))
+        if exclusive:
+            self._undelegate(handle.ino)
         return await self._session.query(query, api.LockState)
 
     def is_own(self, state: api.LockState) -> bool:
@@ -126,9 +105,11 @@ class Locking:
         known = self._owners.get(ino, {}).get(key)
         if ino in self._left or (known is not None and (known.pending or known.left)):
             return False
-        if not (file.idle_data or file.exclusive) or not self._decides(ino):
+        if not (file.idle_data or file.exclusive):
             return False
         want = lockset.wanted(self._session.id, api.Lock(ino, owner, flock, low, high, bool(exclusive), pid))
+        if not self._decides(ino):
+            return file.idle_data and (self._unshare(ino, want) if exclusive is None else self._share(handle, want))
         if self._tables.refuses(ino, want):
             return False
         if exclusive is None:
@@ -142,7 +123,7 @@ class Locking:
             return False
         if exclusive:
             self._writes(ino)
-        self._asks(handle, key, pid, low, high).holds = self._request(ino, want, 0)
+        self._asks(handle, want).holds = self._request(ino, want, 0)
         return True
 
     async def lock(
@@ -167,19 +148,24 @@ class Locking:
         else:
             await self._commit(handle, (flock, owner))  # it may be weakened
         wish = handle.ino, exclusive
-        if not self._decides(handle.ino):
+        if not self._decides(handle.ino) and (exclusive or not self._delegating.stands(handle.ino)):
             await self._ask(handle.ino)
             await self._adopting.passed(handle.ino)
+            if not exclusive and not self._decides(handle.ino):
+                await self._delegating.attempt(handle.ino)
             if wait is None and not self._decides(handle.ino):
                 await self._refuse(api.GetLock(self._session.id, handle.ino, owner, flock, low, high, exclusive))
         await self._after_closes(handle.ino)  # one may have come meanwhile
         self._check(handle)
-        known = self._asks(handle, (flock, owner), pid, low, high)
+        want = lockset.wanted(self._session.id, api.Lock(handle.ino, owner, flock, low, high, exclusive, pid))
+        if not self._decides(handle.ino) and self._share(handle, want):
+            return
+        known = self._asks(handle, want)
         known.pending += 1
         self._tickets += 1
         ticket = self._tickets if wait is not None else 0
         turn = self._turns[ticket] = trio.Event()
-        op = api.Lock(handle.ino, owner, flock, low, high, exclusive, pid, ticket)
+        op = lockset.operation(handle.ino, want, ticket)
         try:
             granted = self._decide(op)
             if granted is None:
@@ -194,7 +180,7 @@ class Locking:
                 assert wait is not None
                 await self._wait(handle, op, known, turn, wait)
                 left = self._left.get(handle.ino, {})
-                if any(key == (flock, owner) and ranges == _ALL for (key, _), ranges in left.items()):
+                if any(key == (flock, owner) and ranges == ALL for (key, _), ranges in left.items()):
                     raise FsError(Code.TIMEOUT, "a close that is not told yet will take this lock along")
         finally:
             known.pending -= 1
@@ -225,7 +211,7 @@ class Locking:
                 told = True
         finally:
             if not told:
-                self._left.setdefault(handle.ino, {})[key, handle] = _ALL
+                self._left.setdefault(handle.ino, {})[key, handle] = ALL
                 self._untold.set()
 
     async def released(self, handle: Handle) -> None:
@@ -239,7 +225,7 @@ class Locking:
             others = [around for other, around in known.handles.items() if other is not handle]
             if others:
                 del known.handles[handle]
-            if ranges := _outside(others):
+            if ranges := outside(others):
                 self._left.setdefault(handle.ino, {}).setdefault((key, handle), ranges)
         if owners:
             await self._let_go(handle.ino)
@@ -337,14 +323,51 @@ class Locking:
             self._counts["handed_over"] += 1
             self._session.leases.bringing_locks(ino)
             self._session.leases.changed((ino,))
-            self._session.journal.add(api.PutLocks(ino, self._tables.take(ino)), self._now_ns(), (ino,))
+            self._session.journal.add(self._tables.take(ino), self._now_ns(), (ino,))
 
     def _decides(self, ino: int) -> bool:
-        """Sync. Whether we decide about the locks of an inode now."""
+        """Sync. Whether we decide about all locks of an inode now."""
+        if ino in self._tables.delegated:
+            return False
         if not self._session.leases.alone(ino, self._session.now_s()):
             self.hand_over((ino,))
             return False
         return ino in self._tables or self._session.leases.unlocked(ino)
+
+    def _share(self, handle: Handle, want: Held) -> bool:
+        """Sync. Grant a lock by right of a delegation. False: the service has to, and is given what it must know."""
+        ino, tables, owners = handle.ino, self._tables, self._owners.get(handle.ino, {})
+        sharing = tables.shares(ino, want)
+        if want.exclusive or not self._delegating.stands(ino) or tables.full(ino):
+            if want.exclusive or sharing:
+                self._undelegate(ino)
+            return False
+        if not sharing and ((want.flock, want.owner) in owners or any(one.excludes for one in owners.values())):
+            return False
+        self._asks(handle, want).holds = True
+        tables.share(ino, want)
+        self._delegating.used(ino)
+        self._counts["delegated"] += 1
+        self._here([])
+        return True
+
+    def _unshare(self, ino: int, want: Held) -> bool:
+        """Sync. Unlock what was granted so. False as above."""
+        if not self._tables.shares(ino, want):
+            return False
+        if self._tables.full(ino):
+            self._undelegate(ino)
+            return False
+        self._here(self._tables.unlock(ino, want))
+        if not self._tables.shares(ino, want):
+            self._owners[ino][want.flock, want.owner].holds = False
+            self._settle(ino, (want.flock, want.owner))
+        return True
+
+    def _undelegate(self, ino: int) -> None:
+        self._delegating.end(ino)
+        if ino in self._tables.delegated:
+            self.hand_over((ino,))
 
     async def _ask(self, ino: int) -> None:
         """Ask whether we are alone with a file that nobody here has locks on; or somebody for long, as SQLite has on
@@ -406,7 +429,7 @@ class Locking:
     def _unlock_here(self, ino: int, want: Held) -> bool:
         """Sync. Unlock here; False: the service has to be asked."""
         if not self._decides(ino):
-            return False
+            return self._unshare(ino, want)
         if self._tables.refuses(ino, want):
             self.hand_over((ino,))
             return False
@@ -436,7 +459,7 @@ class Locking:
         if handle.file.incarnation != self._session.incarnation:
             raise FsError(Code.IO, "the session that had this file open has ended")
 
-    async def _commit(self, handle: Handle, key: _Key) -> None:
+    async def _commit(self, handle: Handle, key: Key) -> None:
         """What is written here is seen by whoever gets this owner's lock next: also where he has to recall the file
         first."""
         file = handle.file
@@ -445,7 +468,7 @@ class Locking:
         if not file.idle_data and not (file.exclusive and self._decides(file.ino)):
             await self._writeback.conclude(file)
 
-    async def _tell(self, handle: Handle, deadline: float, *ops: api.Op, known: Optional[_Owner]) -> api.Result:
+    async def _tell(self, handle: Handle, deadline: float, *ops: api.Op, known: Optional[Owner]) -> api.Result:
         """The result of the last operation. Waits that the owner has left are withdrawn first: their turn would come
         when nobody is there to unlock, and replace what he has locked since."""
         deadline = max(deadline, trio.current_time() + TELL_S)
@@ -462,7 +485,7 @@ class Locking:
             known.left -= left
         return results[-1]
 
-    async def _submit(self, handle: Handle, op: api.Lock, known: _Owner, deadline: float) -> bool:
+    async def _submit(self, handle: Handle, op: api.Lock, known: Owner, deadline: float) -> bool:
         try:
             result = await self._tell(handle, deadline, op, known=known)
         except BaseException:
@@ -471,12 +494,12 @@ class Locking:
             raise
         return expect(result, api.Locked).granted
 
-    def _leave(self, known: _Owner, ticket: int) -> None:
+    def _leave(self, known: Owner, ticket: int) -> None:
         """Nobody waits under a ticket any more, but the service may not know."""
         known.left.add(ticket)
         self._untold.set()
 
-    async def _unlock(self, handle: Handle, key: _Key, low: int, high: int, deadline: float) -> None:
+    async def _unlock(self, handle: Handle, key: Key, low: int, high: int, deadline: float) -> None:
         self._counts["unlocks"] += 1
         flock, owner = key
         op = api.Unlock(handle.ino, owner, flock, low, high)
@@ -498,7 +521,7 @@ class Locking:
             self._settle(handle.ino, key)
 
     async def _wait(
-        self, handle: Handle, op: api.Lock, known: _Owner, turn: trio.Event, wait: trio.CancelScope
+        self, handle: Handle, op: api.Lock, known: Owner, turn: trio.Event, wait: trio.CancelScope
     ) -> None:
         self._counts["waits"] += 1
         with wait:
@@ -527,7 +550,7 @@ class Locking:
             raise FsError(Code.IO, "the session that waited for a lock has ended")
         return state.waiting
 
-    async def _withdraw(self, handle: Handle, op: api.Lock, known: _Owner) -> bool:
+    async def _withdraw(self, handle: Handle, op: api.Lock, known: Owner) -> bool:
         """Wait no more. True: the turn had come before. FsError: it may have, or may still."""
         if self._tables.cancel(op.ino, op.ticket):
             return False
@@ -540,25 +563,20 @@ class Locking:
             self._leave(known, op.ticket)
             raise
 
-    def _asks(self, handle: Handle, key: _Key, pid: int, low: int, high: int) -> _Owner:
+    def _asks(self, handle: Handle, want: Held) -> Owner:
         """Note who asks for a lock."""
         self._counts["locks"] += 1
-        known = self._owner(handle.ino, key)
-        first, last = known.handles.get(handle, (low, high))
-        known.handles[handle] = min(first, low), max(last, high)
-        known.pids.add(pid)
-        known.asked += 1
+        known = self._owner(handle.ino, (want.flock, want.owner))
+        known.asks(handle, want)
         return known
 
     def _writes(self, ino: int) -> None:
-        if len(self._written) >= ASKED_MAX:
-            self._written.clear()
-        self._written[ino] = True
+        keep_newest(self._written, ino, True, ASKED_MAX)
 
-    def _owner(self, ino: int, key: _Key) -> _Owner:
-        return self._owners.setdefault(ino, {}).setdefault(key, _Owner())
+    def _owner(self, ino: int, key: Key) -> Owner:
+        return self._owners.setdefault(ino, {}).setdefault(key, Owner())
 
-    def _settle(self, ino: int, key: _Key) -> None:
+    def _settle(self, ino: int, key: Key) -> None:
         """Forget an owner that holds nothing."""
         owners = self._owners.get(ino, {})
         known = owners.get(key)

@@ -5,6 +5,9 @@ or when the locks are handed over to the service (``take``).
 
 It may also begin with what this mount holds at the service (``adopt``). Those locks stay there too, where others may be
 told of them without a recall: so they are not changed here.
+
+A table that is ``delegated`` is not the whole truth: it has shared locks that were granted here while others may do the
+same, and none of an owner who has any at the service.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ class LockTables:
         self._rows: dict[int, LockRow] = {}
         self._ranged: dict[int, LockRow] = {}  # those in which somebody waits for a range
         self._adopted: dict[int, tuple[Held, ...]] = {}
+        self.delegated: set[int] = set()
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -50,6 +54,15 @@ class LockTables:
         if ino not in self._rows and not self.full(ino):
             self._rows[ino] = LockRow(tuple(held))
             self._adopted[ino] = tuple(held)
+
+    def shares(self, ino: int, want: Held) -> bool:
+        """Whether the owner of ``want`` has anything in a delegated table."""
+        return ino in self.delegated and any(lockset.same_owner(one, want) for one in self._rows[ino].held)
+
+    def share(self, ino: int, want: Held) -> None:
+        """Grant a shared lock of an inode that has a delegated table, or none."""
+        self.request(ino, want, 0)
+        self.delegated.add(ino)
 
     def blocked(self, ino: int, want: Held) -> bool:
         """Whether something is in the way of a lock."""
@@ -94,18 +107,21 @@ class LockTables:
         """The inodes that there are tables of."""
         return list(self._rows)
 
-    def take(self, ino: int) -> tuple[api.Lock, ...]:
+    def take(self, ino: int) -> api.PutLocks:
         """Take a table away, as the service wants it."""
-        row = self._rows.pop(ino)
+        row, delegated = self._rows.pop(ino), ino in self.delegated
+        self.delegated.discard(ino)
         self._ranged.pop(ino, None)
         self._adopted.pop(ino, None)
         held = [lockset.operation(ino, one) for one in row.held]
-        return (*held, *[lockset.operation(ino, one.want, one.ticket) for one in row.waiting])
+        waiting = [lockset.operation(ino, one.want, one.ticket) for one in row.waiting]
+        return api.PutLocks(ino, (*held, *waiting), delegated)
 
     def clear(self) -> None:
         self._rows.clear()
         self._ranged.clear()
         self._adopted.clear()
+        self.delegated.clear()
 
     def _settle(self, ino: int, row: LockRow) -> list[int]:
         row, granted = lockset.settled(row)
@@ -113,6 +129,7 @@ class LockTables:
             self._rows[ino] = row
         else:
             self._rows.pop(ino, None)
+            self.delegated.discard(ino)
         if any(not one.want.flock for one in row.waiting):
             self._ranged[ino] = row
         else:

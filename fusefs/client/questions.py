@@ -28,38 +28,40 @@ class Questions(Registration):
 
     async def read(
         self, *queries: api.Query, deadline: Optional[float] = None, journal: bool = False, held: bool = False,
-        own: bool = False, teach: bool = False,
+        own: bool = False, teach: bool = False, delegate: bool = False,
     ) -> tuple[api.Result, ...]:
         """Answer queries from one state, as new as any mutation acknowledged before. Results may be Failed.
 
         ``journal``: on behalf of the journal, so without waiting for it. ``held``: the kernel holds a page until it has
         the answer, and a recall of these inodes waits for that. ``own``: they are about to be changed here. ``teach``:
-        a listing is wanted for what is remembered of it, and may be returned without what was made here meanwhile."""
+        a listing is wanted for what is remembered of it, and may be returned without what was made here meanwhile.
+        ``delegate``: as in api.Read."""
         deadline = deadline or self.deadline()
         if journal:
             answer = await self._leader.call(api.Read(self.id, queries, journal=True), deadline)
             return self._whole(answer.body, queries)
-        along = () if teach else self.leases.along(queries, self.now_s(), own=own)
+        along = () if teach or delegate else self.leases.along(queries, self.now_s(), own=own)
         with killable():
             if along:
                 with trio.move_on_after(ALONG_S):
                     results = await self._read(queries + along, deadline, held, own)
                     self.on_again(results[len(queries) :])
                     return results[: len(queries)]
-            return await self._read(queries, deadline, held, own, teach)
+            return await self._read(queries, deadline, held, own, teach, delegate)
 
     async def query(self, query: api.Query, kind: type[R], deadline: Optional[float] = None, **how: bool) -> R:
         """Answer one query; raises what it failed with."""
         return expect((await self.read(query, deadline=deadline, **how))[0], kind)
 
     async def _read(
-        self, queries: tuple[api.Query, ...], deadline: float, held: bool, own: bool = False, teach: bool = False
+        self, queries: tuple[api.Query, ...], deadline: float, held: bool, own: bool = False, teach: bool = False,
+        delegate: bool = False,
     ) -> tuple[api.Result, ...]:
         """An answer has all that was done here before it was asked for. What is done meanwhile need not be in it, or
         it would never come while a program goes on; but nothing is remembered of the inodes that it is late for."""
         again, drained = 0, False
         held_inos = tuple(named(queries)) if held else ()
-        only = NO_FILE if held_inos else None
+        only, reading = NO_FILE if held_inos else None, partial(self._reading, queries, own, delegate)
         while True:
             await self.ready(deadline, changing=False)
             merge = merging(self.leases, self.journal, queries, self.now_s(), listing=teach)
@@ -68,7 +70,7 @@ class Questions(Registration):
             asked = self.id
             tickets: list[Ticket] = []
             try:
-                answer = await self._ask(partial(self._reading, queries, own), deadline, None, tickets, only=only)
+                answer = await self._ask(reading, deadline, None, tickets, only=only)
             except FsError as error:
                 if error.code not in ENDED:
                     raise
@@ -105,9 +107,9 @@ class Questions(Registration):
         before the question, and are dirty no more: of two answers the later one may be looked at first."""
         return self.leases.attr(attr.ino, self.now_s()) or self._brought.committed(attr)
 
-    def _reading(self, queries: tuple[api.Query, ...], own: bool) -> api.Read:
-        covered = self.leases.covers(self.now_s())
-        return api.Read(self.id, queries, self.leases.on, self.leases.term, self._fence, own=own, covered=covered)
+    def _reading(self, queries: tuple[api.Query, ...], own: bool, delegate: bool) -> api.Read:
+        on, term, covered = self.leases.on, self.leases.term, self.leases.covers(self.now_s())
+        return api.Read(self.id, queries, on, term, self._fence, own=own, covered=covered, delegate=delegate)
 
     def _whole(self, reply: api.ReadReply, queries: tuple[api.Query, ...]) -> tuple[api.Result, ...]:
         """The results of a Read; bytes that came along are handed on."""

@@ -7,13 +7,15 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from itertools import product
 from pathlib import Path
 
 import pytest
 
-from tests.harness import FUSEFS, cluster, need_fuse, run, stopped, wait_for
+from tests.harness import FUSEFS, LONG, cluster, need_fuse, profile, run, stopped, wait_for, write_synced
 
 PROGRAM = """
 import fcntl, sys
@@ -116,3 +118,57 @@ def test_who_has_lost_a_lock_hears_of_it_before_changing_names(tmp_path: Path, h
                     assert holder.stdout.readline() == "EIO\n", "it may be taking back what it has begun"
                     assert (b / "journal").read_bytes() == b"of who has the lock now"
         assert holder.returncode == 1, "close(2) tells it as well"
+
+
+# Argv: a file, a local one with the truth, flock|lockf, r|w. The number in both is odd while it is being written.
+SHARING = """
+import fcntl, os, random, select, sys, time
+fd, truth = (os.open(path, os.O_RDWR) for path in sys.argv[1:3])
+lock, writes = getattr(fcntl, sys.argv[3]), sys.argv[4] == "w"
+while not select.select([0], [], [], random.expovariate(1 if writes else 300))[0]:
+    lock(fd, fcntl.LOCK_EX if writes else fcntl.LOCK_SH)
+    number = int(os.pread(truth, 9, 0))
+    for step in (1, 2):
+        found = [int(os.pread(one, 9, 0)) for one in (fd, truth)]
+        assert found == [number + writes * (step - 1)] * 2 and not number % 2, (number, found)
+        for one in (fd, truth) if writes else ():
+            os.pwrite(one, b"%09d" % (number + step), 0)
+        time.sleep(0.0005)
+    lock(fd, fcntl.LOCK_UN)
+"""
+
+
+@pytest.mark.timeout(900)
+def test_readers_that_mounts_let_in_by_themselves_keep_writers_out(tmp_path: Path) -> None:
+    need_fuse()
+    with cluster(tmp_path / "data", members=3) as made, ExitStack() as afterwards:
+        mounts = [made.mount(tmp_path / name) for name in "ab"]
+        programs, truths = [], [tmp_path / how for how in ("flock", "lockf")]
+        for truth in truths:
+            for path in (truth, mounts[0] / truth.name):
+                write_synced(path, "%09d" % 0)
+            for mount, role in product(mounts, "rrw"):
+                command = [sys.executable, "-c", SHARING, str(mount / truth.name), str(truth), truth.name, role]
+                programs.append(afterwards.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE)))
+                afterwards.callback(programs[-1].kill)
+
+        def progress() -> list[float]:
+            assert all(one.poll() is None for one in programs)
+            delegated = [profile(mount)["statistics"]["volume.locks.delegated"] for mount in mounts]
+            return [*delegated, *[int(truth.read_text()) for truth in truths]]
+
+        def goes_on() -> None:
+            before = progress()
+            wait_for(lambda: all(now > then + 2 for then, now in zip(before, progress())), 120, "all to go on")
+
+        goes_on()
+        for number in range(20 if LONG else 1):
+            with stopped(made.mount_pid(mounts[number % 2])):
+                time.sleep(0.5)
+            leader = made.elected()
+            made.kill(made.server_pids()[leader])
+            goes_on()
+            made.start(leader)
+        for one in programs:
+            one.communicate(timeout=60)
+            assert one.returncode == 0

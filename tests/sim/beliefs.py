@@ -42,13 +42,20 @@ def check(volume: Volume, table: LeaseTable, machine: Machine) -> None:
     def owes(debts: dict[int, set[Debt]], ino: int) -> bool:
         return any(debtor == me for debtor, _ in debts.get(ino, ()))
 
+    def delegate(ino: int) -> bool:
+        return me in table.delegations.holders(ino)
+
+    tables = volume.locking._tables
+    for ino in {*tables.delegated, *[ino for ino, record in records.items() if record.delegated]}:
+        require(machine.sharable(ino, me), "nobody else has an exclusive lock of what is delegated", me, ino)
     # A batch gives these back itself, or they have mapped pages that came for the recall of a shared lease
     spared = {*session.recalls._given, *[file.ino for file in volume._files if file.late]}
     alone = {
         "lease": [ino for ino, record in records.items() if record.exclusive],
-        "journal": [ino for ino in session.journal.inos() if ino not in spared],
+        "journal": [ino for ino in session.journal.inos() if ino not in spared and not delegate(ino)],
         "bytes": [file.ino for file in volume._files if file.private and file.dirty and file.dead is None],
-        "locks": volume.locking._tables.all(),
+        "locks": [ino for ino in tables.all() if not (ino in tables.delegated and delegate(ino))],
+        "delegation": [ino for ino, record in records.items() if record.delegated and not delegate(ino)],
     }
     for what, inos in alone.items():
         for ino in inos:

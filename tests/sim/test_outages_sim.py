@@ -15,15 +15,16 @@ from tests.sim import test_beliefs_sim
 from tests.sim.beliefs import watched
 from tests.sim.outages import NoRoom, Outages, Refusals, lossy
 from tests.sim.troubles import judged
-from tests.unit.client import test_locks_alone
+from tests.unit.client import test_locks_alone, test_locks_delegated
 
 SCHEDULES = 100 if LONG else 1
 PLAYS = test_beliefs_sim.PLAYS | {
     "locks": lambda seed: judged(seed, partial(test_locks_alone.play, elections=seed % 4, loss=0.01), seed),
+    "readers": lambda seed: judged(seed, partial(test_locks_delegated.play, elections=seed % 4, loss=0.01), seed),
 }
 SHORT = ("crowded", "locks")
 TRUSTING = ("one file", "given back", "moves", "two directories", "access lists")  # their programs expect no failure
-HASTY = ("mounts", "crowded", "unruly", "locks")  # the others choose their own time-outs, and their checkers go by them
+HASTY = ("mounts", "crowded", "unruly", "locks", "readers")  # the others' checkers go by their own time-outs
 PATIENT = ("mounts", "crowded", "unruly", "garden", "shelf", "locked shelf")  # their programs expect a full disk
 TIMEOUTS_S = (2.0, 4.0, REQUEST_TIMEOUT_S)
 

@@ -25,7 +25,8 @@ from fusefs.client.adopting import Adopting
 from fusefs.client.askers import LOOK_S, Askers, Killed
 from fusefs.client.handles import Handle
 from fusefs.client.leases import Leases
-from fusefs.client.locking import END, Locking, _Owner
+from fusefs.client.locking import END, Locking
+from fusefs.client.lockowners import Owner
 from fusefs.client.locktables import LockTables
 from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
@@ -119,6 +120,8 @@ class Locks(Truth):
 class Program:
     """One program of a mount, with descriptors of its own."""
 
+    EXCLUSIVE = 0.5  # of its locks
+
     def __init__(self, truth: Locks, volume: Volume, owner: int, inos: list[int]) -> None:
         self.truth, self.volume, self.owner, self.inos = truth, volume, owner, inos
         self.rng = truth.rng
@@ -138,13 +141,16 @@ class Program:
         low, high = (0, END) if flock else (low, high)
         return Held(flock, session, self.owner + 1000 * flock, low, high, exclusive, 7)
 
+    def acts(self) -> list[Callable[[int], Awaitable[object]]]:
+        return [self.lock, self.lock, self.lock, self.unlock, self.count, self.ask, self.close]
+
     async def live(self) -> None:
         rng = self.rng
         for _ in range(STEPS):
             if rng.random() < 0.6:
                 await trio.sleep(rng.expovariate(rng.choice((0.5, 5.0, 50.0))))
             ino = rng.choice(self.inos)
-            act = rng.choice([self.lock, self.lock, self.lock, self.unlock, self.count, self.ask, self.close])
+            act = rng.choice(self.acts())
             try:
                 await act(ino)
             except FsError as error:
@@ -173,7 +179,7 @@ class Program:
     async def lock(self, ino: int, *, whole: bool = False) -> bool:
         truth, rng = self.truth, self.rng
         flock = whole or rng.random() < 0.3
-        exclusive = whole or rng.random() < 0.5
+        exclusive = whole or rng.random() < self.EXCLUSIVE
         low = rng.randrange(BYTES)
         high = rng.randrange(low, BYTES)
         handle = await self.handle(ino)
@@ -305,7 +311,8 @@ async def start(truth: Locks) -> list[Volume]:
 
 
 async def play(
-    seed: int, *, elections: int = 0, loss: float = 0.0, cuts: int = 0, cool_s: Optional[float] = None
+    seed: int, *, elections: int = 0, loss: float = 0.0, cuts: int = 0, cool_s: Optional[float] = None,
+    program: type[Program] = Program,
 ) -> Counter[str]:
     rng = random.Random(seed)
     async with trio.open_nursery() as nursery:
@@ -324,7 +331,7 @@ async def play(
             async with trio.open_nursery() as workers:
                 for volume in volumes:
                     for owner in range(PROGRAMS):
-                        workers.start_soon(Program(truth, volume, owner + 1, inos).live)
+                        workers.start_soon(program(truth, volume, owner + 1, inos).live)
                 for _ in range(elections):
                     await trio.sleep(rng.uniform(0.1, 2.0))
                     truth.elect()
@@ -342,7 +349,7 @@ async def play(
         for volume in volumes:
             await trio.sleep(3.0)
             await volume.syncfs()
-            for key in ("here", "handed_over", "locks", "waits"):
+            for key in ("here", "delegated", "handed_over", "locks", "waits"):
                 counts[key] += volume.locking.statistics()[key]
             assert not volume.locking.statistics()["files_here"] or loss or cuts  # else a close was not answered
         counts["ended"] = len(truth.ended)
@@ -419,7 +426,7 @@ WEAKENINGS: dict[str, tuple[Any, dict[str, Any]]] = {
 
 
 def _owner_unnoted(self: Locking, ino: int, key: tuple[bool, int]) -> Any:
-    known = self._owners.setdefault(ino, {}).setdefault(key, _Owner())
+    known = self._owners.setdefault(ino, {}).setdefault(key, Owner())
     self._session.holds_locks = lambda: False
     return known
 

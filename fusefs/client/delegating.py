@@ -1,0 +1,90 @@
+"""When a mount grants shared locks of a file by itself although others have it too (``metadata.delegations``).
+
+A delegation is asked for after some shared locks in a row, so a lock that is taken once and held stays at the service.
+Its recall costs the mount all that it has cached of the file: where one ends before it has been of use, the row has to
+be twice as long next time. A denial costs only the question.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict
+from dataclasses import dataclass
+
+import trio
+
+from fusefs.client.newest import keep_newest
+from fusefs.client.session import Session
+from metadata import api
+from node.wire.errors import FsError
+
+log = logging.getLogger(__name__)
+
+ROW_MIN, ROW_MAX = 4, 256  # shared locks; SQLite takes two for a query
+ROW_DENIED = 16  # at least, after a denial
+USED = 16  # locks that a delegation has to grant, or it was in vain
+PAUSE_S = 1.0  # ends a row
+WATCHED_MAX = 4096
+
+
+@dataclass(slots=True)
+class _File:
+    at_s: float  # of the last lock that the service was asked for
+    needed: int  # in a row
+    row: int = 0
+    granted: bool = False  # and it was not judged yet of how much use that was
+    used: int = 0
+
+    def due(self, now_s: float) -> bool:
+        """Count a lock that the service is asked for; return whether the row is full with it."""
+        if self.granted:
+            self.granted, self.needed = False, ROW_MIN if self.used >= USED else min(2 * self.needed, ROW_MAX)
+        self.row = self.row + 1 if now_s - self.at_s < PAUSE_S else 1
+        self.at_s = now_s
+        if self.row < self.needed:
+            return False
+        self.row = self.used = 0
+        return True
+
+
+class Delegating:
+    """Only ``stands`` and ``end`` bear on which locks are granted."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._files: OrderedDict[int, _File] = OrderedDict()
+
+    def stands(self, ino: int) -> bool:
+        """Whether no other mount gets an exclusive lock, now and for a while, before we have acknowledged a recall."""
+        leases = self._session.leases
+        record = leases.facts.find(ino) if leases.lasting(self._session.now_s()) else None
+        return record is not None and record.delegated
+
+    def end(self, ino: int) -> None:
+        """No more use is made of a delegation, and a row begins anew. The service goes on recalling it."""
+        if (record := self._session.leases.facts.peek(ino)) is not None:
+            record.delegated = False
+        if ino in self._files:
+            self._files[ino].row = 0
+
+    def used(self, ino: int) -> None:
+        """A lock was granted by right of one."""
+        if ino in self._files:
+            self._files[ino].used += 1
+
+    async def attempt(self, ino: int) -> None:
+        """A shared lock is about to go to the service: ask for a delegation first, where it is time to."""
+        session, now_s = self._session, trio.current_time()
+        if not session.leases.on or not session.journal.enabled or self.stands(ino):
+            return
+        file = self._files.get(ino) or _File(now_s, ROW_MIN)
+        keep_newest(self._files, ino, file, WATCHED_MAX)
+        if not file.due(now_s):
+            return
+        try:
+            await session.read(api.GetAttr(ino), delegate=True)
+        except FsError as error:
+            log.info("inode %d: %s", ino, error)  # and so will say whoever is asked for the lock
+        file.granted = self.stands(ino)
+        if not file.granted:
+            file.needed = max(file.needed, ROW_DENIED)

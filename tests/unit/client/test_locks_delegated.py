@@ -1,0 +1,264 @@
+"""Shared locks that several mounts grant by themselves, against the truth of ``test_locks_alone``."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any
+from unittest import mock
+
+import pytest
+import trio
+
+from fusefs.client import delegating
+from fusefs.client.handles import Handle
+from fusefs.client.learning import heard
+from fusefs.client.locking import END, Locking
+from fusefs.client.lockowners import Owner
+from fusefs.client.locktables import LockTables
+from fusefs.client.volume import Volume
+from metadata import api
+from metadata.leases import LeaseTable
+from metadata.server import service
+from metadata.state.machine import Machine
+from node.wire.errors import Code, FsError
+from node.wire.limits import LOCAL_LOCKS_MAX, SESSION_EXPIRY_S
+from tests.harness import LONG
+from tests.noticing import search
+from tests.seeded import play_schedules, run_seeded
+from tests.sim.beliefs import watched
+
+from . import test_locks_alone
+from .test_locks_alone import Locks, Program, byte, one_file, scene
+
+SCHEDULES = 600 if LONG else 6
+TROUBLES: list[dict[str, Any]] = [{}, {"elections": 3, "loss": 0.1}, {}, {"cuts": 2}, {}, {"cuts": 2, "elections": 1}]
+
+
+class Reader(Program):
+    """Takes shared locks mostly, and seldom keeps them."""
+
+    EXCLUSIVE = 0.06
+
+    def acts(self) -> list[Callable[[int], Awaitable[object]]]:
+        return [*[self.query] * 12, self.unlock, self.count, self.ask, self.close]
+
+    async def query(self, ino: int) -> None:
+        await self.lock(ino)
+        await trio.sleep(self.rng.expovariate(self.rng.choice((2.0, 50.0))))
+        if self.rng.random() < 0.8:
+            await self.close(ino)
+
+
+async def play(seed: int, **options: Any) -> Counter[str]:
+    """A schedule in which mounts ask for delegations at each turn."""
+    with mock.patch.multiple(delegating, ROW_MIN=1, ROW_DENIED=1, ROW_MAX=2):
+        return await test_locks_alone.play(seed, program=Reader, **options)
+
+
+def run(seed: int) -> Counter[str]:
+    """Every other one with elections, lost answers or mounts that are cut off."""
+    return run_seeded(seed, lambda: play(seed, **TROUBLES[seed % len(TROUBLES)]))
+
+
+def run_watched(seed: int) -> Counter[str]:
+    with watched():
+        return run(seed)
+
+
+@pytest.mark.timeout(3600)
+def test_no_two_hold_what_excludes_each_other() -> None:
+    assert play_schedules("readers", SCHEDULES, run_watched)["delegated"]
+
+
+take = LockTables.take
+
+WEAKENINGS: dict[str, tuple[object, str, object]] = {
+    "recall before an exclusive lock": (LeaseTable, "exclude", lambda *_: []),
+    "recall before a probe": (service, "probed", lambda *_: []),
+    "none beside an exclusive lock": (Machine, "sharable", lambda *_: True),
+    "hand over for our own exclusive lock": (Locking, "_undelegate", lambda *_: None),
+    "none beside our own exclusive lock": (Owner, "excludes", property(lambda _: False, lambda *_: None)),
+    "add to what the service has": (LockTables, "take", lambda self, ino: api.PutLocks(ino, take(self, ino).locks)),
+}
+
+
+@pytest.mark.parametrize("without", WEAKENINGS)
+def test_each_ingredient_is_needed(without: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*WEAKENINGS[without])  # type: ignore[call-overload]
+    search(run, 1000, (AssertionError, FsError))
+
+
+# --- scenes ---------------------------------------------------------------------------------------------------------
+
+
+async def query(volume: Volume, handle: Handle, owner: int = 1) -> None:
+    """The locks of SQLite's."""
+    for low, high in ((0, 0), (2, 9)):
+        await volume.locking.lock(handle, owner, flock=False, low=low, high=high, exclusive=False, pid=7, wait=None)
+    for low, high in ((0, 0), (0, END)):
+        await volume.locking.unlock(handle, owner, flock=False, low=low, high=high)
+
+
+async def leased_to_both(truth: Locks, first: Volume, second: Volume) -> tuple[Handle, Handle]:
+    truth.leasing.table._cool_s = 1000.0
+    one, two = await one_file(first, second)
+    await second.getattr(two.ino)
+    await first.getattr(one.ino)
+    return one, two
+
+
+async def readers(truth: Locks, first: Volume, second: Volume) -> tuple[Handle, Handle]:
+    """Both have been delegated the shared locks of one file."""
+    one, two = await leased_to_both(truth, first, second)
+    for _ in range(delegating.USED):
+        await query(first, one)
+        await query(second, two)
+    assert first.locking._delegating.stands(one.ino) and second.locking._delegating.stands(one.ino)
+    return one, two
+
+
+def calls(*volumes: Volume) -> int:
+    return sum(volume._session.statistics()["leader"]["calls"] for volume in volumes)
+
+
+def test_mounts_that_only_read_ask_nobody_until_one_writes_and_soon_after(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await readers(truth, first, second)
+        for _ in range(3):
+            before = calls(first, second)
+            for _ in range(20):
+                await query(first, one)
+                await query(second, two)
+            assert calls(first, second) == before
+            await byte(first, one, 5, False)
+            with pytest.raises(FsError, match="LOCKED"):
+                await byte(second, two, 5, True)
+            await first.locking.unlock(one, 1, flock=False, low=0, high=END)
+            await byte(second, two, 5, True)
+            with pytest.raises(FsError, match="LOCKED"):
+                await byte(first, one, 5, False)
+            await second.locking.unlock(two, 1, flock=False, low=0, high=END)
+            await second.getattr(two.ino)
+            for _ in range(delegating.ROW_DENIED):
+                await query(first, one)
+                await query(second, two)
+
+    scene(play)
+
+
+def test_programs_whose_locks_overlap_in_time_get_there_too(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await leased_to_both(truth, first, second)
+        await byte(second, two, 0, False)  # held for good, at the service, as is this one
+        await byte(first, one, 0, False)
+
+        async def work(owner: int) -> None:
+            for _ in range(50):
+                await query(first, one, owner)
+                await trio.sleep(0.001)
+
+        applied = truth.world.machine.applied
+        async with trio.open_nursery() as nursery:
+            for owner in range(2, 8):
+                nursery.start_soon(work, owner)
+        assert truth.world.machine.applied - applied < 100  # of 1,200
+
+    scene(play)
+
+
+def test_who_probes_all_the_time_costs_a_reader_his_cache_ever_less_often(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await readers(truth, first, second)
+        before = first._session.leases.recalls
+        for _ in range(300):
+            await second.locking.get(two, 1, flock=False, low=0, high=END, exclusive=True)
+            await query(first, one)
+        assert first._session.leases.recalls - before < 12
+
+    scene(play)
+
+
+def test_a_lock_that_is_taken_once_outlasts_a_silence(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await leased_to_both(truth, first, second)
+        await byte(first, one, 0, False)
+        truth.links[0].connected = False
+        with pytest.raises(FsError, match="LOCKED"):
+            await byte(second, two, 0, True)
+
+    scene(play)
+
+
+@pytest.mark.parametrize("wanted", [False, True])
+def test_a_silent_mount_loses_its_locks_only_to_who_wants_them(wanted: bool, quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await readers(truth, first, second)
+        await byte(first, one, 5, False)
+        truth.links[0].connected = False
+        await trio.sleep(SESSION_EXPIRY_S / 3)
+        if wanted:
+            await byte(second, two, 5, True)
+        truth.links[0].connected = True
+        await trio.sleep(SESSION_EXPIRY_S / 6)
+        if wanted:
+            with pytest.raises(FsError) as caught:
+                await first.read(one, 0, 5)
+            assert caught.value.code is Code.IO
+        else:
+            with pytest.raises(FsError, match="LOCKED"):
+                await byte(second, two, 5, True)
+            assert bytes(await first.read(one, 0, 5)) == b"first"
+
+    scene(play)
+
+
+def test_more_locks_than_a_table_takes_are_all_held(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await readers(truth, first, second)
+        places = range(0, 6 * LOCAL_LOCKS_MAX, 2)
+        for at in places:
+            await byte(first, one, at, False)
+        for at in places[::7]:
+            with pytest.raises(FsError, match="LOCKED"):
+                await byte(second, two, at, True)
+
+    scene(play)
+
+
+def test_a_delegation_that_a_recall_has_overtaken_is_not_taken(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, _ = await leased_to_both(truth, first, second)
+        leases, now_s, queries = first._session.leases, first._session.now_s, (api.GetAttr(one.ino),)
+        reply = api.ReadReply(truth.world.machine.query(queries), leases.term, (one.ino,), delegated=(one.ino,))
+        early = leases.ask(now_s())
+        await second.setattr(one.ino, mode=0o600)
+        await first.getattr(one.ino)
+        for ticket, taken in ((early, False), (leases.ask(now_s()), True)):
+            heard(leases, ticket, queries, reply, now_s(), owning=True)
+            assert first.locking._delegating.stands(one.ino) is taken
+
+    scene(play)
+
+
+def test_none_is_granted_while_an_exclusive_lock_is_on_its_way_into_the_state(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await leased_to_both(truth, first, second)
+        await byte(first, one, 0, False)  # or the other one would decide by itself
+
+        async def delegated() -> bool:
+            await first._session.read(api.GetAttr(one.ino), delegate=True)
+            return first.locking._delegating.stands(one.ino)
+
+        async with trio.open_nursery() as nursery:
+            with mock.patch.object(truth.node, "propose") as held_up:
+                nursery.start_soon(byte, second, two, 5, True)
+                await trio.sleep(0.5)
+                assert held_up.called and not await delegated()
+            for call in held_up.call_args_list:
+                truth.node.propose(*call.args)
+        assert not await delegated()
+        await byte(second, two, 5, None)
+        assert await delegated()
+
+    scene(play)
