@@ -115,7 +115,7 @@ class Locking:
         if exclusive is None:
             self._counts["unlocks"] += 1
             self._here(self._tables.unlock(ino, want))
-            if known is not None and (want.low, want.high) == (0, END):
+            if known is not None and known.within(want):
                 known.holds = False
                 self._settle(ino, key)
             return True
@@ -371,7 +371,7 @@ class Locking:
 
     async def _ask(self, ino: int) -> None:
         """Ask whether we are alone with a file that nobody here has locks on; or somebody for long, as SQLite has on
-        the index of its WAL. He may have none: who unlocks range by range is remembered until he closes the file."""
+        the index of its WAL. He may have none: who unlocks piece by piece is remembered until he closes the file."""
         session, now_s = self._session, trio.current_time()
         if not session.leases.on or not session.journal.enabled:
             return
@@ -507,8 +507,9 @@ class Locking:
             return  # all its locks have ended
         known = self._owners.get(handle.ino, {}).get(key)
         alone, asked = known is not None and not known.pending, 0 if known is None else known.asked
+        want = lockset.wanted(self._session.id, op)
         try:
-            if not self._unlock_here(handle.ino, lockset.wanted(self._session.id, op)):
+            if not self._unlock_here(handle.ino, want):
                 expect(await self._tell(handle, deadline, op, known=known), api.Done)
             elif known is not None:
                 known.left.clear()  # nobody waits at the service for what is decided here
@@ -516,7 +517,7 @@ class Locking:
             if error.code not in (Code.UNKNOWN_SESSION, Code.FENCED):
                 raise
         # A lock that was asked for meanwhile may come, or have come, after this, as where another thread waits for it
-        if known is not None and alone and known.asked == asked and (flock or (low == 0 and high == END)):
+        if known is not None and alone and known.asked == asked and known.within(want):
             known.holds = False
             self._settle(handle.ino, key)
 

@@ -17,11 +17,12 @@ ALL = ((0, lockset.END),)
 class Owner:
     """Who may hold locks on one file."""
 
-    __slots__ = ("handles", "pending", "asked", "holds", "excludes", "pids", "left", "since_s")
+    __slots__ = ("handles", "pending", "asked", "holds", "excludes", "pids", "span", "left", "since_s")
 
     def __init__(self) -> None:
         self.handles: dict[Handle, Range] = {}  # and the range around all that was asked for through each
         self.pids: set[int] = set()  # who asked
+        self.span: Range = lockset.END, 0  # around all that he has asked for, through whatever handle
         self.pending = 0  # requests for locks under way
         self.asked = 0  # of all there were
         self.holds = False
@@ -33,9 +34,14 @@ class Owner:
         """Note a request."""
         first, last = self.handles.get(handle, (want.low, want.high))
         self.handles[handle] = min(first, want.low), max(last, want.high)
+        self.span = min(self.span[0], want.low), max(self.span[1], want.high)
         self.pids.add(want.pid)
         self.asked += 1
         self.excludes |= want.exclusive
+
+    def within(self, unlocked: lockset.Held) -> bool:
+        """Whether he can hold nothing outside of this range."""
+        return unlocked.low <= self.span[0] and self.span[1] <= unlocked.high
 
 
 def outside(ranges: Sequence[Range]) -> Sequence[Range]:

@@ -262,3 +262,18 @@ def test_none_is_granted_while_an_exclusive_lock_is_on_its_way_into_the_state(qu
         assert await delegated()
 
     scene(play)
+
+
+def test_who_unlocks_just_what_he_has_locked_is_known_to_hold_nothing(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await leased_to_both(truth, first, second)
+        for at in range(100):
+            await byte(first, one, at, False)
+            await byte(first, one, at, None)
+        assert first.locking.statistics()["delegated"] > 90
+        for at, exclusive in ((1, True), (2, True), (2, None)):
+            await byte(second, two, at, exclusive)
+        await second.flush(two, 1)
+        await byte(first, one, 1, True)  # the close has taken the rest
+
+    scene(play)
