@@ -2,7 +2,8 @@
 
 A delegation is asked for after some shared locks in a row, so a lock that is taken once and held stays at the service.
 Its recall costs the mount all that it has cached of the file: where one ends before it has been of use, the row has to
-be twice as long next time. A denial costs only the question.
+be twice as long next time. A denial costs only the question. Where one file after the other is locked so, as HDF5
+does with each that it reads, one is asked for with the first lock.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ log = logging.getLogger(__name__)
 
 ROW_MIN, ROW_MAX = 4, 256  # shared locks; SQLite takes two for a query
 ROW_DENIED = 16  # at least, after a denial
+SWEEP = 16  # files in a row
 USED = 16  # locks that a delegation has to grant, or it was in vain
 PAUSE_S = 1.0  # ends a row
 WATCHED_MAX = 4096
@@ -53,6 +55,7 @@ class Delegating:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._files: OrderedDict[int, _File] = OrderedDict()
+        self._swept, self._swept_s = 0, 0.0  # files in a row, and when the last one came
 
     def stands(self, ino: int) -> bool:
         """Whether no other mount gets an exclusive lock, now and for a while, before we have acknowledged a recall."""
@@ -71,6 +74,12 @@ class Delegating:
         """A lock was granted by right of one."""
         if ino in self._files:
             self._files[ino].used += 1
+
+    def sweeps(self) -> bool:
+        """One more file is asked about for a shared lock; return whether the question shall be for a delegation too."""
+        now_s = trio.current_time()
+        self._swept, self._swept_s = self._swept + 1 if now_s - self._swept_s < PAUSE_S else 1, now_s
+        return self._swept >= SWEEP
 
     async def attempt(self, ino: int) -> None:
         """A shared lock is about to go to the service: ask for a delegation first, where it is time to."""

@@ -382,8 +382,9 @@ class Locking:
         if len(self._asked) >= ASKED_MAX:
             self._asked.clear()
         self._asked[ino] = now_s
+        own = self._written.pop(ino, False)
         try:
-            await session.read(api.GetAttr(ino), own=self._written.pop(ino, False))
+            await session.read(api.GetAttr(ino), own=own, delegate=not own and self._delegating.sweeps())
             if ino in self._owners and not self._decides(ino):
                 await self._adopting.attempt(ino)
         except FsError as error:

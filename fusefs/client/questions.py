@@ -40,11 +40,11 @@ class Questions(Registration):
         if journal:
             answer = await self._leader.call(api.Read(self.id, queries, journal=True), deadline)
             return self._whole(answer.body, queries)
-        along = () if teach or delegate else self.leases.along(queries, self.now_s(), own=own)
+        along = () if teach else self.leases.along(queries, self.now_s(), own=own)
         with killable():
             if along:
                 with trio.move_on_after(ALONG_S):
-                    results = await self._read(queries + along, deadline, held, own)
+                    results = await self._read(queries + along, deadline, held, own, delegate=delegate)
                     self.on_again(results[len(queries) :])
                     return results[: len(queries)]
             return await self._read(queries, deadline, held, own, teach, delegate)

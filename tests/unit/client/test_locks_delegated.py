@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from itertools import product
 from typing import Any
 from unittest import mock
 
@@ -23,6 +25,7 @@ from metadata.server import service
 from metadata.state.machine import Machine
 from node.wire.errors import Code, FsError
 from node.wire.limits import LOCAL_LOCKS_MAX, SESSION_EXPIRY_S
+from node.wire.types import ROOT_INO
 from tests.harness import LONG
 from tests.noticing import search
 from tests.seeded import play_schedules, run_seeded
@@ -52,7 +55,7 @@ class Reader(Program):
 
 async def play(seed: int, **options: Any) -> Counter[str]:
     """A schedule in which mounts ask for delegations at each turn."""
-    with mock.patch.multiple(delegating, ROW_MIN=1, ROW_DENIED=1, ROW_MAX=2):
+    with mock.patch.multiple(delegating, ROW_MIN=1, ROW_DENIED=1, ROW_MAX=2, SWEEP=2):
         return await test_locks_alone.play(seed, program=Reader, **options)
 
 
@@ -275,5 +278,21 @@ def test_who_unlocks_just_what_he_has_locked_is_known_to_hold_nothing(quick_line
             await byte(second, two, at, exclusive)
         await second.flush(two, 1)
         await byte(first, one, 1, True)  # the close has taken the rest
+
+    scene(play)
+
+
+def test_who_locks_one_file_after_the_other_asks_once_for_each(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 1000.0
+        inos = [(await first.mknod(ROOT_INO, b"%d" % number, 0o100644, 0, 0, 0)).ino for number in range(100)]
+        for volume, ino in product((second, first), inos):
+            await volume.getattr(ino)
+        applied = truth.world.machine.applied
+        for _, ino, volume in product(range(3), inos, (first, second)):
+            handle = await volume.open(ino, os.O_RDONLY)
+            await volume.locking.lock(handle, 1, flock=True, low=0, high=END, exclusive=False, pid=7, wait=None)
+            await volume.release(handle)
+        assert truth.world.machine.applied - applied < 15 * delegating.SWEEP  # of 1,200
 
     scene(play)
