@@ -90,6 +90,21 @@ def _sql(top: Path, statement: str) -> list[object]:
         return database.execute(statement).fetchall()
 
 
+def _table(top: Path, steps: int) -> None:
+    numbers = f"select 0 union all select number + 1 from up where number + 1 < {MOUNTS * steps}"
+    _sql(top, f"create table steps as with recursive up(number) as ({numbers}) select number from up")
+
+
+def _query(top: Path, who: int, number: int) -> None:
+    row = MOUNTS * number + who
+    if _sql(top, f"select number from steps where rowid = {row + 1}") != [(row,)]:
+        raise Miscounted(f"row {row} is not found")
+
+
+def _rows(top: Path) -> int:
+    return len(_sql(top, "select * from steps"))
+
+
 WORKLOADS = {
     "create": Workload(_create, _names),
     "publish": Workload(_publish, _names),
@@ -99,9 +114,10 @@ WORKLOADS = {
     "locked_counter": Workload(_increment, lambda top: int((top / "file").read_bytes()), _file),
     "sqlite": Workload(
         lambda top, who, number: _sql(top, f"insert into steps values ({who}, {number})"),
-        lambda top: len(_sql(top, "select * from steps")),
+        _rows,
         lambda top, steps: _sql(top, "create table steps (who, number)"),
     ),
+    "sqlite_read": Workload(_query, _rows, _table),
 }
 
 
