@@ -30,6 +30,7 @@ from fusefs.client.adopting import Adopting
 from fusefs.client.delegating import Delegating
 from fusefs.client.handles import Handle
 from fusefs.client.lockowners import ALL, Key, Owner, Range, outside
+from fusefs.client.lockpace import LockPace
 from fusefs.client.locktables import LockTables
 from fusefs.client.newest import keep_newest
 from fusefs.client.results import expect
@@ -58,8 +59,7 @@ class Locking:
         self._tables = LockTables()
         self._adopting = Adopting(session, self._tables)
         self._delegating = Delegating(session)
-        self._asked: dict[int, float] = {}  # inode -> when it was last asked whether we are alone with it
-        self._written: OrderedDict[int, bool] = OrderedDict()  # inodes locked exclusively since, and perhaps again
+        self._pace = LockPace()
         self._refused: OrderedDict[tuple[int, bool], float] = OrderedDict()  # (inode, exclusive) -> when, if last
         self._waiting: dict[int, tuple[int, bool]] = {}  # ticket -> (inode, flock)
         self._writeback = writeback
@@ -122,7 +122,7 @@ class Locking:
         if self._tables.blocked(ino, want):
             return False
         if exclusive:
-            self._writes(ino)
+            self._pace.writes(ino)
         self._asks(handle, want).holds = self._request(ino, want, 0)
         return True
 
@@ -144,7 +144,7 @@ class Locking:
         deadline = self._session.deadline()
         await self._after_closes(handle.ino)  # else a close that is told late would take this lock too
         if exclusive:
-            self._writes(handle.ino)
+            self._pace.writes(handle.ino)
         else:
             await self._commit(handle, (flock, owner))  # it may be weakened
         wish = handle.ino, exclusive
@@ -286,7 +286,7 @@ class Locking:
         """The turn of some has come."""
         if message.session == self._session.id:
             for ino in message.turn:
-                self._asked.pop(ino, None)
+                self._pace.anew(ino)
             for ticket in message.tickets:
                 if ticket in self._turns:
                     self._turns[ticket].set()
@@ -373,16 +373,11 @@ class Locking:
         """Ask whether we are alone with a file that nobody here has locks on; or somebody for long, as SQLite has on
         the index of its WAL. He may have none: who unlocks piece by piece is remembered until he closes the file."""
         session, now_s = self._session, trio.current_time()
-        if not session.leases.on or not session.journal.enabled:
-            return
-        if now_s < self._asked.get(ino, -LOCK_ALONE_ASK_S) + LOCK_ALONE_ASK_S:
+        if not session.leases.on or not session.journal.enabled or not self._pace.due(ino, now_s):
             return
         if ino in self._owners and all(now_s < one.since_s + LOCK_ALONE_ASK_S for one in self._owners[ino].values()):
             return
-        if len(self._asked) >= ASKED_MAX:
-            self._asked.clear()
-        self._asked[ino] = now_s
-        own = self._written.pop(ino, False)
+        own = self._pace.asks(ino, now_s)
         try:
             await session.read(api.GetAttr(ino), own=own, delegate=not own and self._delegating.sweeps())
             if ino in self._owners and not self._decides(ino):
@@ -390,7 +385,7 @@ class Locking:
         except FsError as error:
             log.info("inode %d: %s", ino, error)  # and so will say whoever is asked for the lock
         if self._decides(ino) and ino not in self._tables:
-            self._asked.pop(ino, None)  # when that has ended it is worth another question
+            self._pace.anew(ino)  # when that has ended it is worth another question
 
     async def _refuse(self, query: api.GetLock) -> None:
         """Raises LOCKED where somebody was refused such a lock a moment ago, and this one is not to be had. Who tries
@@ -571,9 +566,6 @@ class Locking:
         known = self._owner(handle.ino, (want.flock, want.owner))
         known.asks(handle, want)
         return known
-
-    def _writes(self, ino: int) -> None:
-        keep_newest(self._written, ino, True, ASKED_MAX)
 
     def _owner(self, ino: int, key: Key) -> Owner:
         return self._owners.setdefault(ino, {}).setdefault(key, Owner())

@@ -165,7 +165,7 @@ LOCKS_PER_SESSION_MAX = 16_384  # inodes: their locks go in one entry when the s
 LOCK_CYCLE_STEPS_MAX = 65_536  # comparisons until a search for a deadlock is given up
 LOCAL_LOCKS_MAX = 128  # of an inode, held and waited for, that a mount decides about by itself: many in one Submit
 LOCAL_LOCKED_FILES_MAX = 4096  # inodes with such
-LOCK_ALONE_ASK_S = 1.0  # a mount that may not decide about a file's locks asks again after this
+LOCK_ALONE_ASK_S = 1.0  # a mount that may not decide about a file's locks asks again after this at the latest
 LOCK_ASK_S = 2.0  # a waiter asks this often whether its turn has come, should the message have been lost
 
 # The state machine

@@ -638,6 +638,31 @@ def test_who_locks_ranges_of_a_file_that_stays_open_decides_again_after_another_
     scene(play)
 
 
+def test_who_is_denied_for_a_look_asks_again_soon_and_for_a_stay_ever_later(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 1.0
+        one, two = await one_file(first, second)
+
+        async def work(for_s: float) -> None:
+            for _ in range(int(for_s * 50)):
+                await byte(first, one, 0, True)
+                await byte(first, one, 0, None)
+                await trio.sleep(0.02)
+
+        await second.getattr(two.ino)
+        await trio.sleep(5)
+        await first._session.read(api.GetAttr(one.ino), own=True)  # ours again, and we are not busy with it
+        await second.getattr(two.ino)
+        await work(0.3)
+        assert first.locking.statistics()["here"]
+        await byte(second, two, 1, False)
+        seen = served(truth)
+        await work(5)
+        assert sum(isinstance(query, api.GetAttr) for query in seen) < 12
+
+    scene(play)
+
+
 async def byte(volume: Volume, handle: Handle, at: int, exclusive: Optional[bool]) -> None:
     """Lock one; None: unlock it."""
     if exclusive is None:
