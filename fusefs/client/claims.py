@@ -3,7 +3,8 @@
 What several mounts have looked at none of them may change by itself: each change is an entry of the log, and waits for
 the others to forget. Who removes a tree, changes all modes in it, links it or copies over it would pay that for each
 file. So the second file that is changed in a directory has the leases on those that follow it asked for, in one
-question that waits for no disk; in the next directory the first one does.
+question that waits for no disk; in the next directory the first one does. Who opens a file for writing may only
+read it, or keep it for long: for him that begins when he has written and closed some in a row.
 
 Where others are at work on the same files they take them back at once, and both sides have lost a round for nothing. As
 read-ahead that thrashes, it is then left off in that directory, for longer each time.
@@ -32,6 +33,7 @@ IN_VAIN_S_MAX = 8.0  # of the pause in one directory
 USED = 8  # changes that a claim has to serve before it is taken back, or it was in vain
 WINDOW_MIN, WINDOW_MAX = 16, 256  # files that are asked for at once
 WATCHED_MAX = 256
+EDITED = 4  # files in a row
 
 
 @dataclass(slots=True)
@@ -57,6 +59,7 @@ class Claims:
         self._claimed_s = -math.inf  # when was asked last, and with success
         self._paused_s = -math.inf  # until when nothing is asked for, after a denial: others want the same
         self._pause_s = 0.0  # for how long that was
+        self._edited, self._edited_s = 0, -math.inf  # how many in a row, and when the last one
         self._claims = 0
         self._inodes = 0
         self._in_vain = 0
@@ -70,6 +73,17 @@ class Claims:
             record = self._session.leases.facts.peek(place[0])
             return record is not None and record.names.get(place[1]) == ino and await self._from(*place, ())
         return self._claimed_s > trio.current_time() - SOON_S and await self._claim([ino], [ino])
+
+    async def edit(self, ino: int) -> None:
+        """As ``file``, for one that is opened for writing and keeps its content."""
+        if self._edited >= EDITED and self._edited_s > trio.current_time() - SOON_S:
+            await self.file(ino)
+
+    def edited(self, *, written: bool) -> None:
+        """Such a one is closed."""
+        now_s = trio.current_time()
+        before = self._edited if self._edited_s > now_s - SOON_S else 0
+        self._edited, self._edited_s = before + 1 if written else 0, now_s
 
     def replaces(self, parent: int, name: bytes) -> bool:
         """Whether this name means something that others have leases on."""

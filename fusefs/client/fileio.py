@@ -10,6 +10,7 @@ from typing import Optional
 
 import trio
 
+from fusefs.client.claims import Claims
 from fusefs.client.closing import Closing
 from fusefs.client.files import File, Files
 from fusefs.client.handles import Handle
@@ -39,7 +40,9 @@ class FileIO:
         namespace: Namespace,
         reader: Reader,
         closing: Closing,
+        claims: Claims,
     ) -> None:
+        self._claims = claims
         self._closing = closing
         self._session = session
         self._files = files
@@ -76,9 +79,12 @@ class FileIO:
         return Handle(file, flags), attr or self._files.overlay(made.attr)
 
     async def open(self, ino: int, flags: int, uid: int = 0, drop_setgid: bool = False) -> Handle:
+        edits = bool(flags & os.O_ACCMODE) and not flags & os.O_TRUNC
+        if edits:
+            await self._claims.edit(ino)
         file = await self._holds.enter(ino)
         await self._opened(file, flags, uid, drop_setgid)
-        return Handle(file, flags)
+        return Handle(file, flags, edits)
 
     async def _opened(self, file: File, flags: int, uid: int, drop_setgid: bool = False) -> Attr | None:
         """Obey O_TRUNC, which takes setuid from the file unless root asks. On failure the handle is given back."""
@@ -216,6 +222,8 @@ class FileIO:
             return
         handle.closed = True
         file = handle.file
+        if handle.edits:
+            self._claims.edited(written=file.mtime_ns != 0)
         try:
             if file.handles == 1 and not file.needless and not file.idle_data and not self._closing.close(file):
                 await self._writeback.flush(file)

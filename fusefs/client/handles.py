@@ -56,10 +56,10 @@ class Handle:
 
     __slots__ = (
         "ino", "flags", "append", "direct", "uid", "thread", "file", "seen", "seen_closing", "seen_writing", "stream",
-        "closed",
+        "closed", "edits",
     )  # fmt: skip
 
-    def __init__(self, file: File, flags: int) -> None:
+    def __init__(self, file: File, flags: int, edits: bool = False) -> None:
         self.ino = file.ino
         self.flags = flags
         self.append = bool(flags & os.O_APPEND)
@@ -71,6 +71,7 @@ class Handle:
         self.seen_closing = self.seen_writing = self.seen  # or such a call of it, maybe in vain
         self.stream = Stream()
         self.closed = False
+        self.edits = edits  # it may write, and the file was neither made nor emptied for it
 
     @property
     def told_by_close_only(self) -> bool:

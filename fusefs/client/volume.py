@@ -136,7 +136,7 @@ class Volume:
             self._claims, coming,
         )
         self._fileio = FileIO(
-            self._session, self._files, self._writeback, self._holds, self._namespace, reader, self._closing
+            self._session, self._files, self._writeback, self._holds, self._namespace, reader, closing, self._claims
         )
         self._directories = Directories(
             self._session, self._files, ahead, coming, trails, self._namespace.getattr, self._neighbours.listed

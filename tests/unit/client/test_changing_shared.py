@@ -106,6 +106,25 @@ def test_files_that_others_have_seen_are_linked_here_after_few_questions() -> No
     with_two_mounts(scene)
 
 
+@pytest.mark.parametrize("writes", [True, False])
+def test_files_that_others_have_seen_are_edited_here_and_left_to_them_by_who_only_reads(writes: bool) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await made_and_looked_at(truth, first, second)
+        await listed(first)
+        await trio.sleep(5.0)
+        seen, recalls = served(truth), second._session.leases.recalls
+        for name in NAMES:
+            handle = await first.open((await first.lookup(ROOT_INO, name)).ino, os.O_RDWR)
+            if writes:
+                await first.write(handle, 1, b"y")
+            await first.release(handle)
+        assert sum([isinstance(one, api.Commit) for one in seen]) < 10
+        assert writes or second._session.leases.recalls == recalls
+        assert [attr.size for attr in await listed(second)] == [1 + writes] * len(NAMES)
+
+    with_two_mounts(scene)
+
+
 def test_who_is_denied_files_that_were_just_looked_at_asks_again_soon() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         await made_and_looked_at(truth, first, second)
