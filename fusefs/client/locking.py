@@ -73,7 +73,7 @@ class Locking:
         self._counts = dict.fromkeys(("locks", "unlocks", "waits", "asked", "here", "delegated", "handed_over"), 0)
         self.on_lost: Callable[[Collection[int], Collection[Handle]], None] = lambda pids, handles: None
         session.leases.on_end = self.hand_over
-        session.leases.on_locking = lambda inos: self.hand_over([i for i in inos if i not in self._tables.delegated])
+        session.leases.on_locking = self._sending
         session.holds_locks = lambda: bool(self._owners)
 
     # --- what programs ask ----------------------------------------------------------------------------------------
@@ -324,6 +324,12 @@ class Locking:
             self._session.leases.bringing_locks(ino)
             self._session.leases.changed((ino,))
             self._session.journal.add(self._tables.take(ino), self._now_ns(), (ino,))
+
+    def _sending(self, inos: Collection[int]) -> None:
+        """Sync. A change of the locks of these goes to the service. Delegated tables stay, but may be gone before an
+        answer that is older than this change is adopted."""
+        self._adopting.spoil(inos)
+        self.hand_over([ino for ino in inos if ino not in self._tables.delegated])
 
     def _decides(self, ino: int) -> bool:
         """Sync. Whether we decide about all locks of an inode now."""

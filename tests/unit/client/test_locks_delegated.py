@@ -296,3 +296,36 @@ def test_who_locks_one_file_after_the_other_asks_once_for_each(quick_line: None)
         assert truth.world.machine.applied - applied < 15 * delegating.SWEEP  # of 1,200
 
     scene(play)
+
+
+@pytest.mark.parametrize("gives_up", [False, True])
+def test_what_changes_at_the_service_beside_a_delegated_table_is_not_adopted(gives_up: bool, quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await leased_to_both(truth, first, second)
+        await byte(first, one, 0, False)  # owner 1 is at the service
+        for _ in range(delegating.USED):
+            await query(first, one, 2)
+        await first.locking.lock(one, 2, flock=False, low=9, high=9, exclusive=False, pid=7, wait=None)
+        assert one.ino in first.locking._tables.delegated
+        truth.leasing.table.cooling.clear()
+        truth.leasing.table._cool_s = 0.0
+        await trio.sleep(2)
+        call = truth.links[0].call
+
+        async def slow(request: Any, *data: Any, **how: Any) -> Any:
+            reply = await call(request, *data, **how)
+            if any(getattr(asked, "table", False) for asked in getattr(request, "queries", ())):
+                await (byte(first, one, 0, None) if gives_up else byte(first, one, 5, False))
+                await first.locking.unlock(one, 2, flock=False, low=0, high=END)
+            return reply
+
+        with mock.patch.object(truth.links[0], "call", slow):
+            await first.locking.lock(one, 3, flock=False, low=20, high=20, exclusive=True, pid=7, wait=None)
+        if gives_up:
+            await first.flush(one, 1)
+            await byte(second, two, 0, True)
+        else:
+            with pytest.raises(FsError, match="LOCKED"):
+                await byte(second, two, 5, True)
+
+    scene(play)
