@@ -450,7 +450,7 @@ class Parts:
         self.chunk_servers = ChunkServers(connect)
         common = group, node.machine, lambda: leader.fleet, self.chunk_servers.call
         self.collector = Collector(*common, interval_s=options.gc_interval)
-        self.mover = Mover(*common)
+        self.mover = Mover(*common, now_s=lambda: node.running_s)
         self.healer = Healer(
             *common,
             now_s=lambda: node.running_s,

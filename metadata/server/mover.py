@@ -37,11 +37,15 @@ Plain = Sequence[tuple[bytes, bytes]]
 class Mover:
     """Moves while its member leads. ``fleet`` gives the leader's present view of the chunk servers."""
 
-    def __init__(self, group: RaftGroup, machine: Machine, fleet: Callable[[], Fleet], call: CallServer) -> None:
+    def __init__(
+        self, group: RaftGroup, machine: Machine, fleet: Callable[[], Fleet], call: CallServer, *,
+        now_s: Callable[[], float],
+    ) -> None:
         self._group = group
         self._machine = machine
         self._fleet = fleet
         self._call = call
+        self._now_s = now_s
         self._stuck = 0
         self._totals = {"blocks": 0, "bytes": 0, "requests": 0}
 
@@ -57,15 +61,22 @@ class Mover:
         """Move every block that is there and can be moved; return how many. Raises FsError where this member leads no
         more."""
         after, moved, stuck = b"", 0, 0
+        early = self._early()
         while page := self._machine.logged(after, LOG_MOVE_BLOCKS, LOG_MOVE_BYTES):
             after = page[-1][0]
             done = await self._move(page)
             moved, stuck = moved + done, stuck + len(page) - done
             await trio.lowlevel.checkpoint()  # where nothing can be put, nothing has waited
+        stuck = 0 if early else stuck
         if stuck and not self._stuck:
             log.warning("data in the log cannot be moved to chunk servers now", blocks=stuck)
         self._stuck = stuck
         return moved
+
+    def _early(self) -> bool:
+        """Whether this leader is too new to have heard all chunk servers that live."""
+        fleet, now_s = self._fleet(), self._now_s()
+        return any([one.state not in GONE and fleet.unknown(one.server, now_s) for one in self._machine.servers()])
 
     async def _move(self, page: Plain) -> int:
         """Put blocks, then have those forgotten that are durable; return how many these were."""

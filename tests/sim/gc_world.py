@@ -180,7 +180,7 @@ class GcWorld(World):
         super().__post_init__()
         self.leading = Leading(self)
         self.collector = Collector(self.leading, self.machine, self.fleet, self.call_server, interval_s=1)
-        self.mover = Mover(self.leading, self.machine, self.fleet, self.call_server)
+        self.mover = Mover(self.leading, self.machine, self.fleet, self.call_server, now_s=lambda: 0.0)
         self.late: deque[tuple[int, storage.Delete]] = deque()  # deletes that will arrive once more
         self._past = MemoryEngine()  # the oldest state that a deposed leader may see
 

@@ -6,6 +6,7 @@ import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -18,7 +19,7 @@ from metadata.server.fleet import Fleet
 from metadata.state import logged as logged_module
 from metadata.state.command import CommandKind, Reclaim, SetServerState, SetTable, TableItem
 from node.wire.errors import Code, FsError
-from node.wire.limits import LOG_DATA_COMMIT_BYTES, LOG_DATA_ENTRY_BYTES, LOG_DATA_ROW_BYTES, LOG_MOVE_S
+from node.wire.limits import FIRST_HEARD_S, LOG_DATA_COMMIT_BYTES, LOG_DATA_ENTRY_BYTES, LOG_DATA_ROW_BYTES, LOG_MOVE_S
 from node.wire.types import ROOT_INO
 from storage.api import Get, Put, ServerStatus
 
@@ -501,6 +502,22 @@ async def test_what_has_left_the_log_is_not_stuck(autojump_clock: object) -> Non
             await trio.sleep(2 * LOG_MOVE_S)
         assert world.mover.statistics()["moving_stuck"] == 0
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("led_s", [1.0, FIRST_HEARD_S])
+async def test_a_new_leader_calls_nothing_stuck_before_servers_can_have_found_it(
+    led_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = World(log_data=True)
+    monkeypatch.setattr(world.mover, "_now_s", lambda: led_s)
+    monkeypatch.setattr("metadata.server.mover.log", log := Mock())
+    async with world.mount() as volume:
+        await volume.fsync(await written(volume, b"f", b"bytes"))
+        with away(world, 1):
+            assert await world.mover.round() == 0
+        overdue = led_s >= FIRST_HEARD_S
+        assert world.mover.statistics()["moving_stuck"] == overdue
+        assert log.warning.called == overdue
 
 
 async def test_the_mover_asks_for_as_many_copies_as_a_commit() -> None:

@@ -337,7 +337,7 @@ class World:
         if self.servers:
             self.place()
         moving = Moving(self)
-        self.mover = Mover(moving, self.machine, moving.fleet, moving.call)
+        self.mover = Mover(moving, self.machine, moving.fleet, moving.call, now_s=lambda: limits.FIRST_HEARD_S)
 
     def add_server(self, ident: int) -> None:
         record = self.apply(
