@@ -124,10 +124,10 @@ class Submit(msgspec.Struct, frozen=True, array_like=True):
     numbers that make no sense). Else each operation stands alone: one that Failed left no trace, the others count. What
     is left after SUBMIT_WORK_MAX rows and extents were touched (by clones, truncates, releases) is Failed OVERLOADED.
 
-    ``journal``: operations that the session has answered already, under exclusive leases on all that they touch. They
-    wait for no recall and no grace: whoever else wants to see these inodes waits for them. ``times_ns`` (one for each
-    operation, or none) says when they happened, instead of the entry's time. ``bases``: (directory, data version) as
-    they were before; where one is not so, VERSION_MISMATCH, nothing executed (rule 1).
+    ``journal``: operations that the session has answered already, under exclusive leases on all that they touch or
+    under delegations. They wait for no recall and no grace: whoever else wants to see these inodes waits for them.
+    ``times_ns`` (one for each operation, or none) says when they happened, instead of the entry's time. ``bases``:
+    (directory, data version) as they were before; where one is not so, VERSION_MISMATCH, nothing executed (rule 1).
 
     ``settled``: inodes of which the session shows nothing that it remembers from before it sent this until it has the
     answer, nor does its kernel. So nobody who looks at them meanwhile has to wait for it.

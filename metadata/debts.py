@@ -24,7 +24,7 @@ class Debts:
     def __init__(self) -> None:
         self.recalls: dict[Debt, tuple[int, ...]] = {}  # debt -> inodes
         self.owed: dict[int, set[Debt]] = {}  # inode -> debts
-        self.exclusive: dict[int, set[Debt]] = {}  # of these, those of sessions that may have changed it by themselves
+        self.exclusive: dict[int, set[Debt]] = {}  # of these, those that bring changes or locks made by the session
         self._again: dict[Debt, tuple[float, float]] = {}  # debt -> when its recall is sent again, and the pause then
         self._waiting: dict[Debt, list[_Waiter]] = {}
         self.released = 0  # how many have waited, and were called
@@ -35,7 +35,7 @@ class Debts:
             table.clear()
 
     def incur(self, debt: Debt, inos: tuple[int, ...], exclusive: Iterable[int]) -> None:
-        """These are recalled now, none of them twice. Those in ``exclusive`` were leased so."""
+        """These are recalled now, none of them twice. Those in ``exclusive`` were leased so, or delegated."""
         self.recalls[debt] = inos
         for ino in inos:
             self.owed.setdefault(ino, set()).add(debt)

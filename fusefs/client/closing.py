@@ -274,8 +274,8 @@ class Closing:
     def give(self, files: Collection[File]) -> tuple[int, ...]:
         """Of these the journal brings all there is with what it sends next. Give the leases back on those that others
         are likely to look at, where the kernel shows nothing of them: then they need not be recalled."""
-        recalls = self._session.recalls
-        quiet = [f for f in files if not (f.recalls or f.late or f.wishes or f.unsealed)]
+        recalls, handed = self._session.recalls, self._session.handing.inos
+        quiet = [f for f in files if not (f.recalls or f.late or f.wishes or f.unsealed or f.ino in handed)]
         given = [file for file in quiet if recalls.yields(file.ino)]
         inos = tuple([file.ino for file in given])
         if inos:

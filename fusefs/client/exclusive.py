@@ -14,6 +14,7 @@ from typing import Optional, Protocol
 
 import trio
 
+from fusefs.client.handing import Handing
 from fusefs.client.journal import Journal
 from fusefs.client.leader import PAUSE_S_MIN
 from fusefs.client.leases import Leases
@@ -32,6 +33,7 @@ class Session(Protocol):
 
     leases: Leases
     journal: Journal
+    handing: Handing
     recalls: Recalls
 
     def deadline(self) -> float: ...
@@ -74,8 +76,9 @@ class Exclusive:
     async def recalled(self, inos: Collection[int]) -> None:
         """Bring what was changed here of these inodes, and all before it. Returns also when it is lost."""
         while self.term:
-            self._session.journal.complete()  # what others are about to see comes with all that was done before it
             try:
+                await self._session.handing.arrived(inos, self._session.deadline())
+                self._session.journal.complete()  # what others are about to see comes with all that was done before it
                 with self._session.journal.suspended():
                     await self.surrender(inos, self._session.deadline())
                 return
@@ -87,6 +90,7 @@ class Exclusive:
         """There is another leader: bring what was changed under the leases of the last one, or tell what that is."""
         term, journal = self.term, self._session.journal
         named = self._session.leases.term
+        await self._session.handing.arrived(None, deadline)
         now_s = trio.current_time()
         patience_s = min(self.reclaim_after_s, (deadline - now_s) / 2)  # some time must be left to tell it
         with journal.suspended():

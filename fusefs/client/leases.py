@@ -291,25 +291,27 @@ class Leases:
         """Locks that were decided here are given to the journal now."""
         if ino not in self._bringing:
             self._bringing.add(ino)
-            self._lock(ino)
+            self.locks_sent(ino)
 
     def brought(self, ino: int) -> None:
         """Nothing of this inode is left in the journal."""
         if ino in self._bringing:
             self._bringing.discard(ino)
-            self._unlock(ino)
+            self.locks_answered(ino)
 
     def _lock_word(self, ticket: Ticket, ino: int) -> bool:
         """Whether what an answer says of locks is not older than the last change of them that went to the service."""
         return ino not in self._locking and not self._locked.since(ticket.at, ino)
 
-    def _lock(self, ino: int) -> None:
+    def locks_sent(self, ino: int) -> None:
+        """A change of the locks of an inode is on its way from now on."""
         self._locking[ino] = self._locking.get(ino, 0) + 1
         record = self.facts.peek(ino)
         if record is not None:
             record.unlocked = False
 
-    def _unlock(self, ino: int) -> None:
+    def locks_answered(self, ino: int) -> None:
+        """It has been executed, or never will be."""
         self._count += 1
         self._locked.note((ino,), self._count)
         _count_down(self._locking, ino)
@@ -504,7 +506,7 @@ class Leases:
             self.on_locking(locks)
         change = Change(frozenset(inos), frozenset(names), self.ask(now_s), frozenset(locks))
         for ino in change.locks:
-            self._lock(ino)
+            self.locks_sent(ino)
         for ino in change.inos:
             self._changing[ino] = self._changing.get(ino, 0) + 1
             record = self.facts.peek(ino)
@@ -563,7 +565,7 @@ class Leases:
 
     def _uncount(self, change: Change) -> None:
         for ino in change.locks:
-            self._unlock(ino)
+            self.locks_answered(ino)
         for ino in change.inos:
             _count_down(self._changing, ino)
         for name in change.names:

@@ -89,6 +89,7 @@ class Locking:
             return self._tables.look(handle.ino, lockset.wanted(self._session.id, query))
         if exclusive:
             self._undelegate(handle.ino)
+            await self._session.handing.arrived((handle.ino,), self._session.deadline())
         return await self._session.query(query, api.LockState)
 
     def is_own(self, state: api.LockState) -> bool:
@@ -321,9 +322,7 @@ class Locking:
             ending = {*ending, *ranged}
         for ino in filter(self._tables.__contains__, ending):  # the journal may find the leases over, and come here too
             self._counts["handed_over"] += 1
-            self._session.leases.bringing_locks(ino)
-            self._session.leases.changed((ino,))
-            self._session.journal.add(self._tables.take(ino), self._now_ns(), (ino,))
+            self._session.put_locks(self._tables.take(ino), self._now_ns())
 
     def _sending(self, inos: Collection[int]) -> None:
         """Sync. A change of the locks of these goes to the service. Delegated tables stay, but may be gone before an
@@ -475,6 +474,7 @@ class Locking:
         when nobody is there to unlock, and replace what he has locked since."""
         deadline = max(deadline, trio.current_time() + TELL_S)
         left = set() if known is None else set(known.left)
+        await self._session.handing.arrived((handle.ino,), deadline)
         await self._session.shut_out(deadline)  # or a request comes after its withdrawal, an unlock after the next lock
         while known is not None and len(left) + len(ops) > SUBMIT_OPS_MAX:  # each wait that has failed leaves one
             some = {left.pop() for _ in range(SUBMIT_OPS_MAX // 2)}

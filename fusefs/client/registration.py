@@ -19,6 +19,7 @@ from fusefs.client.brought import Brought
 from fusefs.client.caller import Answer, Caller
 from fusefs.client.dead import end_dead_sessions
 from fusefs.client.exclusive import Exclusive
+from fusefs.client.handing import Handing
 from fusefs.client.journal import LONGER_S, Channel, Journal
 from fusefs.client.leader import PAUSE_S_MAX, PAUSE_S_MIN, Leader
 from fusefs.client.leases import Leases, Ticket
@@ -64,6 +65,7 @@ class Registration(ABC):
         self.leases = Leases(on=options.leases, lease_s=LEASE_S, bytes_max=options.lease_bytes_max)
         self.journal = Journal(self._channel())
         self.journal.enabled = options.leases and options.local_names
+        self.handing = Handing(self.leases, nursery, self._hand)
         self.exclusive = Exclusive(self)
         self.recalls = Recalls(self.leases, members, nursery, self.exclusive.recalled, self.now_s)
         self._brought = Brought(self.leases, lambda ino: self.recalls.changing((ino,)))
@@ -105,6 +107,10 @@ class Registration(ABC):
     @abstractmethod
     def _channel(self) -> Channel:
         """The way that the journal goes."""
+
+    @abstractmethod
+    async def _hand(self, tables: tuple[api.PutLocks, ...]) -> None:
+        """The way that delegated locks go."""
 
     @abstractmethod
     def _renewed(self) -> None:
@@ -235,6 +241,7 @@ class Registration(ABC):
         relied = not self.exclusive.broken() or self.holds_locks()
         self.leases.renounce()
         self.journal.clear()
+        self.handing.clear()
         self.exclusive.term = 0
         self._relied = session if self.on_lost(relied) or relied else self._relied
 

@@ -258,6 +258,34 @@ class Session(Questions):
             foreseen=tuple(mutation.change.inos) if mutation.change and mutation.change.names else (),
         )
 
+    def put_locks(self, table: api.PutLocks, time_ns: int) -> None:
+        """Sync. Have locks brought that were decided here: before a recall of their file is acknowledged, or the term
+        of a new leader is named."""
+        if table.delegated and not self.journal.concerns((table.ino,)):  # else a whole table there might replace it
+            self.exclusive.changed()
+            self.handing.add(table)
+        else:
+            self.leases.bringing_locks(table.ino)
+            self.leases.changed((table.ino,))
+            self.journal.add(table, time_ns, (table.ino,))
+
+    async def _hand(self, tables: tuple[api.PutLocks, ...]) -> None:
+        mutation = Mutation(self.id, tables, True, journal=True)
+        try:
+            while mutation.session == self.standing and not mutation.over:
+                try:
+                    results = await self._bring(mutation, self.deadline())
+                except FsError as error:
+                    if (more := self._sparing.ask(error.code)) is not None:
+                        log.warning("locks granted here do not reach the metadata service: %s%s", error, and_more(more))
+                    await trio.sleep(PAUSE_S_MAX)
+                    continue
+                if failed := [result for result in results if isinstance(result, api.Failed)]:
+                    log.critical("locks granted here do not fit those of the volume: %s", failed[0])
+                    self._lost(mutation.session)
+        finally:
+            self.abandon(mutation)
+
     async def _insist(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
         """``_bring``, and again while the service is away, full or refuses us. A batch has no deadline."""
         began_s = trio.current_time()

@@ -52,9 +52,10 @@ def check(volume: Volume, table: LeaseTable, machine: Machine) -> None:
     spared = {*session.recalls._given, *[file.ino for file in volume._files if file.late]}
     alone = {
         "lease": [ino for ino, record in records.items() if record.exclusive],
-        "journal": [ino for ino in session.journal.inos() if ino not in spared and not delegate(ino)],
+        "journal": [ino for ino in session.journal.inos() if ino not in spared],
         "bytes": [file.ino for file in volume._files if file.private and file.dirty and file.dead is None],
         "locks": [ino for ino in tables.all() if not (ino in tables.delegated and delegate(ino))],
+        "handing": [ino for ino in session.handing.inos if not delegate(ino)],
         "delegation": [ino for ino, record in records.items() if record.delegated and not delegate(ino)],
     }
     for what, inos in alone.items():

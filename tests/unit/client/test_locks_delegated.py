@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from fusefs.client import delegating
+from fusefs.client.handing import Handing
 from fusefs.client.handles import Handle
 from fusefs.client.learning import heard
 from fusefs.client.locking import END, Locking
@@ -33,6 +34,8 @@ from tests.sim.beliefs import watched
 
 from . import test_locks_alone
 from .test_locks_alone import Locks, Program, byte, one_file, scene
+from .test_patience import DATA, chunk_servers
+from .test_recalls import look_after
 
 SCHEDULES = 600 if LONG else 6
 TROUBLES: list[dict[str, Any]] = [{}, {"elections": 3, "loss": 0.1}, {}, {"cuts": 2}, {}, {"cuts": 2, "elections": 1}]
@@ -44,7 +47,10 @@ class Reader(Program):
     EXCLUSIVE = 0.06
 
     def acts(self) -> list[Callable[[int], Awaitable[object]]]:
-        return [*[self.query] * 12, self.unlock, self.count, self.ask, self.close]
+        return [*[self.query] * 12, self.unlock, self.count, self.ask, self.close, self.chmod]
+
+    async def chmod(self, ino: int) -> None:
+        await self.volume.setattr(ino, mode=self.rng.choice((0o600, 0o644)))
 
     async def query(self, ino: int) -> None:
         await self.lock(ino)
@@ -82,6 +88,7 @@ WEAKENINGS: dict[str, tuple[object, str, object]] = {
     "none beside an exclusive lock": (Machine, "sharable", lambda *_: True),
     "hand over for our own exclusive lock": (Locking, "_undelegate", lambda *_: None),
     "none beside our own exclusive lock": (Owner, "excludes", property(lambda _: False, lambda *_: None)),
+    "wait for what is handed over": (Handing, "arrived", mock.AsyncMock()),
     "add to what the service has": (LockTables, "take", lambda self, ino: api.PutLocks(ino, take(self, ino).locks)),
 }
 
@@ -327,5 +334,61 @@ def test_what_changes_at_the_service_beside_a_delegated_table_is_not_adopted(giv
         else:
             with pytest.raises(FsError, match="LOCKED"):
                 await byte(second, two, 5, True)
+
+    scene(play)
+
+
+@pytest.mark.parametrize("delegated", [False, True])
+@pytest.mark.parametrize("harm", ["try waits", "stat waits"])
+def test_a_shared_lock_does_not_wait_for_data_of_another_file(harm: str, delegated: bool, quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        truth.nursery.start_soon(look_after, truth)
+        other, _ = await first.create(ROOT_INO, b"other", 0o644, os.O_RDWR, 0, 0)
+        await first.fsync(other)
+        one, two = await (readers if delegated else leased_to_both)(truth, first, second)
+        await byte(first, one, 5, False)
+        await first.getattr(other.ino)
+        chunk_servers(truth, away=True)
+        await first.write(other, 0, DATA * 20)
+        await first.flush(other)
+        await first.release(other)
+        if harm == "stat waits":
+            truth.elect()
+            await trio.sleep(5)
+            with trio.fail_after(20):
+                await second._session.read(api.GetAttr(two.ino))
+            return
+        with trio.fail_after(20), pytest.raises(FsError, match="LOCKED"):
+            await byte(second, two, 5, True)
+
+    scene(play)
+
+
+def test_a_file_is_not_given_back_before_its_delegated_locks_have_arrived(quick_line: None) -> None:
+    """That would end the delegation without a recall."""
+
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, _ = await readers(truth, first, second)
+        await byte(first, one, 5, False)
+        first.locking.hand_over()
+        assert first._closing.give([one.file]) == ()
+        await trio.sleep(1)
+        assert first._closing.give([one.file]) == (one.ino,)
+
+    scene(play)
+
+
+def test_locks_on_their_way_do_not_hold_up_the_next_session(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await readers(truth, first, second)
+        await byte(first, one, 5, False)
+        truth.links[0].connected = False
+        await byte(second, two, 5, True)
+        assert first._session.handing.inos
+        await byte(second, two, 5, None)
+        truth.links[0].connected = True
+        await trio.sleep(SESSION_EXPIRY_S / 6)
+        await byte(first, await first.open(one.ino, os.O_RDWR), 5, True)
+        assert not first._session.handing.inos and not first._session.leases.locking(one.ino)
 
     scene(play)

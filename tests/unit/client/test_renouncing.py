@@ -12,7 +12,7 @@ from node.wire.errors import Code, FsError
 
 
 async def test_many_that_fail_at_it_log_one_line(caplog: pytest.LogCaptureFixture) -> None:
-    exclusive = Exclusive(MagicMock(keep=AsyncMock()))
+    exclusive = Exclusive(MagicMock(keep=AsyncMock(), handing=AsyncMock()))
     exclusive.surrender = AsyncMock(side_effect=FsError(Code.TIMEOUT, "nobody leads"))
     for _ in range(20):
         await exclusive.renounce(trio.current_time() + 1)
