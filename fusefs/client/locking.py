@@ -110,15 +110,17 @@ class Locking:
             return False
         want = lockset.wanted(self._session.id, api.Lock(ino, owner, flock, low, high, bool(exclusive), pid))
         if not self._decides(ino):
-            return file.idle_data and (self._unshare(ino, want) if exclusive is None else self._share(handle, want))
+            if exclusive is not None:
+                return file.idle_data and self._share(handle, want)
+            if known is None or known.meets(want) or not file.idle_data:
+                return False
         if self._tables.refuses(ino, want):
             return False
         if exclusive is None:
             self._counts["unlocks"] += 1
             self._here(self._tables.unlock(ino, want))
-            if known is not None and known.within(want):
-                known.holds = False
-                self._settle(ino, key)
+            if known is not None:
+                self._unlocked(ino, known, want)
             return True
         if self._tables.blocked(ino, want):
             return False
@@ -322,7 +324,10 @@ class Locking:
             ending = {*ending, *ranged}
         for ino in filter(self._tables.__contains__, ending):  # the journal may find the leases over, and come here too
             self._counts["handed_over"] += 1
-            self._session.put_locks(self._tables.take(ino), self._now_ns())
+            table = self._tables.take(ino)
+            for one in table.locks:
+                self._owner(ino, (one.flock, one.owner)).sends(lockset.wanted(self._session.id, one))
+            self._session.put_locks(table, self._now_ns())
 
     def _sending(self, inos: Collection[int]) -> None:
         """Sync. A change of the locks of these goes to the service. Delegated tables stay, but may be gone before an
@@ -341,32 +346,18 @@ class Locking:
 
     def _share(self, handle: Handle, want: Held) -> bool:
         """Sync. Grant a lock by right of a delegation. False: the service has to, and is given what it must know."""
-        ino, tables, owners = handle.ino, self._tables, self._owners.get(handle.ino, {})
-        sharing = tables.shares(ino, want)
-        if want.exclusive or not self._delegating.stands(ino) or tables.full(ino):
-            if want.exclusive or sharing:
-                self._undelegate(ino)
-            return False
-        if not sharing and ((want.flock, want.owner) in owners or any(one.excludes for one in owners.values())):
+        ino, owners = handle.ino, self._owners.get(handle.ino, {})
+        if want.exclusive or self._tables.full(ino):
+            self._undelegate(ino)
+        known = owners.get((want.flock, want.owner))
+        excluded = any(one.excludes for one in owners.values())
+        if excluded or (known is not None and known.meets(want)) or not self._delegating.stands(ino):
             return False
         self._asks(handle, want).holds = True
-        tables.share(ino, want)
+        self._tables.share(ino, want)
         self._delegating.used(ino)
         self._counts["delegated"] += 1
         self._here([])
-        return True
-
-    def _unshare(self, ino: int, want: Held) -> bool:
-        """Sync. Unlock what was granted so. False as above."""
-        if not self._tables.shares(ino, want):
-            return False
-        if self._tables.full(ino):
-            self._undelegate(ino)
-            return False
-        self._here(self._tables.unlock(ino, want))
-        if not self._tables.shares(ino, want):
-            self._owners[ino][want.flock, want.owner].holds = False
-            self._settle(ino, (want.flock, want.owner))
         return True
 
     def _undelegate(self, ino: int) -> None:
@@ -376,7 +367,7 @@ class Locking:
 
     async def _ask(self, ino: int) -> None:
         """Ask whether we are alone with a file that nobody here has locks on; or somebody for long, as SQLite has on
-        the index of its WAL. He may have none: who unlocks piece by piece is remembered until he closes the file."""
+        the index of its WAL."""
         session, now_s = self._session, trio.current_time()
         if not session.leases.on or not session.journal.enabled or not self._pace.due(ino, now_s):
             return
@@ -389,8 +380,8 @@ class Locking:
                 await self._adopting.attempt(ino)
         except FsError as error:
             log.info("inode %d: %s", ino, error)  # and so will say whoever is asked for the lock
-        if self._decides(ino) and ino not in self._tables:
-            self._pace.anew(ino)  # when that has ended it is worth another question
+        if self._decides(ino):  # when that has ended it is worth another question; less soon where locks wait for it
+            self._pace.anew(ino, now_s if ino in self._tables else -math.inf)
 
     async def _refuse(self, query: api.GetLock) -> None:
         """Raises LOCKED where somebody was refused such a lock a moment ago, and this one is not to be had. Who tries
@@ -427,16 +418,25 @@ class Locking:
             self._session.leases.facts.worked((ino,))
         return granted
 
-    def _unlock_here(self, ino: int, want: Held) -> bool:
-        """Sync. Unlock here; False: the service has to be asked."""
-        if not self._decides(ino):
-            return self._unshare(ino, want)
+    def _unlock_here(self, ino: int, want: Held, known: Optional[Owner]) -> bool:
+        """Sync. Unlock what is decided here. False: the service has to be asked, too."""
+        decides = self._decides(ino)
         if self._tables.refuses(ino, want):
             self.hand_over((ino,))
             return False
         if ino in self._tables:
             self._here(self._tables.unlock(ino, want))
-        return True
+        if decides and known is not None:
+            known.left.clear()  # nobody waits at the service for what is decided here
+        return decides or (known is not None and not known.meets(want))
+
+    def _unlocked(self, ino: int, known: Owner, want: Held) -> None:
+        """An owner has nothing in a range any more, anywhere."""
+        if known.there:
+            known.there = lockset.take_out(known.there, want)
+        if not known.there and not self._tables.holds(ino, want):
+            known.holds = False
+            self._settle(ino, (want.flock, want.owner))
 
     def _here(self, turns: list[int]) -> None:
         """Something was decided here, and by that the turn of some has come."""
@@ -488,13 +488,19 @@ class Locking:
         return results[-1]
 
     async def _submit(self, handle: Handle, op: api.Lock, known: Owner, deadline: float) -> bool:
+        before, want = known.there, lockset.wanted(self._session.id, op)
+        known.sends(want)
+        alone, changes = known.pending == 1, known.changes
         try:
             result = await self._tell(handle, deadline, op, known=known)
         except BaseException:
             known.holds = True  # perhaps
             self._leave(known, op.ticket)
             raise
-        return expect(result, api.Locked).granted
+        granted = expect(result, api.Locked).granted
+        if alone and known.changes == changes and (granted or not op.ticket):
+            known.there = lockset.put(before, want) if granted else before
+        return granted
 
     def _leave(self, known: Owner, ticket: int) -> None:
         """Nobody waits under a ticket any more, but the service may not know."""
@@ -508,20 +514,20 @@ class Locking:
         if handle.file.dead is not None or handle.file.incarnation != self._session.incarnation:
             return  # all its locks have ended
         known = self._owners.get(handle.ino, {}).get(key)
-        alone, asked = known is not None and not known.pending, 0 if known is None else known.asked
         want = lockset.wanted(self._session.id, op)
+        here = self._unlock_here(handle.ino, want, known)
+        if known is not None and not here:
+            known.sends(want)
+        alone, changes = known is not None and not known.pending, 0 if known is None else known.changes
         try:
-            if not self._unlock_here(handle.ino, want):
+            if not here:
                 expect(await self._tell(handle, deadline, op, known=known), api.Done)
-            elif known is not None:
-                known.left.clear()  # nobody waits at the service for what is decided here
         except FsError as error:
             if error.code not in (Code.UNKNOWN_SESSION, Code.FENCED):
                 raise
         # A lock that was asked for meanwhile may come, or have come, after this, as where another thread waits for it
-        if known is not None and alone and known.asked == asked and known.within(want):
-            known.holds = False
-            self._settle(handle.ino, key)
+        if known is not None and alone and known.changes == changes:
+            self._unlocked(handle.ino, known, want)
 
     async def _wait(
         self, handle: Handle, op: api.Lock, known: Owner, turn: trio.Event, wait: trio.CancelScope

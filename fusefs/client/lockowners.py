@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import trio
+from msgspec.structs import replace
 
 from fusefs.client.handles import Handle
-from metadata.api import lockset
+from metadata.api import Held, lockset
+
+RANGES_MAX = 32  # of an owner's at the service; more count as one around them all
 
 Key = tuple[bool, int]  # flock or fcntl, the kernel's number of the owner
 Range = tuple[int, int]  # first and last byte
@@ -15,33 +18,54 @@ ALL = ((0, lockset.END),)
 
 
 class Owner:
-    """Who may hold locks on one file."""
+    """Who may hold locks on one file.
 
-    __slots__ = ("handles", "pending", "asked", "holds", "excludes", "pids", "span", "left", "since_s")
+    ``there``: no less than he holds and wants at the service, in ranges and strength, also by requests that are under
+    way or in doubt. It grows before anything is sent, and shrinks by an answer that nothing else of his has crossed.
+    """
+
+    __slots__ = ("handles", "pending", "changes", "holds", "there", "pids", "left", "since_s")
 
     def __init__(self) -> None:
         self.handles: dict[Handle, Range] = {}  # and the range around all that was asked for through each
         self.pids: set[int] = set()  # who asked
-        self.span: Range = lockset.END, 0  # around all that he has asked for, through whatever handle
         self.pending = 0  # requests for locks under way
-        self.asked = 0  # of all there were
+        self.changes = 0  # of all that may have given him more
         self.holds = False
-        self.excludes = False  # one of them was for an exclusive lock
+        self.there: Sequence[Held] = ()
         self.left: set[int] = set()  # tickets that may wait at the service still, for nobody
         self.since_s = trio.current_time()
 
-    def asks(self, handle: Handle, want: lockset.Held) -> None:
+    def asks(self, handle: Handle, want: Held) -> None:
         """Note a request."""
         first, last = self.handles.get(handle, (want.low, want.high))
         self.handles[handle] = min(first, want.low), max(last, want.high)
-        self.span = min(self.span[0], want.low), max(self.span[1], want.high)
         self.pids.add(want.pid)
-        self.asked += 1
-        self.excludes |= want.exclusive
+        self.changes += 1
 
-    def within(self, unlocked: lockset.Held) -> bool:
-        """Whether he can hold nothing outside of this range."""
-        return unlocked.low <= self.span[0] and self.span[1] <= unlocked.high
+    def sends(self, want: Held) -> None:
+        """The service may come to have this of him; or to unlock it, after what he would lock here."""
+        self.changes += 1
+        there = lockset.put(self.there, want)
+        for one in self.there:
+            if one.exclusive and not want.exclusive and _meet(one, want):
+                there = lockset.put(there, one)
+        if len(there) > RANGES_MAX:
+            there = [replace(there[0], high=there[-1].high, exclusive=any(one.exclusive for one in there))]
+        self.there = there
+
+    def meets(self, want: Held) -> bool:
+        """Whether the service may have something of him in this range."""
+        return any(_meet(one, want) for one in self.there)
+
+    @property
+    def excludes(self) -> bool:
+        """Whether it may have an exclusive lock of him."""
+        return any(one.exclusive for one in self.there)
+
+
+def _meet(one: Held, other: Held) -> bool:
+    return one.low <= other.high and other.low <= one.high
 
 
 def outside(ranges: Sequence[Range]) -> Sequence[Range]:

@@ -6,6 +6,7 @@ stays, each question takes its lease away for nothing: the pauses grow.
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from dataclasses import dataclass
 
@@ -45,10 +46,10 @@ class LockPace:
         file.pause_s = min(2 * file.pause_s, LOCK_ALONE_ASK_S)
         return written
 
-    def anew(self, ino: int) -> None:
-        """The next one is due at once."""
+    def anew(self, ino: int, asked_s: float = -math.inf) -> None:
+        """The next one is due at once, or after the shortest pause since ``asked_s``."""
         if (file := self._files.get(ino)) is not None:
-            file.next_s, file.pause_s = 0.0, PAUSE_S_MIN
+            file.next_s, file.pause_s = asked_s + PAUSE_S_MIN, PAUSE_S_MIN
 
     def _file(self, ino: int) -> _File:
         file = self._files.get(ino) or _File()

@@ -7,7 +7,7 @@ It may also begin with what this mount holds at the service (``adopt``). Those l
 told of them without a recall: so they are not changed here.
 
 A table that is ``delegated`` is not the whole truth: it has shared locks that were granted here while others may do the
-same, and none of an owner who has any at the service.
+same, and the service has more.
 """
 
 from __future__ import annotations
@@ -55,9 +55,9 @@ class LockTables:
             self._rows[ino] = LockRow(tuple(held))
             self._adopted[ino] = tuple(held)
 
-    def shares(self, ino: int, want: Held) -> bool:
-        """Whether the owner of ``want`` has anything in a delegated table."""
-        return ino in self.delegated and any(lockset.same_owner(one, want) for one in self._rows[ino].held)
+    def holds(self, ino: int, want: Held) -> bool:
+        """Whether the owner of ``want`` holds anything here."""
+        return ino in self._rows and any(lockset.same_owner(one, want) for one in self._rows[ino].held)
 
     def share(self, ino: int, want: Held) -> None:
         """Grant a shared lock of an inode that has a delegated table, or none."""

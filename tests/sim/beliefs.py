@@ -20,6 +20,7 @@ from metadata import api
 from metadata.debts import Debt
 from metadata.extents import clip, merge
 from metadata.leases import LeaseTable
+from metadata.lockset import covers
 from metadata.state.machine import Machine
 from tests.sim.checkers import require
 from tests.sim.mounts_kernel import Kernel
@@ -48,6 +49,7 @@ def check(volume: Volume, table: LeaseTable, machine: Machine) -> None:
     tables = volume.locking._tables
     for ino in {*tables.delegated, *[ino for ino, record in records.items() if record.delegated]}:
         require(machine.sharable(ino, me), "nobody else has an exclusive lock of what is delegated", me, ino)
+    _check_owners(volume, machine)
     # A batch gives these back itself, or they have mapped pages that came for the recall of a shared lease
     spared = {*session.recalls._given, *[file.ino for file in volume._files if file.late]}
     alone = {
@@ -81,6 +83,14 @@ def check(volume: Volume, table: LeaseTable, machine: Machine) -> None:
             continue  # nobody here can open it again, so its last bytes need not have been brought
         elif not (changing or session.journal.concerns((ino,)) or (file and not file.idle_data)):
             require(_true(machine, ino, record), "what a mount remembers is true", me, ino, record)
+
+
+def _check_owners(volume: Volume, machine: Machine) -> None:
+    for ino, row in machine._shard.locks._rows.items():
+        for one in (*row.held, *[waiter.want for waiter in row.waiting]):
+            if one.session == volume._session.id:
+                known = volume.locking._owners.get(ino, {}).get((one.flock, one.owner))
+                require(known is not None and covers(known.there, one), "a mount knows its locks", ino, one)
 
 
 def _shown(kernel: object) -> set[int]:

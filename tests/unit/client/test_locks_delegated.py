@@ -11,17 +11,20 @@ from unittest import mock
 
 import pytest
 import trio
+from hypothesis import given
+from hypothesis import strategies as st
 
 from fusefs.client import delegating
 from fusefs.client.handing import Handing
 from fusefs.client.handles import Handle
 from fusefs.client.learning import heard
 from fusefs.client.locking import END, Locking
-from fusefs.client.lockowners import Owner
+from fusefs.client.lockowners import RANGES_MAX, Owner
 from fusefs.client.locktables import LockTables
 from fusefs.client.volume import Volume
 from metadata import api
 from metadata.leases import LeaseTable
+from metadata.lockset import Held, covers
 from metadata.server import service
 from metadata.state.machine import Machine
 from node.wire.errors import Code, FsError
@@ -56,7 +59,7 @@ class Reader(Program):
         await self.lock(ino)
         await trio.sleep(self.rng.expovariate(self.rng.choice((2.0, 50.0))))
         if self.rng.random() < 0.8:
-            await self.close(ino)
+            await self.rng.choice((self.close, self.close, self.unlock))(ino)
 
 
 async def play(seed: int, **options: Any) -> Counter[str]:
@@ -87,7 +90,8 @@ WEAKENINGS: dict[str, tuple[object, str, object]] = {
     "recall before a probe": (service, "probed", lambda *_: []),
     "none beside an exclusive lock": (Machine, "sharable", lambda *_: True),
     "hand over for our own exclusive lock": (Locking, "_undelegate", lambda *_: None),
-    "none beside our own exclusive lock": (Owner, "excludes", property(lambda _: False, lambda *_: None)),
+    "none beside our own exclusive lock": (Owner, "excludes", False),
+    "unlock at the service too": (Owner, "meets", lambda *_: False),
     "wait for what is handed over": (Handing, "arrived", mock.AsyncMock()),
     "add to what the service has": (LockTables, "take", lambda self, ino: api.PutLocks(ino, take(self, ino).locks)),
 }
@@ -392,3 +396,52 @@ def test_locks_on_their_way_do_not_hold_up_the_next_session(quick_line: None) ->
         assert not first._session.handing.inos and not first._session.leases.locking(one.ino)
 
     scene(play)
+
+
+def test_who_holds_one_lock_for_good_is_not_disturbed_by_looks(quick_line: None) -> None:
+    """As a reader of SQLite's WAL."""
+
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await leased_to_both(truth, first, second)
+        await byte(second, two, 0, False)  # so the first one does not decide about all
+        for exclusive in (True, False):
+            await byte(first, one, 128, exclusive)
+        applied = truth.world.machine.applied
+        for _ in range(100):
+            await byte(first, one, 123, False)
+            await second._session.read(api.GetAttr(two.ino))
+            await byte(first, one, 123, None)
+        assert truth.world.machine.applied - applied < 20
+        await byte(first, one, 123, False)
+        await byte(first, one, 128, None)
+        await byte(second, two, 128, True)
+        with pytest.raises(FsError, match="LOCKED"):
+            await byte(second, two, 123, True)
+
+    scene(play)
+
+
+def test_nothing_is_granted_here_that_an_unlock_in_doubt_might_take(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, _ = await leased_to_both(truth, first, second)
+        await byte(first, one, 128, False)
+        await first._session.read(api.GetAttr(one.ino), delegate=True)
+        late = mock.patch.object(first._session, "submit", side_effect=FsError(Code.TIMEOUT, ""))
+        with late, pytest.raises(FsError):
+            await first.locking.unlock(one, 1, flock=False, low=0, high=END)
+        for owner, here in ((1, False), (2, True)):
+            assert first.locking.at_once(one, owner, flock=False, low=5, high=5, exclusive=False, pid=7) is here
+
+    scene(play)
+
+
+@given(st.lists(st.tuples(st.integers(0, 300), st.integers(0, 3), st.booleans()), max_size=3 * RANGES_MAX))
+def test_what_is_noted_of_an_owner_is_little_and_covers_all_he_has_sent(asked: list[tuple[int, int, bool]]) -> None:
+    with mock.patch("trio.current_time"):
+        owner = Owner()
+    spread = [(400 + 2 * at, 0, False) for at in range(RANGES_MAX * (len(asked) % 2))]
+    wants = [Held(False, 1, 1, low, low + more, exclusive, 7) for low, more, exclusive in (*spread, *asked)]
+    for want in wants:
+        owner.sends(want)
+    assert all(covers(owner.there, want) and owner.meets(want) for want in wants) and len(owner.there) <= RANGES_MAX
+    assert owner.excludes == any(want.exclusive for want in wants)
