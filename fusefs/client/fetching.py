@@ -126,6 +126,7 @@ class Fetcher:
             passing = not race.failures or not all(map(lost, away))
             late = trio.current_time() + pause_s >= deadline
             if late or (refreshed and not passing):
+                self._note_lacks(wanted, race)
                 raise self._hopeless(wanted.block, race.failures, passing)
             if passing:
                 await trio.sleep(pause_s)
@@ -162,6 +163,7 @@ class Fetcher:
                 await self._run(race, servers, wanted, deadline, nursery)
                 nursery.cancel_scope.cancel()
         if race.plain is not None:
+            self._note_lacks(wanted, race)
             for server, error in race.failures.items():
                 if error.code not in TRANSIENT:
                     self._suspect(server, wanted.block)
@@ -245,7 +247,8 @@ class Fetcher:
             )
         except FsError as error:
             race.failures[server] = error.anew()
-            self._note(server, wanted.block, error)
+            if not _may_be_logged(wanted, error):
+                self._note(server, wanted.block, error)
         finally:
             race.running.discard(server)
             race.waiting.cancel()
@@ -324,6 +327,12 @@ class Fetcher:
             raise FsError(Code.PROTOCOL, "not one frame for one block")
         return [_failure(code) if code else frame for code, frame in zip(answer.body.codes, answer.data)]
 
+    def _note_lacks(self, wanted: Wanted, race: _Race) -> None:
+        """The log does not explain why servers lack a small block."""
+        for server, error in race.failures.items():
+            if _may_be_logged(wanted, error):
+                self._note(server, wanted.block, error)
+
     def _note(self, server: int, block: bytes, error: FsError) -> None:
         """Log a failure: a passing one sparingly, that a copy is bad only once."""
         if error.code in TRANSIENT:
@@ -364,6 +373,11 @@ class Fetcher:
     def statistics(self) -> dict[str, Any]:
         return {"requests": self.requests, "bad": self.bad, "from_log": self.from_log, **self.hedging.statistics(),
                 **self.short.statistics()}
+
+
+def _may_be_logged(wanted: Wanted, error: FsError) -> bool:
+    """Whether a server may lack a block only because it came with an entry of the log."""
+    return error.code is Code.MISSING_BLOCK and wanted.block_length <= LOG_DATA_COMMIT_BYTES
 
 
 def _failure(code: int) -> FsError:

@@ -333,7 +333,7 @@ async def test_it_is_read_from_the_log_where_its_server_is_away(given_up: bool, 
             assert await contents(other, handle.ino) == b"bytes"
 
 
-async def test_it_moves_while_somebody_looks_for_it() -> None:
+async def test_it_moves_while_somebody_looks_for_it(caplog: pytest.LogCaptureFixture) -> None:
     """The chunk server did not have it, and the service does not have it any more: the chunk server has it now."""
     world = World(log_data=True)
     async with world.mount() as volume:
@@ -347,10 +347,10 @@ async def test_it_moves_while_somebody_looks_for_it() -> None:
             world.member.before.append(asked)
             async with reader_at_gate(other, handle.ino, asked) as found:
                 await world.mover.round()
-            assert found == [b"bytes"]
+            assert found == [b"bytes"] and not caplog.records
 
 
-async def test_who_reads_what_is_replaced_meanwhile_reads_what_replaced_it() -> None:
+async def test_who_reads_what_is_replaced_meanwhile_reads_what_replaced_it(caplog: pytest.LogCaptureFixture) -> None:
     """Nothing references the bytes any more, so they have left the log; no server ever had them."""
     world = World(log_data=True)
     async with world.mount() as volume:
@@ -362,10 +362,10 @@ async def test_who_reads_what_is_replaced_meanwhile_reads_what_replaced_it() -> 
             async with reader_at_gate(other, handle.ino, asked) as found:
                 await volume.write(handle, 0, b"other")
                 await volume.fsync(handle)
-            assert found == [b"other"]
+            assert found == [b"other"] and not caplog.records
 
 
-async def test_what_is_lost_is_an_error_and_not_looked_for_without_end() -> None:
+async def test_what_is_lost_is_an_error_and_not_looked_for_without_end(caplog: pytest.LogCaptureFixture) -> None:
     world = World(log_data=True)
     async with world.mount() as volume:
         handle = await written(volume, b"f", b"bytes")
@@ -376,6 +376,7 @@ async def test_what_is_lost_is_an_error_and_not_looked_for_without_end() -> None
             with pytest.raises(FsError) as caught:
                 await contents(other, handle.ino)
             assert caught.value.code is Code.IO
+            assert "cannot be read" in caplog.text and other.statistics()["blocks"]["bad"]
 
 
 async def test_wrong_bytes_from_the_service_are_not_believed(monkeypatch: pytest.MonkeyPatch) -> None:
