@@ -9,7 +9,7 @@ by itself (``LockTables``), without a word to the service; what was written stay
 lock has the lease recalled first. When that lease ends, however it does, the table goes into the journal at once and
 the service decides from then on (``hand_over``): so it is there before a recall is acknowledged, a new leader's term is
 named, or any question about the inode is answered. A mount that is fenced before is told so by that, and its session
-has ended. Where others have the file too, the same goes for shared locks under a delegation (``Delegating``).
+has ended. Where others have the file too, much the same goes for shared locks (``Delegating``, ``Handing``).
 
 The service does not know processes and descriptors. Who may hold something is noted here, by the number that the
 kernel gives an owner and by the handle that the lock was taken through: a process loses its fcntl locks of a file
@@ -350,8 +350,8 @@ class Locking:
         if want.exclusive or self._tables.full(ino):
             self._undelegate(ino)
         known = owners.get((want.flock, want.owner))
-        excluded = any(one.excludes for one in owners.values())
-        if excluded or (known is not None and known.meets(want)) or not self._delegating.stands(ino):
+        free = self._delegating.stands(ino) and not any(one.excludes for one in owners.values())
+        if not free or (known is not None and known.meets(want)):
             return False
         self._asks(handle, want).holds = True
         self._tables.share(ino, want)
