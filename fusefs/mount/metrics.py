@@ -24,7 +24,7 @@ _COUNTED = {
     "volume_neighbours": "files hits following_files survey_files",
     "volume_claims": "claims inodes in_vain",
     "volume_directories": "pages ahead_fetched",
-    "volume_locks": "locks unlocks waits asked here handed_over",
+    "volume_locks": "locks unlocks waits asked here delegated handed_over",
     "volume_journal": "batches sent lost",
     "mount": "statahead_listings crossings_refused",
     "mount_cache": "contended again pages_around pages_late",
