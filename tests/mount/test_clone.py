@@ -10,7 +10,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
-from tests.harness import FUSEFS, Cluster, refused, run, wait_for
+from tests.harness import FUSEFS, Cluster, contained, refused, run, wait_for
 
 
 def test_a_tree_costs_nothing_twice(volume: Cluster, work: Path) -> None:
@@ -73,7 +73,7 @@ def test_a_file_that_is_mounted_over_another_is_the_one(volume: Cluster, work: P
     (work / "above").write_text("above")
     (work / "below").write_text("below")
     script = 'mount --bind above below && "$0" clone below copy'
-    run("unshare", "--mount", "env", "-C", work, "sh", "-c", script, FUSEFS)
+    run(*contained(work, "env", "-C", work, "sh", "-c", script, FUSEFS))
     assert (work / "copy").read_text() == "above"
 
 
