@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Optional
 
@@ -31,8 +30,8 @@ from fusefs.client.delegating import Delegating
 from fusefs.client.handles import Handle
 from fusefs.client.lockowners import ALL, Key, Owner, Range, outside
 from fusefs.client.lockpace import LockPace
+from fusefs.client.lockretries import Retries
 from fusefs.client.locktables import LockTables
-from fusefs.client.newest import keep_newest
 from fusefs.client.results import expect
 from fusefs.client.session import Session
 from fusefs.client.writeback import WriteBack
@@ -44,9 +43,7 @@ from node.wire.limits import LOCK_ALONE_ASK_S, LOCK_ASK_S, SUBMIT_OPS_MAX
 log = logging.getLogger(__name__)
 
 END = lockset.END
-ASKED_MAX = 4096
 AGAIN_S = 1.0  # until a close that the service has not heard of is told again
-REFUSED_S = 1.0  # who was refused a lock is likely to try again in this time
 TELL_S = 1.0  # to tell it of a lock, also where having the file written back has taken all the time there was
 
 
@@ -60,7 +57,7 @@ class Locking:
         self._adopting = Adopting(session, self._tables)
         self._delegating = Delegating(session)
         self._pace = LockPace()
-        self._refused: OrderedDict[tuple[int, bool], float] = OrderedDict()  # (inode, exclusive) -> when, if last
+        self._retries = Retries(session)
         self._waiting: dict[int, tuple[int, bool]] = {}  # ticket -> (inode, flock)
         self._writeback = writeback
         self._owners: dict[int, dict[Key, Owner]] = {}
@@ -150,14 +147,15 @@ class Locking:
             self._pace.writes(handle.ino)
         else:
             await self._commit(handle, (flock, owner))  # it may be weakened
-        wish = handle.ino, exclusive
         if not self._decides(handle.ino) and (exclusive or not self._delegating.stands(handle.ino)):
             await self._ask(handle.ino)
             await self._adopting.passed(handle.ino)
             if not exclusive and not self._decides(handle.ino):
                 await self._delegating.attempt(handle.ino)
-            if wait is None and not self._decides(handle.ino):
-                await self._refuse(api.GetLock(self._session.id, handle.ino, owner, flock, low, high, exclusive))
+            converts = flock and (flock, owner) in self._owners.get(handle.ino, {})  # the old lock goes in any case
+            if wait is None and not self._decides(handle.ino) and not converts:
+                query = api.GetLock(self._session.id, handle.ino, owner, flock, low, high, exclusive)
+                await self._retries.refuse(query)
         await self._after_closes(handle.ino)  # one may have come meanwhile
         self._check(handle)
         want = lockset.wanted(self._session.id, api.Lock(handle.ino, owner, flock, low, high, exclusive, pid))
@@ -175,9 +173,8 @@ class Locking:
                 granted = await self._submit(handle, op, known, deadline)
                 self._check(handle)  # a repetition is answered also to a session that was fenced since
             if not granted and wait is None:
-                keep_newest(self._refused, wish, trio.current_time(), ASKED_MAX)
-                raise FsError(Code.LOCKED, "somebody else holds a lock")
-            self._refused.pop(wish, None)
+                raise self._retries.refusal(handle.ino, exclusive)
+            self._retries.over(handle.ino, exclusive)
             known.holds = True  # or will, until the wait has ended
             if not granted:
                 assert wait is not None
@@ -382,18 +379,6 @@ class Locking:
             log.info("inode %d: %s", ino, error)  # and so will say whoever is asked for the lock
         if self._decides(ino):  # when that has ended it is worth another question; less soon where locks wait for it
             self._pace.anew(ino, now_s if ino in self._tables else -math.inf)
-
-    async def _refuse(self, query: api.GetLock) -> None:
-        """Raises LOCKED where somebody was refused such a lock a moment ago, and this one is not to be had. Who tries
-        again and again, as SQLite does, costs no entry of the log each time."""
-        wish = query.ino, query.exclusive
-        if self._refused.get(wish, -math.inf) + REFUSED_S < trio.current_time():
-            return
-        if query.flock and (True, query.owner) in self._owners.get(query.ino, {}):
-            return  # a conversion gives up the old lock, also where the new one is refused
-        if (await self._session.query(query, api.LockState)).taken:
-            keep_newest(self._refused, wish, trio.current_time(), ASKED_MAX)
-            raise FsError(Code.LOCKED, "somebody else holds a lock")
 
     def _decide(self, op: api.Lock) -> Optional[bool]:
         """Sync. Lock here; None: the service has to be asked."""

@@ -755,7 +755,7 @@ def test_after_a_refusal_nothing_is_asked_that_is_known(quick_line: None) -> Non
 
 def test_refusals_that_are_decided_here_are_not_remembered_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers on one host try the lock of each job's file."""
-    monkeypatch.setattr("fusefs.client.locking.ASKED_MAX", 8)
+    monkeypatch.setattr("fusefs.client.lockretries.REFUSED_MAX", 8)
 
     async def play(truth: Locks, first: Volume, second: Volume) -> None:
         spool = await own_directory(first)
@@ -769,7 +769,7 @@ def test_refusals_that_are_decided_here_are_not_remembered_without_end(monkeypat
             for handle in (two, one):
                 await first.release(handle)
             await first.unlink(spool, b"job")
-        assert len(first.locking._refused) <= 8
+        assert len(first.locking._retries._refused) <= 8
 
     scene(play)
 
