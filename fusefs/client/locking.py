@@ -321,10 +321,9 @@ class Locking:
             ending = {*ending, *ranged}
         for ino in filter(self._tables.__contains__, ending):  # the journal may find the leases over, and come here too
             self._counts["handed_over"] += 1
-            table = self._tables.take(ino)
-            for one in table.locks:
-                self._owner(ino, (one.flock, one.owner)).sends(lockset.wanted(self._session.id, one))
-            self._session.put_locks(table, self._now_ns())
+            for one in self._tables.untold(ino):
+                self._owner(ino, (one.flock, one.owner)).sends(one)
+            self._session.put_locks(self._tables.take(ino), self._now_ns())
 
     def _sending(self, inos: Collection[int]) -> None:
         """Sync. A change of the locks of these goes to the service. Delegated tables stay, but may be gone before an
@@ -403,7 +402,7 @@ class Locking:
             self._session.leases.facts.worked((ino,))
         return granted
 
-    def _unlock_here(self, ino: int, want: Held, known: Optional[Owner]) -> bool:
+    def _unlock_here(self, ino: int, want: Held, known: Owner) -> bool:
         """Sync. Unlock what is decided here. False: the service has to be asked, too."""
         decides = self._decides(ino)
         if self._tables.refuses(ino, want):
@@ -411,9 +410,9 @@ class Locking:
             return False
         if ino in self._tables:
             self._here(self._tables.unlock(ino, want))
-        if decides and known is not None:
+        if decides:
             known.left.clear()  # nobody waits at the service for what is decided here
-        return decides or (known is not None and not known.meets(want))
+        return decides or not known.meets(want)
 
     def _unlocked(self, ino: int, known: Owner, want: Held) -> None:
         """An owner has nothing in a range any more, anywhere."""
@@ -498,20 +497,22 @@ class Locking:
         op = api.Unlock(handle.ino, owner, flock, low, high)
         if handle.file.dead is not None or handle.file.incarnation != self._session.incarnation:
             return  # all its locks have ended
-        known = self._owners.get(handle.ino, {}).get(key)
-        want = lockset.wanted(self._session.id, op)
-        here = self._unlock_here(handle.ino, want, known)
-        if known is not None and not here:
+        known, want = self._owners.get(handle.ino, {}).get(key), lockset.wanted(self._session.id, op)
+        if known is None:
+            return  # he has nothing anywhere
+        alone = not known.pending
+        if not self._unlock_here(handle.ino, want, known):
             known.sends(want)
-        alone, changes = known is not None and not known.pending, 0 if known is None else known.changes
-        try:
-            if not here:
+            known.holds, known.pending, changes = True, known.pending + 1, known.changes  # perhaps, until he is told
+            try:
                 expect(await self._tell(handle, deadline, op, known=known), api.Done)
-        except FsError as error:
-            if error.code not in (Code.UNKNOWN_SESSION, Code.FENCED):
-                raise
-        # A lock that was asked for meanwhile may come, or have come, after this, as where another thread waits for it
-        if known is not None and alone and known.changes == changes:
+            except FsError as error:
+                if error.code not in (Code.UNKNOWN_SESSION, Code.FENCED):
+                    raise
+            finally:
+                known.pending -= 1
+            alone = alone and known.changes == changes
+        if alone:  # else a request of another thread may come, or have come, after this
             self._unlocked(handle.ino, known, want)
 
     async def _wait(

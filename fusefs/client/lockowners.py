@@ -29,7 +29,7 @@ class Owner:
     def __init__(self) -> None:
         self.handles: dict[Handle, Range] = {}  # and the range around all that was asked for through each
         self.pids: set[int] = set()  # who asked
-        self.pending = 0  # requests for locks under way
+        self.pending = 0  # requests under way, to lock or to unlock
         self.changes = 0  # of all that may have given him more
         self.holds = False
         self.there: Sequence[Held] = ()

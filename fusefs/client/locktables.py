@@ -107,6 +107,11 @@ class LockTables:
         """The inodes that there are tables of."""
         return list(self._rows)
 
+    def untold(self, ino: int) -> list[Held]:
+        """What is held and wanted in a table, but for what the service has already."""
+        row, adopted = self._rows[ino], self._adopted.get(ino, ())
+        return [*[one for one in row.held if one not in adopted], *[one.want for one in row.waiting]]
+
     def take(self, ino: int) -> api.PutLocks:
         """Take a table away, as the service wants it."""
         row, delegated = self._rows.pop(ino), ino in self.delegated

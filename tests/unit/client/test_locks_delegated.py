@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from itertools import product
 from typing import Any
 from unittest import mock
@@ -36,7 +37,7 @@ from tests.seeded import play_schedules, run_seeded
 from tests.sim.beliefs import watched
 
 from . import test_locks_alone
-from .test_locks_alone import Locks, Program, byte, one_file, scene
+from .test_locks_alone import Locks, Program, byte, flock, one_file, scene
 from .test_patience import DATA, chunk_servers
 from .test_recalls import look_after
 
@@ -445,3 +446,64 @@ def test_what_is_noted_of_an_owner_is_little_and_covers_all_he_has_sent(asked: l
         owner.sends(want)
     assert all(covers(owner.there, want) and owner.meets(want) for want in wants) and len(owner.there) <= RANGES_MAX
     assert owner.excludes == any(want.exclusive for want in wants)
+
+
+def test_an_unlock_that_another_has_overtaken_takes_no_later_lock(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await leased_to_both(truth, first, second)
+        await byte(second, two, 0, False)
+        await byte(first, one, 5, False)
+        await first._session.read(api.GetAttr(one.ino), delegate=True)
+        first._session._window.next()  # an older mutation is under way, so later ones shut nothing out
+        call, late = first._session._leader.call, []
+
+        async def lose_the_first(request: Any, *rest: Any) -> Any:
+            if not late and isinstance(request, api.Submit):
+                late.append(request)
+                await trio.sleep(1)
+                raise FsError(Code.TIMEOUT, "")
+            return await call(request, *rest)
+
+        async def unlock() -> None:
+            with suppress(FsError):
+                await byte(first, one, 5, None)
+
+        with mock.patch.object(first._session._leader, "call", lose_the_first):
+            async with trio.open_nursery() as nursery:
+                for _ in range(2):
+                    nursery.start_soon(unlock)
+                    await trio.sleep(0.05)
+        await byte(first, one, 5, False)
+        for _ in range(2):
+            with pytest.raises(FsError, match="LOCKED"):
+                await byte(second, two, 5, True)
+            await call(late[0], first._session.deadline())
+
+    scene(play)
+
+
+def test_an_owner_whose_last_close_crosses_an_adoption_is_forgotten(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await one_file(first, second)
+        closed = await first.open(one.ino, os.O_RDWR)
+        await first.getattr(one.ino)
+        await flock(first, closed, 9)
+        await second.getattr(two.ino)
+        await trio.sleep(2)
+        call, session = truth.links[0].call, first._session
+
+        async def close_meanwhile(request: Any, *data: Any, **how: Any) -> Any:
+            reply = await call(request, *data, **how)
+            if any(getattr(asked, "table", False) for asked in getattr(request, "queries", ())):
+                truth.nursery.start_soon(first.release, closed)
+                await trio.sleep(0.002)
+            return reply
+
+        with mock.patch.object(truth.links[0], "call", close_meanwhile):
+            with mock.patch.object(session, "shut_out", lambda deadline: trio.sleep(0.02)):
+                await byte(first, one, 1, True)
+                await trio.sleep(1)
+        await first.flush(one, 1)
+        assert closed.closed and not session.holds_locks()
+
+    scene(play)
