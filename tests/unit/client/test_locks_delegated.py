@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from itertools import product
 from typing import Any
 from unittest import mock
@@ -131,6 +131,19 @@ async def readers(truth: Locks, first: Volume, second: Volume) -> tuple[Handle, 
         await query(second, two)
     assert first.locking._delegating.stands(one.ino) and second.locking._delegating.stands(one.ino)
     return one, two
+
+
+def before_adoption(truth: Locks, meanwhile: Callable[[], Awaitable[None]]) -> AbstractContextManager[Any]:
+    """Within this, something happens between the service's answer with a table and the first mount's look at it."""
+    call = truth.links[0].call
+
+    async def held_back(request: Any, *data: Any, **how: Any) -> Any:
+        reply = await call(request, *data, **how)
+        if any(getattr(asked, "table", False) for asked in getattr(request, "queries", ())):
+            await meanwhile()
+        return reply
+
+    return mock.patch.object(truth.links[0], "call", held_back)
 
 
 def calls(*volumes: Volume) -> int:
@@ -322,16 +335,12 @@ def test_what_changes_at_the_service_beside_a_delegated_table_is_not_adopted(giv
         truth.leasing.table.cooling.clear()
         truth.leasing.table._cool_s = 0.0
         await trio.sleep(2)
-        call = truth.links[0].call
 
-        async def slow(request: Any, *data: Any, **how: Any) -> Any:
-            reply = await call(request, *data, **how)
-            if any(getattr(asked, "table", False) for asked in getattr(request, "queries", ())):
-                await (byte(first, one, 0, None) if gives_up else byte(first, one, 5, False))
-                await first.locking.unlock(one, 2, flock=False, low=0, high=END)
-            return reply
+        async def change() -> None:
+            await (byte(first, one, 0, None) if gives_up else byte(first, one, 5, False))
+            await first.locking.unlock(one, 2, flock=False, low=0, high=END)
 
-        with mock.patch.object(truth.links[0], "call", slow):
+        with before_adoption(truth, change):
             await first.locking.lock(one, 3, flock=False, low=20, high=20, exclusive=True, pid=7, wait=None)
         if gives_up:
             await first.flush(one, 1)
@@ -490,16 +499,13 @@ def test_an_owner_whose_last_close_crosses_an_adoption_is_forgotten(quick_line: 
         await flock(first, closed, 9)
         await second.getattr(two.ino)
         await trio.sleep(2)
-        call, session = truth.links[0].call, first._session
+        session = first._session
 
-        async def close_meanwhile(request: Any, *data: Any, **how: Any) -> Any:
-            reply = await call(request, *data, **how)
-            if any(getattr(asked, "table", False) for asked in getattr(request, "queries", ())):
-                truth.nursery.start_soon(first.release, closed)
-                await trio.sleep(0.002)
-            return reply
+        async def close() -> None:
+            truth.nursery.start_soon(first.release, closed)
+            await trio.sleep(0.002)
 
-        with mock.patch.object(truth.links[0], "call", close_meanwhile):
+        with before_adoption(truth, close):
             with mock.patch.object(session, "shut_out", lambda deadline: trio.sleep(0.02)):
                 await byte(first, one, 1, True)
                 await trio.sleep(1)
