@@ -24,6 +24,7 @@ import trio
 from fusefs.client.newest import keep_newest
 from fusefs.client.repeats import Repeats
 from fusefs.client.session import Session
+from fusefs.client.streak import Streak
 from metadata.api import GetAttr
 from node.wire.errors import FsError
 
@@ -59,7 +60,7 @@ class Claims:
         self._claimed_s = -math.inf  # when was asked last, and with success
         self._paused_s = -math.inf  # until when nothing is asked for, after a denial: others want the same
         self._pause_s = 0.0  # for how long that was
-        self._edited, self._edited_s = 0, -math.inf  # how many in a row, and when the last one
+        self._edited = Streak()
         self._claims = 0
         self._inodes = 0
         self._in_vain = 0
@@ -76,14 +77,15 @@ class Claims:
 
     async def edit(self, ino: int) -> None:
         """As ``file``, for one that is opened for writing and keeps its content."""
-        if self._edited >= EDITED and self._edited_s > trio.current_time() - SOON_S:
+        if self._edited.length(trio.current_time()) >= EDITED:
             await self.file(ino)
 
     def edited(self, *, written: bool) -> None:
         """Such a one is closed."""
-        now_s = trio.current_time()
-        before = self._edited if self._edited_s > now_s - SOON_S else 0
-        self._edited, self._edited_s = before + 1 if written else 0, now_s
+        if written:
+            self._edited.extend(trio.current_time())
+        else:
+            self._edited.end()
 
     def replaces(self, parent: int, name: bytes) -> bool:
         """Whether this name means something that others have leases on."""

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import trio
 
 from fusefs.client.newest import keep_newest
 from fusefs.client.session import Session
+from fusefs.client.streak import Streak
 from metadata import api
 from node.wire.errors import FsError
 
@@ -25,15 +26,13 @@ ROW_MIN, ROW_MAX = 4, 256  # shared locks; SQLite takes two for a query
 ROW_DENIED = 16  # at least, after a denial
 SWEEP = 16  # files in a row
 USED = 16  # locks that a delegation has to grant, or it was in vain
-PAUSE_S = 1.0  # ends a row
 WATCHED_MAX = 4096
 
 
 @dataclass(slots=True)
 class _File:
-    at_s: float  # of the last lock that the service was asked for
-    needed: int  # in a row
-    row: int = 0
+    needed: int = ROW_MIN
+    row: Streak = field(default_factory=Streak)  # of locks that the service was asked for
     granted: bool = False  # and it was not judged yet of how much use that was
     used: int = 0
 
@@ -41,11 +40,10 @@ class _File:
         """Count a lock that the service is asked for; return whether the row is full with it."""
         if self.granted:
             self.granted, self.needed = False, ROW_MIN if self.used >= USED else min(2 * self.needed, ROW_MAX)
-        self.row = self.row + 1 if now_s - self.at_s < PAUSE_S else 1
-        self.at_s = now_s
-        if self.row < self.needed:
+        if self.row.extend(now_s) < self.needed:
             return False
-        self.row = self.used = 0
+        self.row.end()
+        self.used = 0
         return True
 
 
@@ -55,7 +53,7 @@ class Delegating:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._files: OrderedDict[int, _File] = OrderedDict()
-        self._swept, self._swept_s = 0, 0.0  # files in a row, and when the last one came
+        self._swept = Streak()  # of files
 
     def stands(self, ino: int) -> bool:
         """Whether no other mount gets an exclusive lock, now and for a while, before we have acknowledged a recall."""
@@ -68,7 +66,7 @@ class Delegating:
         if (record := self._session.leases.facts.peek(ino)) is not None:
             record.delegated = False
         if ino in self._files:
-            self._files[ino].row = 0
+            self._files[ino].row.end()
 
     def used(self, ino: int) -> None:
         """A lock was granted by right of one."""
@@ -77,16 +75,14 @@ class Delegating:
 
     def sweeps(self) -> bool:
         """One more file is asked about for a shared lock; return whether the question shall be for a delegation too."""
-        now_s = trio.current_time()
-        self._swept, self._swept_s = self._swept + 1 if now_s - self._swept_s < PAUSE_S else 1, now_s
-        return self._swept >= SWEEP
+        return self._swept.extend(trio.current_time()) >= SWEEP
 
     async def attempt(self, ino: int) -> None:
         """A shared lock is about to go to the service: ask for a delegation first, where it is time to."""
         session, now_s = self._session, trio.current_time()
         if not session.leases.on or not session.journal.enabled or self.stands(ino):
             return
-        file = self._files.get(ino) or _File(now_s, ROW_MIN)
+        file = self._files.get(ino) or _File()
         keep_newest(self._files, ino, file, WATCHED_MAX)
         if not file.due(now_s):
             return
