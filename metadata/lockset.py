@@ -62,8 +62,13 @@ def same_owner(one: Held, other: Held) -> bool:
     return one.owner == other.owner and one.session == other.session and one.flock == other.flock
 
 
+def overlap(one: Held, other: Held) -> bool:
+    """Whether the ranges of two locks have a byte in common, whatever their kinds and owners."""
+    return one.low <= other.high and other.low <= one.high
+
+
 def conflict(one: Held, other: Held) -> bool:
-    """Whether two locks exclude each other."""
+    """Whether two locks exclude each other. Calls nothing: it runs for each of thousands that a file may have."""
     return (
         (one.exclusive or other.exclusive)
         and one.low <= other.high
@@ -313,7 +318,7 @@ def faults(row: LockRow) -> list[str]:
         for other in row.held[index + 1 :]:
             if conflict(one, other):
                 found.append(f"{one} and {other} exclude each other")
-            if same_owner(one, other) and one.low <= other.high and other.low <= one.high:
+            if same_owner(one, other) and overlap(one, other):
                 found.append(f"{one} and {other} overlap")
     found.extend(f"{one} waits for nothing" for one in row.waiting if not blockers(row.held, one.want))
     return found

@@ -48,7 +48,7 @@ class Owner:
         self.changes += 1
         there = lockset.put(self.there, want)
         for one in self.there:
-            if one.exclusive and not want.exclusive and _meet(one, want):
+            if one.exclusive and not want.exclusive and lockset.overlap(one, want):
                 there = lockset.put(there, one)
         if len(there) > RANGES_MAX:
             there = [replace(there[0], high=there[-1].high, exclusive=any(one.exclusive for one in there))]
@@ -56,16 +56,12 @@ class Owner:
 
     def meets(self, want: Held) -> bool:
         """Whether the service may have something of him in this range."""
-        return any(_meet(one, want) for one in self.there)
+        return any(lockset.overlap(one, want) for one in self.there)
 
     @property
     def excludes(self) -> bool:
         """Whether it may have an exclusive lock of him."""
         return any(one.exclusive for one in self.there)
-
-
-def _meet(one: Held, other: Held) -> bool:
-    return one.low <= other.high and other.low <= one.high
 
 
 def outside(ranges: Sequence[Range]) -> Sequence[Range]:

@@ -45,7 +45,7 @@ class LockTables:
     def refuses(self, ino: int, want: Held) -> bool:
         """Whether the service has to take it from here, for this lock or unlock."""
         for one in self._adopted.get(ino, ()):
-            if lockset.same_owner(one, want) and one.low <= want.high and want.low <= one.high:
+            if lockset.same_owner(one, want) and lockset.overlap(one, want):
                 return True
         return self.full(ino)
 
