@@ -276,8 +276,7 @@ class Session(Questions):
                 try:
                     results = await self._bring(mutation, self.deadline())
                 except FsError as error:
-                    if (more := self._sparing.ask(error.code)) is not None:
-                        log.warning("locks granted here do not reach the metadata service: %s%s", error, and_more(more))
+                    self._undelivered("locks granted", error)
                     await trio.sleep(PAUSE_S_MAX)
                     continue
                 if failed := [result for result in results if isinstance(result, api.Failed)]:
@@ -295,12 +294,15 @@ class Session(Questions):
             except FsError as error:
                 if not _worth_repeating(mutation, error.code, trio.current_time() - began_s):
                     raise
-                if (more := self._sparing.ask(error.code)) is not None:
-                    log.warning("changes made here do not reach the metadata service: %s%s", error, and_more(more))
+                self._undelivered("changes made", error)
                 self.journal.refused(error)
             await trio.sleep(PAUSE_S_MAX)
             if mutation.batch:
                 deadline = self.deadline()
+
+    def _undelivered(self, what: str, error: FsError) -> None:
+        if (more := self._sparing.ask(error.code)) is not None:
+            log.warning("%s here do not reach the metadata service: %s%s", what, error, and_more(more))
 
     async def _bring(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
         """Have a part of the journal executed. Waits for no recall and names no new leader's term."""
