@@ -566,7 +566,8 @@ class Locking:
         return known
 
     def _owner(self, ino: int, key: Key) -> Owner:
-        return self._owners.setdefault(ino, {}).setdefault(key, Owner())
+        owners = self._owners.setdefault(ino, {})
+        return owners.get(key) or owners.setdefault(key, Owner())
 
     def _settle(self, ino: int, key: Key) -> None:
         """Forget an owner that holds nothing."""
