@@ -224,8 +224,11 @@ class Closing:
         return self.behind(file) or sealed
 
     def complete(self, file: File) -> None:
-        """What the file's own task is to commit is seen by nobody else: all that was done before has to go before."""
-        if file.private:
+        """What the file's own task is to commit is seen by nobody else: all that was done before has to go before.
+        A journal that is suspended is left alone where no other file has anything."""
+        if not file.private:
+            return
+        if self._journal.takes_data or any(other is not file and self._sealable(other) for other in self._unwritten):
             self._journal.complete()
 
     async def settle(self, file: File, deadline: float) -> None:

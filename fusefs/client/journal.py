@@ -207,9 +207,15 @@ class Journal:
         self._tight = False
 
     def complete(self) -> None:
-        """Something is about to be changed that is not in here: what was written to open files comes first."""
-        if self.takes_data:
+        """Something is about to be changed that is not in here: what was written to open files comes first. Also
+        while it is ``suspended``, for programs go on writing then."""
+        if not self.enabled:
+            return
+        suspended, self._suspended = self._suspended, 0
+        try:
             self._end_unit(hurried=True)
+        finally:
+            self._suspended = suspended
 
     def hurry(self) -> None:
         """Somebody would like to see it arrive."""
@@ -321,7 +327,7 @@ class Journal:
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
-        """Nothing is changed here meanwhile."""
+        """Nothing is changed here meanwhile; bytes of open files come in only by ``complete``."""
         self._suspended += 1
         try:
             yield

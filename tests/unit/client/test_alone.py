@@ -593,6 +593,58 @@ async def test_nor_does_what_the_service_does_while_a_recall_is_served_overtake_
     world.check()
 
 
+@pytest.mark.parametrize("later", ["a name", "a sync", "a recall"])
+@pytest.mark.parametrize("meanwhile", ["an exchange", "a recall"])
+async def test_nor_does_anything_else_while_the_journal_is_suspended(meanwhile: str, later: str) -> None:
+    """Programs go on writing to open files then."""
+    world = World(alone=True)
+
+    def stored(handle: Handle) -> bool:
+        (result,) = world.machine.query([api.GetAttr(handle.ino)])
+        return isinstance(result, api.AttrResult) and result.attr.size > 0
+
+    def check(request: object) -> None:
+        (name,) = world.machine.query([api.Lookup(ROOT_INO, b"later")])
+        if stored(index) or isinstance(name, api.AttrResult):
+            seen.add(stored(log))
+
+    seen: set[bool] = set()
+    async with world.mount() as volume:
+        directory = await own_directory(volume)
+        await volume.mknod(directory, b"second", 0o100644, 0, 0, 0)
+        log, index = [(await volume.create(ROOT_INO, name, 0o644, os.O_RDWR, 0, 0))[0] for name in (b"log", b"index")]
+        for handle in (log, index):
+            await volume.write(handle, 0, b"x")
+            await volume.setattr(handle.ino, size=0)
+        await volume.syncfs()
+        gate = Gate(submits(api.SetAttr if meanwhile == "a recall" else api.Rename))
+        world.member.before.append(gate)
+        world.member.after.append(check)
+        async with trio.open_nursery() as nursery:
+            if meanwhile == "a recall":
+                await volume.setattr(directory, mode=0o700)
+                volume.pushed(1, api.Recall(volume._session.id, 1, (directory,)))
+            else:
+                nursery.start_soon(volume.rename, directory, b"first", directory, b"second", api.RENAME_EXCHANGE)
+            await gate.reached.wait()
+            await trio.testing.wait_all_tasks_blocked()
+            handles = (log,) if later == "a name" else (log, index)
+            assert not volume._session.journal.open and all([handle.file.private for handle in handles])
+            for handle in handles:
+                await volume.write(handle, 0, b"written")
+            if later == "a name":
+                nursery.start_soon(volume.mknod, ROOT_INO, b"later", 0o100644, 0, 0, 0)
+            elif later == "a sync":
+                nursery.start_soon(volume.fsync, index)
+            else:
+                volume.pushed(1, api.Recall(volume._session.id, 2, (index.ino,)))
+            await trio.testing.wait_all_tasks_blocked()
+            gate.opened.set()
+        await trio.testing.wait_all_tasks_blocked()
+        assert seen == {True}, "what was done later is there without what was written before"
+    world.check()
+
+
 async def test_a_directory_stays_known_when_the_service_changes_it_after_the_journal() -> None:
     """Else a large one would be asked for name by name from then on."""
     world = World(alone=True)
