@@ -97,7 +97,7 @@ class Exclusive:
             try:
                 refused = await self.surrender(None, now_s + patience_s)
                 if refused:
-                    await self._session.keep(refused, deadline)
+                    await self._keep(refused, named, deadline)
                 else:
                     named = 0
             except FsError as error:
@@ -105,6 +105,12 @@ class Exclusive:
                     raise
                 if (more := self._sparing.ask(error.code)) is not None:  # each call that waits comes here
                     log.warning("changes made here cannot be brought to a new leader yet: %s%s", error, and_more(more))
-                await self._session.keep([*{*journal.inos(), *self.kept()}], deadline)
+                await self._keep([*{*journal.inos(), *self.kept()}], named, deadline)
         if self.term == term:
             self.term = named
+
+    async def _keep(self, inos: Sequence[int], term: int, deadline: float) -> None:
+        """Not where yet another leader was heard of. Another call may have named ``term`` meanwhile, and the kernel
+        still show what was granted in it, or its locks be on their way: who asks waits for both, and comes again."""
+        if self._session.leases.term == term:
+            await self._session.keep(inos, deadline)

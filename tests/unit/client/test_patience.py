@@ -13,12 +13,12 @@ import trio
 from fusefs.client import recalls
 from fusefs.client.volume import Volume
 from node.wire.errors import Code, FsError
-from node.wire.limits import LEASE_MARGIN_S, MIB, REQUEST_TIMEOUT_S, SESSION_LEASE_S, SURRENDER_S_MAX
+from node.wire.limits import LEASE_MARGIN_S, MIB, RECLAIM_AFTER_S, REQUEST_TIMEOUT_S, SESSION_LEASE_S, SURRENDER_S_MAX
 from node.wire.types import ROOT_INO
 from storage import api as storage
 
 from .test_leases import Truth, change_here, with_two_mounts
-from .test_recalls import look_after
+from .test_recalls import Slow, look_after
 from .test_slow_line import Line
 from .world import always
 
@@ -101,6 +101,33 @@ def test_a_new_leader_waits_for_it_too_and_for_nothing_else(elections: int, time
         assert await tries_on(truth, second) == DATA
         assert first._session.id == session and truth.leasing.table.counts["fenced"] == 0
         assert truth.leasing.table.counts["reclaimed"] >= elections
+
+    with_two_mounts(scene)
+
+
+def test_what_it_keeps_is_told_to_no_leader_before_the_kernel_has_forgotten(quick_line: None) -> None:
+    """Each call that waits tries to bring it. One may give up when the next leader has come and gone."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        other = await second.mkdir(ROOT_INO, b"other", 0o755, 0, 0)
+        await second.syncfs()
+        await write_here(truth, first)
+        session = first._session
+        truth.elect()
+        for _ in range(2):
+            truth.nursery.start_soon(session.renew)
+            await trio.sleep(0.75 * RECLAIM_AFTER_S)
+        await first.getattr(other.ino)
+        assert session.leases.until_s and not session.journal.open
+        kernel = session.recalls.kernel = Slow()
+        truth.elect()
+        truth.nursery.start_soon(session.renew)
+        await trio.sleep(0.4 * RECLAIM_AFTER_S)
+        assert kernel.at_work and truth.leasing.table.awaits(session.id)
+        await trio.sleep(2 * RECLAIM_AFTER_S)
+        assert not truth.leasing.table.in_grace
+        chunk_servers(truth, away=False)
+        assert await tries_on(truth, second) == DATA
 
     with_two_mounts(scene)
 
