@@ -545,6 +545,7 @@ class LeaseTable:
             "released": self.debts.released,
             "doubtful": len(self._doubtful),
             "time_slices": self.slices.count,
+            "time_slice_stretch": self.slices.stretch,
             "precedences": self.precedence.count,
             **self.counts,
         }

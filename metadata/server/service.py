@@ -141,11 +141,12 @@ class Service:
         if self.leasing.withholds(call, about, request.session, again, yielded=yielded):
             return
         table.pend(request.session, about.inos, about.locked)
-        term = table.term
+        term, began_s = table.term, self.node.running_s
 
         def applied(call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
             if table.term == term:
                 table.unpend(request.session, about.inos, about.locked)
+                table.slices.logged(self.node.running_s - began_s)
                 if outcome is not None and request.foreseen:
                     self.leasing.unforeseen(request.session, set(outcome.touched).difference(request.foreseen))
             self._submitted(call, outcome, error)

@@ -15,6 +15,8 @@ who have changed it: who merely looks is served at once.
 * Whether it pays only trying can tell. It does not where each waits for the other's change, or has other work between
   his own. So slices end where nobody is busy in them, or fewer changes are made than before, and are tried again after
   a longer pause each time.
+* A handover consists of entries of the log, and so do the syncs in a slice. Where those take long, as on slow disks or
+  busy hosts, all times are stretched: else a slice would end within its first transaction, or before it has begun.
 """
 
 from __future__ import annotations
@@ -29,6 +31,9 @@ SLICES_MAX = 3  # of that length in one
 LONGER = 2  # times, where more than two take part: handovers would take most of the time. Two are to wait briefly
 HANDOVER_S = 0.04  # for that to come about, at most; and as long again for locks to be given up
 LINGER_S = 0.004  # for what follows an unlock, as removing a lock file does
+ENTRY_S = 0.0015  # the times here are for changes through the log that take so long, or less
+STRETCH_MAX = 6.0
+STRETCH_STEP = 1.25  # by each such change, up or down: so it follows their median, and one that stalls does little
 CHANGES = 4  # through the log, by each of two sessions: then slices begin
 LOCKED = 32  # changes through the log under the same locks: then these are taken to stay, and are not waited for
 QUIET_S = 0.1  # without a change or a slice: then all is as at first
@@ -108,10 +113,11 @@ class _Rota:
     def locked(self) -> list[int]:
         return [ino for ino, inode in self.inodes.items() if inode.locked]
 
-    @property
-    def slice_s(self) -> float:
-        parts = min(len(self.inodes) + len(self.locked), SLICES_MAX)
-        return SLICE_S * parts * (LONGER if len(self.changers) > 2 else 1)
+    def slice_s(self, stretch: float) -> float:
+        """Two that take no locks lose little by a handover, so theirs are not stretched."""
+        locked = len(self.locked)
+        factor = LONGER * stretch if len(self.changers) > 2 else stretch if locked else 1
+        return SLICE_S * min(len(self.inodes) + locked, SLICES_MAX) * factor
 
     def changed_by(self, session: int) -> list[int]:
         return [ino for ino, inode in self.inodes.items() if session in inode.changers]
@@ -135,6 +141,7 @@ class TimeSlices:
         self._rotas: list[_Rota] = []
         self.on_sooner: Fire = lambda: None
         self.count = 0
+        self.stretch = 1.0
 
     def __bool__(self) -> bool:
         return bool(self._rotas)
@@ -147,6 +154,11 @@ class TimeSlices:
 
     # --- what is noticed --------------------------------------------------------------------------------------
 
+    def logged(self, took_s: float) -> None:
+        """A change has taken so long from when it was proposed until it was applied."""
+        stretch = self.stretch * (STRETCH_STEP if took_s > ENTRY_S * self.stretch else 1 / STRETCH_STEP)
+        self.stretch = min(max(stretch, 1.0), STRETCH_MAX)
+
     def changed(self, inos: Iterable[int], by: int, now_s: float, *, locks: bool = False) -> None:
         """A session has these changed through the log, or ``locks`` them there."""
         for ino in inos:
@@ -154,7 +166,7 @@ class TimeSlices:
             inode = self._changed[ino] = rota.inodes[ino] if rota else known or _Inode(now_s, _Pace(now_s))
             if len(self._changed) > INODES_MAX:
                 del self._changed[next(iter(self._changed))]
-            if rota is None and now_s > inode.at_s + QUIET_S:
+            if rota is None and now_s > inode.at_s + QUIET_S * self.stretch:
                 inode.restart(now_s)
             inode.at_s, inode.unchanged = now_s, 0
             (rota or inode).pace.changes += 1
@@ -234,13 +246,16 @@ class TimeSlices:
     def owned(self, ino: int, session: int, now_s: float) -> None:
         """A session has an inode exclusively from now on."""
         if self.entitles(ino, session) and not (rota := self._sliced[ino]).owned and not rota.barred:
-            rota.owned, rota.until_s = True, now_s + rota.slice_s
+            rota.owned, rota.until_s = True, now_s + rota.slice_s(self.stretch)
             self.on_sooner()
 
     @property
     def next_s(self) -> float:
         """When something is ``due``."""
-        return min([rota.until_s if rota.waiting else rota.at_s + QUIET_S for rota in self._rotas], default=math.inf)
+        return min([rota.until_s if rota.waiting else self._quiet_at_s(rota) for rota in self._rotas], default=math.inf)
+
+    def _quiet_at_s(self, rota: _Rota) -> float:
+        return rota.at_s + QUIET_S * self.stretch
 
     def due(self, now_s: float) -> None:
         """Begin the next slices, and end what has become quiet."""
@@ -256,7 +271,7 @@ class TimeSlices:
                     fires += rota.waiting.pop(session)
             for session in [one for one in rota.waiting if self.handover.has_locks(rota.locked, one)]:
                 fires += rota.waiting.pop(session)
-            if not rota.waiting and (not rota.changers or now_s >= rota.at_s + QUIET_S):
+            if not rota.waiting and (not rota.changers or now_s >= self._quiet_at_s(rota)):
                 self._leave(rota, list(rota.inodes), now_s)
                 self._rotas.remove(rota)
         for fire in fires:
@@ -278,7 +293,7 @@ class TimeSlices:
         for inode in rota.inodes.values():
             inode.unchanged += 1
         rota.former, rota.holder, rota.owned, rota.barred = rota.holder, session, False, True
-        rota.at_s = rota.until_s = now_s + HANDOVER_S
+        rota.at_s = rota.until_s = now_s + HANDOVER_S * self.stretch
         self.count += 1
         if self._finished(rota, now_s):
             self._admit(rota, now_s)
@@ -291,12 +306,12 @@ class TimeSlices:
             return False
         for ino in rota.locked:
             rota.inodes[ino].locked = LOCKED
-        rota.until_s = min(rota.until_s, now_s + LINGER_S)
+        rota.until_s = min(rota.until_s, now_s + LINGER_S * self.stretch)
         return rota.former in rota.waiting
 
     def _admit(self, rota: _Rota, now_s: float) -> None:
         rota.barred = False
-        rota.at_s = rota.until_s = now_s + HANDOVER_S
+        rota.at_s = rota.until_s = now_s + HANDOVER_S * self.stretch
         self.handover.vacate(rota.changed_by(rota.holder), rota.locked, rota.holder)
 
     # --- whether it pays --------------------------------------------------------------------------------------

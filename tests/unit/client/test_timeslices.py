@@ -14,8 +14,8 @@ import trio
 from fusefs.client.volume import Volume
 from metadata import api
 from metadata.sharing.timeslices import (
-    CHANGERS_MAX, CHANGES, HANDOVER_S, INODES_MAX, LINGER_S, LOCKED, LONGER, PAUSE_S_MIN, QUIET_S, ROTA_INODES_MAX,
-    SLICE_S, SLICES_MAX, TRIAL, UNUSED, TimeSlices,
+    CHANGERS_MAX, CHANGES, ENTRY_S, HANDOVER_S, INODES_MAX, LINGER_S, LOCKED, LONGER, PAUSE_S_MIN, QUIET_S,
+    ROTA_INODES_MAX, SLICE_S, SLICES_MAX, STRETCH_MAX, STRETCH_STEP, TRIAL, UNUSED, TimeSlices,
 )
 from node.wire.errors import FsError
 from node.wire.types import ROOT_INO
@@ -217,7 +217,7 @@ def test_who_does_not_come_again_makes_slices_neither_longer_nor_a_crowd() -> No
     for visit in range(CHANGERS_MAX):
         slices.changed([INO], C + visit, visit * trial_s)
         assert play_in_turns(slices, visit * trial_s, (A, B), TRIAL) == 2 * TRIAL
-        assert slices._sliced[INO].slice_s == SLICE_S
+        assert slices._sliced[INO].slice_s(1.0) == SLICE_S
 
 
 def test_where_nobody_does_they_are_tried_ever_more_seldom() -> None:
@@ -271,6 +271,39 @@ def test_rotas_and_their_slices_are_bounded() -> None:
     come(slices, B, 0.0, [])
     slices.owned(INO, A, 0.0)
     assert slices.next_s == SLICES_MAX * SLICE_S and not slices.entitles(ROTA_INODES_MAX, A)
+
+
+def test_times_are_stretched_by_what_most_entries_take() -> None:
+    slices = fresh()
+    for took_s, expected in (3 * ENTRY_S, 3.0), (60.0, STRETCH_MAX), (ENTRY_S / 10, 1.0):
+        for _ in range(10):
+            slices.logged(took_s)
+        assert expected / STRETCH_STEP < slices.stretch < expected * STRETCH_STEP
+    for took_s in [60.0, ENTRY_S, ENTRY_S] * 10:
+        slices.logged(took_s)
+        assert slices.stretch <= STRETCH_STEP
+
+
+@pytest.mark.parametrize(
+    ("sessions", "locks", "slices_long"),
+    [((A, B), False, 1), ((A, B), True, 2 * STRETCH_MAX), ((A, B, C), False, LONGER * STRETCH_MAX)],
+)
+def test_with_a_slow_log_they_begin_all_the_same_and_last_longer(
+    sessions: tuple[int, ...], locks: bool, slices_long: float
+) -> None:
+    slices, now_s = fresh(), 0.0
+    slices.stretch = STRETCH_MAX
+    for session in sessions * CHANGES:
+        slices.changed([INO], session, now_s := now_s + 2 * QUIET_S, locks=locks)
+    assert slices.next_s == now_s + STRETCH_MAX * QUIET_S
+    come(slices, A, now_s, through := list[int]())
+    come(slices, B, now_s, through)
+    if locks:
+        assert slices.next_s == now_s + STRETCH_MAX * LINGER_S
+        slices.due(now_s := slices.next_s)
+    assert through == [A] and slices.next_s == now_s + STRETCH_MAX * HANDOVER_S
+    slices.owned(INO, A, now_s)
+    assert slices.next_s == pytest.approx(now_s + slices_long * SLICE_S)
 
 
 def test_what_is_not_changed_any_more_leaves_the_rota() -> None:

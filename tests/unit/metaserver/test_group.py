@@ -16,7 +16,7 @@ from metadata import api
 from metadata.raft.core import Role
 from metadata.raft.messages import Kind, Message
 from metadata.server.peers import Wiped
-from metadata.sharing.timeslices import CHANGES
+from metadata.sharing.timeslices import CHANGES, STRETCH_MAX
 from metadata.store.replay import Damaged
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
@@ -55,6 +55,15 @@ async def test_the_leader_has_time_slices_and_ends_them(tmp_path: Path, monkeypa
         for number in range(4 * CHANGES):  # each waits for the end of the other's, in the end
             await sessions[number % 2].do(make(b"%d" % number))
         assert made[1].statistics()["time_slices"] > 1
+
+
+async def test_they_are_longer_where_its_log_is_slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("metadata.sharing.timeslices.ENTRY_S", 1e-9)
+    async with world(tmp_path, 1) as made:
+        session = await Session.open(made)
+        for number in range(10):
+            await session.do(make(b"%d" % number))
+        assert made[1].statistics()["time_slice_stretch"] == STRETCH_MAX
 
 
 async def test_an_entry_is_one_append_to_each_follower(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
