@@ -91,7 +91,8 @@ async def test_a_follower_applies_what_has_collected_before_it_leads(
         session = await Session.open(made)
         leader = await made.leader()
         heir = node_of(made, leader % 3 + 1)
-        monkeypatch.setattr(heir, "_tick", lambda: None)
+        due = heir.ticker.due
+        monkeypatch.setattr(heir.ticker, "due", lambda now_s: due(now_s) and False)  # it catches up at each tick too
         lags = []
         for number in range(2 * UNAPPLIED_ENTRIES_MAX + 5):
             await session.do(make(b"%d" % number))
