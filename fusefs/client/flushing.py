@@ -69,11 +69,15 @@ class Flushing:
         return request.results
 
     async def _wait(self, file: File, request: Flush) -> None:
-        """Wait until the task has granted a wish, or nothing has moved for so long that it never will."""
+        """Wait until the task has granted a wish, or nothing has moved for so long that it never will. What the task
+        submits ends by itself, but waits for the journal as long as that moves. A write waits for the task's word in
+        any case: nobody else can keep its bytes from being committed after it has failed."""
         while not request.done.is_set():
             until = max(request.deadline, file.moving_until, self._committer.patient_until) + GRACE_S
             if trio.current_time() >= until:
-                return
+                if not (request.written or file.submitting):
+                    return
+                until = trio.current_time() + GRACE_S
             with killable(), trio.move_on_at(until):
                 await request.done.wait()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 from typing import Any
 
 import pytest
@@ -10,17 +11,19 @@ import trio
 import trio.testing
 
 from fusefs.client.closing import Closing
+from fusefs.client.commit import Committer
 from fusefs.client.handles import Handle
 from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
 from metadata.api import Submit
 from node.wire.errors import Code, FsError
-from node.wire.limits import LOG_DATA_COMMIT_BYTES
+from node.wire.limits import LOG_DATA_COMMIT_BYTES, MIB
 from storage.api import Put
 
 from .test_leases import Link, Truth, with_two_mounts
 from .test_shared_writes import looked_at
-from .world import always, contents, once
+from .test_slow_line import Line
+from .world import always, contents, once, own_directory
 
 SIZE = LOG_DATA_COMMIT_BYTES + 1  # so it needs chunk servers
 
@@ -122,5 +125,45 @@ def test_a_seek_is_not_shown_one_that_is_taken_back() -> None:
             await trio.sleep(0.01)
             with pytest.raises(FsError, match="BEYOND_END"):
                 await second.seek(handle, 3, data=True)
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("paged", [False, True], ids=["write", "sync"])
+def test_who_commits_behind_a_journal_that_moves_waits_for_it(paged: bool) -> None:
+    """His commit is sent in the end: told of an error before, he would have it come over what others write since."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.world.log_data = True
+        directory = await own_directory(first)
+        mine, _ = await looked_at(truth, first, second)
+        await trio.sleep(5)
+        truth.world.store.before.append(Line(3 * 125_000))
+        for number in range(6):
+            handle, _ = await first.create(directory, b"%d" % number, 0o600, os.O_WRONLY, 0, 0)
+            await first.write(handle, 0, random.Random(number).randbytes(4 * MIB + 1))  # so one after the other
+            await first.release(handle)
+        began_s = trio.current_time()
+        await first.write(mine, 0, b"new", paged=paged)
+        if paged:
+            await first.fsync(mine)
+        assert trio.current_time() > began_s + 2 * ClientOptions().request_timeout_s
+        assert await contents(second, mine.ino) == b"new"
+
+    with_two_mounts(scene)
+
+
+def test_one_does_not_fail_while_its_commit_is_still_to_be_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    put = Committer.put
+
+    async def stand_still(*arguments: Any, **how: Any) -> None:
+        await put(*arguments, **how)
+        await trio.sleep(2 * ClientOptions().request_timeout_s)
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        mine, _ = await looked_at(truth, first, second)
+        monkeypatch.setattr(Committer, "put", stand_still)
+        await first.write(mine, 0, b"new")
+        assert await contents(second, mine.ino) == b"new"
 
     with_two_mounts(scene)
