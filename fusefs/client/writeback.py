@@ -193,6 +193,8 @@ class WriteBack:
                 await self._bring_late(file)
             elif program and file.journaled and not file.exclusive and self._options.write_through:
                 await self._closing.given(file)  # among the bytes of that batch it could not be taken back
+            elif program and self._goes_through(file) and self._closing.behind(file):
+                await self._closing.settle(file, self._flushing.deadline())  # meanwhile another wish might commit it
             elif program and not append and (file.replaces(offset, length) or (file.line and not waited)):
                 await self._turns.until_free(file, offset, length, self._flushing.moves)  # nor over dirty ones
                 waited = True
@@ -207,6 +209,12 @@ class WriteBack:
                     file.append_base = offset if file.known is None else max(offset, file.known.size)
                 continue
             self.check(handle, paged)
+
+    def _goes_through(self, file: File) -> bool:
+        """Whether a write(2) would be committed before it returns. Unlike ``stays`` this decides nothing."""
+        if file.exclusive or not self._options.write_through:
+            return False
+        return bool(file.through or file.submitting) or self._closing.size(file.ino) is None
 
     def stays(self, file: File, paged: bool = False) -> bool:
         """Whether bytes that are written to a file now may stay here until they are asked for. Not beside others that

@@ -167,3 +167,28 @@ def test_one_does_not_fail_while_its_commit_is_still_to_be_sent(monkeypatch: pyt
         assert await contents(second, mine.ino) == b"new"
 
     with_two_mounts(scene)
+
+
+def test_one_that_has_waited_in_vain_for_the_journal_of_a_former_leader_does_not_come_later() -> None:
+    """The new leader takes the name of its file, and what is behind that waits for chunk servers."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        directory = await own_directory(first)
+        stuck, _ = await first.create(directory, b"stuck", 0o600, os.O_RDWR, 0, 0)
+        await first.syncfs()
+        truth.world.store.before.append(always(Put, Code.UNREACHABLE))
+        truth.links[0].connected = False
+        mine, _ = await first.create(directory, b"f", 0o600, os.O_RDWR, 0, 0)
+        await first.write(stuck, 0, b"s" * SIZE)
+        await first.release(stuck)
+        await trio.sleep(1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fail, first, mine, 0)
+            await trio.sleep(3)
+            truth.elect()
+            truth.links[0].connected = True
+        truth.world.store.before.clear()
+        await trio.sleep(60)
+        assert await contents(second, mine.ino) == await contents(first, mine.ino) == b""
+
+    with_two_mounts(scene)
