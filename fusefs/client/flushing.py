@@ -154,6 +154,9 @@ class Flushing:
             file.stuck = error.code is Code.TIMEOUT
             if request.written:
                 self._unwritten.refused(file, request.written)
+            if 0 < request.written <= self._committer.doubted(file) and error.code is not Code.TIMEOUT:
+                # It may still land, which no other error lets a program expect
+                request.error = FsError(Code.TIMEOUT, f"an append is in doubt; last: {error}")
             self._unwritten.failed(file, error)
         except Exception:
             request.error = FsError(Code.IO, "write-back failed unexpectedly")

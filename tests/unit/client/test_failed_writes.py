@@ -192,3 +192,26 @@ def test_one_that_has_waited_in_vain_for_the_journal_of_a_former_leader_does_not
         assert await contents(second, mine.ino) == await contents(first, mine.ino) == b""
 
     with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("refusal", [Code.MEMBER_FULL, Code.NO_SPACE])
+def test_an_append_that_is_in_doubt_is_not_told_of_a_full_disk(refusal: Code) -> None:
+    """It lands when there is room: who believed that error would append it twice."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        async def fill_up() -> None:
+            await trio.sleep(1)
+            refuse(truth.links[1], refusal)
+
+        _, log = await looked_at(truth, first, second, os.O_RDWR | os.O_APPEND)
+        refuse(truth.links[1], Code.UNREACHABLE)
+        truth.nursery.start_soon(fill_up)
+        with pytest.raises(FsError, match="^TIMEOUT"):
+            await second.write(log, 0, b" doubtful")
+        with pytest.raises(FsError, match=f"^{refusal.name}"):
+            await second.write(log, 0, b" refused")
+        refuse(truth.links[1], None)
+        await trio.sleep(10)
+        assert await contents(first, log.ino) == b"old doubtful"
+
+    with_two_mounts(scene)
