@@ -13,6 +13,7 @@ read-ahead that thrashes, it is then left off in that directory, for longer each
 from __future__ import annotations
 
 import math
+import stat
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
@@ -25,8 +26,9 @@ from fusefs.client.newest import keep_newest
 from fusefs.client.repeats import Repeats
 from fusefs.client.session import Session
 from fusefs.client.streak import Streak
-from metadata.api import GetAttr
+from metadata.api import GetAttr, GetExtents
 from node.wire.errors import FsError
+from node.wire.limits import BLOCK_BYTES_MAX
 
 SOON_S = 1.0
 PAUSE_S_MIN, PAUSE_S_MAX = 0.125, 1.0  # after a denial; what others have only looked at is denied for a tenth
@@ -65,20 +67,21 @@ class Claims:
         self._inodes = 0
         self._in_vain = 0
 
-    async def file(self, ino: int) -> bool:
-        """As ``name``, for a file whose attributes are to be changed."""
+    async def file(self, ino: int, *, data: bool = False) -> bool:
+        """As ``name``, for a file whose attributes are to be changed. ``data``: its content too, so the extents of
+        small ones come along; else each would cost a question of its own."""
         if not self._shared(ino) or not self._session.journal.open:
             return False
         place = self._place(ino)
         if place is not None:
             record = self._session.leases.facts.peek(place[0])
-            return record is not None and record.names.get(place[1]) == ino and await self._from(*place, ())
-        return self._claimed_s > trio.current_time() - SOON_S and await self._claim([ino], [ino])
+            return record is not None and record.names.get(place[1]) == ino and await self._from(*place, (), data)
+        return self._claimed_s > trio.current_time() - SOON_S and await self._claim([ino], [ino], data)
 
     async def edit(self, ino: int) -> None:
         """As ``file``, for one that is opened for writing and keeps its content."""
         if self._edited.length(trio.current_time()) >= EDITED:
-            await self.file(ino)
+            await self.file(ino, data=True)
 
     def edited(self, *, written: bool) -> None:
         """Such a one is closed."""
@@ -94,7 +97,7 @@ class Claims:
     async def name(self, parent: int, name: bytes) -> bool:
         """This name could not be changed here. Return whether that may be tried again: others have given up their
         leases on what it means, and on the directory."""
-        return await self._from(parent, name, (parent,))
+        return await self._from(parent, name, (parent,), False)
 
     def resume(self, inos: Iterable[int]) -> None:
         """This mount's time slice of these begins. Claims in it are granted, however they fared before; and if it made
@@ -102,7 +105,7 @@ class Claims:
         for directory in filter(None, map(self._directories.get, inos)):
             directory.entry, directory.paused_s, self._paused_s = None, -math.inf, -math.inf
 
-    async def _from(self, parent: int, name: bytes, needed: tuple[int, ...]) -> bool:
+    async def _from(self, parent: int, name: bytes, needed: tuple[int, ...], data: bool) -> bool:
         """Ask for a file and those that follow it. Without what else is ``needed`` that counts as denied."""
         leases, journal = self._session.leases, self._session.journal
         record = leases.facts.peek(parent)
@@ -122,17 +125,18 @@ class Claims:
         following = names[at : at + window]
         directory.until, directory.entry = following[-1], journal.newest
         inos = [*needed, *map(record.names.__getitem__, following)]
-        return await self._claim([ino, *needed], list(filter(self._shared, inos)))
+        return await self._claim([ino, *needed], list(filter(self._shared, inos)), data)
 
-    async def _claim(self, needed: list[int], inos: list[int]) -> bool:
+    async def _claim(self, needed: list[int], inos: list[int], data: bool) -> bool:
         """Ask for the leases on ``inos``; return whether those that are ``needed`` are ours alone now.
 
         Raises IO where locks have ended meanwhile, as ``Session.believe``."""
         self._claims += 1
         self._inodes += len(inos)
         under = self._session.standing
+        layouts = [GetExtents(ino, 0, BLOCK_BYTES_MAX) for ino in inos if data and self._lacks_layout(ino)]
         try:
-            await self._session.read(*map(GetAttr, inos), own=True)
+            await self._session.read(*map(GetAttr, inos), *layouts, own=True)
         except FsError:
             self._session.believe(under)
             return False  # whoever asks the service is told why
@@ -165,6 +169,12 @@ class Claims:
         """Whether something is known of an inode that is not ours alone, or was not when its attributes were told."""
         record = self._session.leases.facts.peek(ino)
         return record is not None and (record.attr is None or not record.exclusive)
+
+    def _lacks_layout(self, ino: int) -> bool:
+        """Whether this is a file of one chunk whose extents are not known."""
+        record = self._session.leases.facts.peek(ino)
+        attr = None if record is None or record.layout is not None else record.attr
+        return attr is not None and stat.S_ISREG(attr.mode) and attr.size <= BLOCK_BYTES_MAX
 
     def _window(self, parent: int, name: bytes) -> int:
         """How many to ask for; 0: it is the first one for a while, and may be the only one."""

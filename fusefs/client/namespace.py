@@ -135,7 +135,7 @@ class Namespace:
         if opened is not None:
             opened.check()
         file = self._files.get(op.ino)
-        result = await self._here(op.ino, lambda: self._set_here(op, file))
+        result = await self._here(op.ino, lambda: self._set_here(op, file), data=bool(op.size))
         if result is None:
             there = partial(self._set_there, op, file, opened.incarnation if opened else None, self._session.standing)
             result = await between_purges(there, self._session.deadline())
@@ -288,10 +288,12 @@ class Namespace:
         """Whether attributes of a file may be changed now. Where others wait to be granted a wish, behind them."""
         return file is None or _at_rest(file) or (not file.wishes and self._closing.seal(file))
 
-    async def _here(self, ino: int, change: Callable[[], Optional[api.AttrResult]]) -> Optional[api.AttrResult]:
-        """Change attributes by ourselves, if need be once others have let go of the inode."""
+    async def _here(
+        self, ino: int, change: Callable[[], Optional[api.AttrResult]], *, data: bool = False
+    ) -> Optional[api.AttrResult]:
+        """Change attributes by ourselves, if need be once others have let go of the inode. ``data``: as of a claim."""
         result = change() if self._lasts(ino) else None
-        if result is None and await self._claims.file(ino) and self._lasts(ino):
+        if result is None and await self._claims.file(ino, data=data) and self._lasts(ino):
             result = change()
         return result
 

@@ -37,10 +37,10 @@ def served(truth: Truth, *, journals: bool = False) -> list[Any]:
     return seen
 
 
-async def write(volume: Volume, name: bytes) -> None:
+async def write(volume: Volume, name: bytes, data: bytes = b"x") -> None:
     await volume.getattr(ROOT_INO)  # as the kernel does first
     handle, _ = await volume.create(ROOT_INO, name, 0o644, os.O_WRONLY, 0, 0)
-    await volume.write(handle, 0, b"x")
+    await volume.write(handle, 0, data)
     await volume.flush(handle)
     await volume.release(handle)
 
@@ -49,10 +49,10 @@ async def listed(volume: Volume) -> list[api.Attr]:
     return [attr for _, attr, _ in await volume.readdir(volume.opendir(ROOT_INO), 0)]
 
 
-async def made_and_looked_at(truth: Truth, maker: Volume, other: Volume) -> None:
+async def made_and_looked_at(truth: Truth, maker: Volume, other: Volume, data: bytes = b"x") -> None:
     truth.leasing.table._cool_s = 1.0
     for name in NAMES:
-        await write(maker, name)
+        await write(maker, name, data)
     await maker.syncfs()
     await listed(other)
 
@@ -121,6 +121,24 @@ def test_files_that_others_have_seen_are_edited_here_and_left_to_them_by_who_onl
         assert sum([isinstance(one, api.Commit) for one in seen]) < 10
         assert writes or second._session.leases.recalls == recalls
         assert [attr.size for attr in await listed(second)] == [1 + writes] * len(NAMES)
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("cuts", [False, True])
+def test_their_extents_come_along_where_they_are_appended_to_or_cut(cuts: bool) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await made_and_looked_at(truth, first, second, b"xyz")
+        await listed(first)
+        await trio.sleep(5.0)
+        calls = first._session.statistics()["leader"]["calls"]
+        for name in NAMES:
+            handle = await first.open((await first.lookup(ROOT_INO, name)).ino, os.O_WRONLY)
+            await (first.setattr(handle.ino, size=1) if cuts else first.write(handle, 3, b"more"))
+            await first.release(handle)
+        await first.syncfs()
+        assert first._session.statistics()["leader"]["calls"] - calls < len(NAMES) / 4
+        assert [attr.size for attr in await listed(second)] == [1 if cuts else 7] * len(NAMES)
 
     with_two_mounts(scene)
 
