@@ -145,7 +145,8 @@ class Neighbours:
         self._order = order
         self._blocks = blocks
         self._nursery = nursery
-        self._places: OrderedDict[int, tuple[int, bytes]] = OrderedDict()  # inode -> where it was found last
+        # Inode -> where it was found last, and whether it has bytes and was not read since
+        self._places: OrderedDict[int, tuple[int, bytes, bool]] = OrderedDict()
         self._walks: OrderedDict[int, _Walk] = OrderedDict()  # by directory
         self._tour = Tour()
         self._following = Following(session, blocks, nursery, order, self._larger)
@@ -176,8 +177,8 @@ class Neighbours:
         """Names were looked up or listed."""
         places = self._places
         for name, attr in entries:
-            if attr.size and stat.S_ISREG(attr.mode):
-                places[attr.ino] = parent, name
+            if stat.S_ISREG(attr.mode):
+                places[attr.ino] = parent, name, attr.size > 0
                 places.move_to_end(attr.ino)
             elif stat.S_ISDIR(attr.mode):
                 self._hold(parent, (attr,))
@@ -186,14 +187,15 @@ class Neighbours:
 
     def place(self, ino: int) -> Optional[tuple[int, bytes]]:
         """In which directory a file was found last, and by what name."""
-        return self._places.get(ino)
+        place = self._places.get(ino)
+        return place and place[:2]
 
     def reading(self, ino: int) -> None:
         """A file is read from its beginning."""
-        place = self._places.pop(ino, None)
-        if place is None or not self._session.leases.on:
+        parent, name, unread = self._places.get(ino, (0, b"", False))
+        if not unread or not self._session.leases.on:
             return
-        parent, name = place
+        self._places[ino] = parent, name, False  # kept for who changes it next, as a formatter does
         self._session.leases.again.reading(parent)
         attr = self._session.leases.attr(ino, self._session.now_s())
         if attr is not None and not _is_small(attr):

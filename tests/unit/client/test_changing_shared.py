@@ -143,6 +143,26 @@ def test_their_extents_come_along_where_they_are_appended_to_or_cut(cuts: bool) 
     with_two_mounts(scene)
 
 
+@pytest.mark.parametrize("data", [b"x", b""])
+def test_files_that_others_have_seen_are_rewritten_here_also_after_they_were_read(data: bytes) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await made_and_looked_at(truth, first, second, data)
+        files = await listed(first)
+        await trio.sleep(5.0)
+        seen = served(truth)
+        for attr in files:  # the kernel knows the names
+            reader = await first.open(attr.ino, os.O_RDONLY)
+            assert await first.read(reader, 0, 100) == data
+            await first.release(reader)
+            writer = await first.open(attr.ino, os.O_WRONLY | os.O_TRUNC)
+            await first.write(writer, 0, b"tidy")
+            await first.release(writer)
+        assert sum([isinstance(one, (api.SetAttr, api.Commit)) for one in seen]) < 10
+        assert [attr.size for attr in await listed(second)] == [4] * len(NAMES)
+
+    with_two_mounts(scene)
+
+
 def test_who_is_denied_files_that_were_just_looked_at_asks_again_soon() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         await made_and_looked_at(truth, first, second)
