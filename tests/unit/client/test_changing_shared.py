@@ -128,8 +128,8 @@ def test_files_that_others_have_seen_are_edited_here_and_left_to_them_by_who_onl
 @pytest.mark.parametrize("cuts", [False, True])
 def test_their_extents_come_along_where_they_are_appended_to_or_cut(cuts: bool) -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
-        await made_and_looked_at(truth, first, second, b"xyz")
-        await listed(first)
+        await made_and_looked_at(truth, second, first, b"xyz")  # the maker knows how few extents they have
+        await listed(second)
         await trio.sleep(5.0)
         calls = first._session.statistics()["leader"]["calls"]
         for name in NAMES:
