@@ -45,7 +45,9 @@ class _Directory:
 
     at_s: float
     window: int = WINDOW_MIN
-    until: bytes = b""  # up to this name they were asked for
+    first: bytes = b""  # from this name
+    until: bytes = b""  # up to this one they were asked for
+    backwards: bool = False  # those before a name were, as for rsync(1), which removes the last one first
     entry: Optional[int] = None  # the newest of the journal then; until it is known whether that was of use
     pause_s: float = 0.0
     paused_s: float = -math.inf  # until when nothing is asked for here
@@ -122,8 +124,8 @@ class Claims:
             return False
         names = record.ordered() if record.complete else [name]
         at = bisect_left(names, name)
-        following = names[at : at + window]
-        directory.until, directory.entry = following[-1], journal.newest
+        following = names[max(at + 1 - window, 0) : at + 1] if directory.backwards else names[at : at + window]
+        directory.first, directory.until, directory.entry = following[0], following[-1], journal.newest
         inos = [*needed, *map(record.names.__getitem__, following)]
         return await self._claim([ino, *needed], list(filter(self._shared, inos)), data)
 
@@ -185,7 +187,9 @@ class Claims:
         if directory is None or not again:
             directory = _Directory(now_s)
         elif directory.until:
-            directory.window = min(2 * directory.window, WINDOW_MAX) if name > directory.until else WINDOW_MIN
+            goes_on = name < directory.first if directory.backwards else name > directory.until
+            directory.window = min(2 * directory.window, WINDOW_MAX) if goes_on else WINDOW_MIN
+            directory.backwards = name < directory.first
         directory.at_s = now_s
         keep_newest(self._directories, parent, directory, WATCHED_MAX)
         return directory.window if (again or self._claimed_s > soon_s) and self._paused_s <= now_s else 0

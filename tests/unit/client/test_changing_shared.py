@@ -163,6 +163,18 @@ def test_files_that_others_have_seen_are_rewritten_here_also_after_they_were_rea
     with_two_mounts(scene)
 
 
+def test_who_removes_the_last_name_first_asks_as_seldom() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await made_and_looked_at(truth, first, second)
+        await listed(first)
+        await trio.sleep(5.0)
+        for name in reversed(NAMES):
+            await first.unlink(ROOT_INO, name)
+        assert first._claims.statistics()["claims"] < 10 and await listed(second) == []
+
+    with_two_mounts(scene)
+
+
 def test_who_is_denied_files_that_were_just_looked_at_asks_again_soon() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         await made_and_looked_at(truth, first, second)
