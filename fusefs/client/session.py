@@ -133,7 +133,8 @@ class Session(Questions):
             if granted and reply.shared is not None and self.journal.enabled:
                 trusted = lesson.trusted.intersection(api.shown(reply.results))
                 self.leases.own(ticket, trusted, frozenset(reply.shared), frozenset(reply.locked), self.now_s())
-            if first:  # else the answer may be one that was recorded, when less was over
+            # Else the answer may be one that was recorded, when less was over; or of numbers that have begun anew
+            if first and mutation.session == self.id:
                 self.leases.certain(lowest)
             if isinstance(last := mutation.ops[-1], api.Commit) and not last.base_version:  # so a program has written
                 self._committed = api.Settled(mutation.session, mutation.sequence, last.ino)
