@@ -145,7 +145,7 @@ class Neighbours:
         self._order = order
         self._blocks = blocks
         self._nursery = nursery
-        # Inode -> where it was found last, and whether it has bytes and was not read since
+        # Inode -> where it was found last, and whether it was not read since
         self._places: OrderedDict[int, tuple[int, bytes, bool]] = OrderedDict()
         self._walks: OrderedDict[int, _Walk] = OrderedDict()  # by directory
         self._tour = Tour()
@@ -177,8 +177,8 @@ class Neighbours:
         """Names were looked up or listed."""
         places = self._places
         for name, attr in entries:
-            if stat.S_ISREG(attr.mode):
-                places[attr.ino] = parent, name, attr.size > 0
+            if attr.size and stat.S_ISREG(attr.mode):
+                places[attr.ino] = parent, name, True
                 places.move_to_end(attr.ino)
             elif stat.S_ISDIR(attr.mode):
                 self._hold(parent, (attr,))

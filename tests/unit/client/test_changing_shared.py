@@ -143,16 +143,15 @@ def test_their_extents_come_along_where_they_are_appended_to_or_cut(cuts: bool) 
     with_two_mounts(scene)
 
 
-@pytest.mark.parametrize("data", [b"x", b""])
-def test_files_that_others_have_seen_are_rewritten_here_also_after_they_were_read(data: bytes) -> None:
+def test_files_that_others_have_seen_are_rewritten_here_also_after_they_were_read() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
-        await made_and_looked_at(truth, first, second, data)
+        await made_and_looked_at(truth, first, second)
         files = await listed(first)
         await trio.sleep(5.0)
         seen = served(truth)
         for attr in files:  # the kernel knows the names
             reader = await first.open(attr.ino, os.O_RDONLY)
-            assert await first.read(reader, 0, 100) == data
+            assert await first.read(reader, 0, 100) == b"x"
             await first.release(reader)
             writer = await first.open(attr.ino, os.O_WRONLY | os.O_TRUNC)
             await first.write(writer, 0, b"tidy")
