@@ -16,7 +16,8 @@ who have changed it: who merely looks is served at once.
   his own. So slices end where nobody is busy in them, or fewer changes are made than before, and are tried again after
   a longer pause each time.
 * A handover consists of entries of the log, and so do the syncs in a slice. Where those take long, as on slow disks or
-  busy hosts, all times are stretched: else a slice would end within its first transaction, or before it has begun.
+  busy hosts, both are stretched: else a slice would end within its first transaction, or before it has begun. But a
+  long slice is only for who was busy in his last: others would wait for one who has come for a single change.
 """
 
 from __future__ import annotations
@@ -104,6 +105,8 @@ class _Rota:
     unused: int = 0  # slices since anybody was busy
     unused_by: dict[int, int] = field(default_factory=dict)  # a session's, since it was, or has gone through the log
     come: set[int] = field(default_factory=set)  # those whose turn it has been in this trial
+    busy: set[int] = field(default_factory=set)  # those who have made good use of the inodes since their last began
+    earned: bool = False  # the holder was one of them
 
     @property
     def changers(self) -> set[int]:
@@ -115,7 +118,7 @@ class _Rota:
 
     def slice_s(self, stretch: float) -> float:
         """Two that take no locks lose little by a handover, so theirs are not stretched."""
-        locked = len(self.locked)
+        locked, stretch = len(self.locked), stretch if self.earned else 1
         factor = LONGER * stretch if len(self.changers) > 2 else stretch if locked else 1
         return SLICE_S * min(len(self.inodes) + locked, SLICES_MAX) * factor
 
@@ -125,6 +128,7 @@ class _Rota:
     def dismiss(self, session: int) -> None:
         """He takes no part until he changes one of the inodes through the log again."""
         self.unused_by.pop(session, None)
+        self.busy.discard(session)
         for inode in self.inodes.values():
             inode.changers.pop(session, None)
 
@@ -166,7 +170,7 @@ class TimeSlices:
             inode = self._changed[ino] = rota.inodes[ino] if rota else known or _Inode(now_s, _Pace(now_s))
             if len(self._changed) > INODES_MAX:
                 del self._changed[next(iter(self._changed))]
-            if rota is None and now_s > inode.at_s + QUIET_S * self.stretch:
+            if rota is None and now_s > inode.at_s + QUIET_S:
                 inode.restart(now_s)
             inode.at_s, inode.unchanged = now_s, 0
             (rota or inode).pace.changes += 1
@@ -203,6 +207,7 @@ class TimeSlices:
         for ino in busy:
             if (rota := self._sliced.get(ino)) is not None and session in rota.inodes[ino].changers:
                 rota.unused_by[session] = rota.unused = 0
+                rota.busy.add(session)
 
     def stir(self) -> None:
         """Locks may have been given up, or have become known."""
@@ -252,10 +257,7 @@ class TimeSlices:
     @property
     def next_s(self) -> float:
         """When something is ``due``."""
-        return min([rota.until_s if rota.waiting else self._quiet_at_s(rota) for rota in self._rotas], default=math.inf)
-
-    def _quiet_at_s(self, rota: _Rota) -> float:
-        return rota.at_s + QUIET_S * self.stretch
+        return min([rota.until_s if rota.waiting else rota.at_s + QUIET_S for rota in self._rotas], default=math.inf)
 
     def due(self, now_s: float) -> None:
         """Begin the next slices, and end what has become quiet."""
@@ -271,7 +273,7 @@ class TimeSlices:
                     fires += rota.waiting.pop(session)
             for session in [one for one in rota.waiting if self.handover.has_locks(rota.locked, one)]:
                 fires += rota.waiting.pop(session)
-            if not rota.waiting and (not rota.changers or now_s >= self._quiet_at_s(rota)):
+            if not rota.waiting and (not rota.changers or now_s >= rota.at_s + QUIET_S):
                 self._leave(rota, list(rota.inodes), now_s)
                 self._rotas.remove(rota)
         for fire in fires:
@@ -292,6 +294,8 @@ class TimeSlices:
         rota.tried += 1
         for inode in rota.inodes.values():
             inode.unchanged += 1
+        rota.earned = session in rota.busy
+        rota.busy.discard(session)
         rota.former, rota.holder, rota.owned, rota.barred = rota.holder, session, False, True
         rota.at_s = rota.until_s = now_s + HANDOVER_S * self.stretch
         self.count += 1

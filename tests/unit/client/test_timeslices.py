@@ -285,25 +285,26 @@ def test_times_are_stretched_by_what_most_entries_take() -> None:
 
 
 @pytest.mark.parametrize(
-    ("sessions", "locks", "slices_long"),
-    [((A, B), False, 1), ((A, B), True, 2 * STRETCH_MAX), ((A, B, C), False, LONGER * STRETCH_MAX)],
+    ("sessions", "locks", "plain", "longer"),
+    [((A, B), False, 1, 1), ((A, B), True, 2, STRETCH_MAX), ((A, B, C), False, LONGER, STRETCH_MAX)],
 )
-def test_with_a_slow_log_they_begin_all_the_same_and_last_longer(
-    sessions: tuple[int, ...], locks: bool, slices_long: float
+def test_with_a_slow_log_a_slice_is_longer_after_one_that_was_used(
+    sessions: tuple[int, ...], locks: bool, plain: int, longer: float
 ) -> None:
-    slices, now_s = fresh(), 0.0
+    slices, now_s = sliced(*sessions, locks=locks), 0.0
     slices.stretch = STRETCH_MAX
-    for session in sessions * CHANGES:
-        slices.changed([INO], session, now_s := now_s + 2 * QUIET_S, locks=locks)
-    assert slices.next_s == now_s + STRETCH_MAX * QUIET_S
     come(slices, A, now_s, through := list[int]())
-    come(slices, B, now_s, through)
-    if locks:
-        assert slices.next_s == now_s + STRETCH_MAX * LINGER_S
+    for holder, following, factor in (A, B, 1), (B, A, 1), (A, B, longer), (B, A, 1), (A, B, 1):
+        come(slices, following, now_s, through)
+        if through[-1:] != [holder]:
+            assert slices.next_s == now_s + STRETCH_MAX * LINGER_S
+            slices.due(now_s := slices.next_s)
+        assert through[-1] == holder and slices.next_s == now_s + STRETCH_MAX * HANDOVER_S
+        slices.owned(INO, holder, now_s)
+        assert slices.next_s == pytest.approx(now_s + plain * factor * SLICE_S)
         slices.due(now_s := slices.next_s)
-    assert through == [A] and slices.next_s == now_s + STRETCH_MAX * HANDOVER_S
-    slices.owned(INO, A, now_s)
-    assert slices.next_s == pytest.approx(now_s + slices_long * SLICE_S)
+        if slices.count == 2:
+            slices.worked([(INO, 100)], [INO], A)
 
 
 def test_what_is_not_changed_any_more_leaves_the_rota() -> None:
