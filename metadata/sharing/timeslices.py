@@ -118,9 +118,9 @@ class _Rota:
 
     def slice_s(self, stretch: float) -> float:
         """Two that take no locks lose little by a handover, so theirs are not stretched."""
-        locked, stretch = len(self.locked), stretch if self.earned else 1
-        factor = LONGER * stretch if len(self.changers) > 2 else stretch if locked else 1
-        return SLICE_S * min(len(self.inodes) + locked, SLICES_MAX) * factor
+        locked, several = len(self.locked), len(self.changers) > 2
+        plain_s = SLICE_S * min(len(self.inodes) + locked, SLICES_MAX) * (LONGER if several else 1)
+        return plain_s * stretch if self.earned and (several or locked) else plain_s
 
     def changed_by(self, session: int) -> list[int]:
         return [ino for ino, inode in self.inodes.items() if session in inode.changers]
