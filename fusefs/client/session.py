@@ -27,7 +27,7 @@ from fusefs.client.results import expect, whole
 from metadata import api
 from node.host.sparing import Sparing, and_more
 from node.wire.codec import encode
-from node.wire.errors import BOTCHED, UNDECIDED, Code, FsError
+from node.wire.errors import BOTCHED, NO_ROOM, UNDECIDED, Code, FsError
 
 log = logging.getLogger(__name__)
 
@@ -76,11 +76,22 @@ class Session(Questions):
                 self.believe(under)
                 return await self.finish(mutation, deadline)
             except FsError as error:
+                refused = error.code in NO_ROOM and not mutation.journal
+                if refused and await self._may_be_made(mutation, deadline):  # noqa: ASYNC120  cancelled, it may be too
+                    raise FsError(Code.TIMEOUT, f"a change is in doubt; last: {error}") from error
                 if error.code not in ENDED or incarnation is not None or mutation.doubtful:
                     raise
             finally:
                 open_end = bool(mutation.sequence) and not mutation.over
                 self.abandon(mutation, keep=open_end and keeps is not None and keeps(mutation))
+
+    async def _may_be_made(self, mutation: Mutation, deadline: float) -> bool:
+        """Of one that is refused now. A try that was not answered may have been executed by another leader, or be the
+        very entry that waits for room."""
+        try:
+            return mutation.doubtful and await self.outcome(mutation, deadline) != (api.Done(),)
+        except FsError:
+            return True
 
     async def change(self, op: api.Op, kind: type[R], incarnation: Optional[int] = None, under: int = 0) -> R:
         """Execute one mutation; raises what it failed with."""

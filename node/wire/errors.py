@@ -116,8 +116,9 @@ TRANSIENT = REFUSALS | {
 }
 # A peer has failed at a request, or its answer cannot be read
 BOTCHED = frozenset({Code.IO, Code.PROTOCOL})
+NO_ROOM = frozenset({Code.NO_SPACE, Code.MEMBER_FULL})
 # A mutation that fails so may have been executed, by this try or one before: only its own number finds that out
-UNDECIDED = REFUSALS | BOTCHED | {Code.TIMEOUT, Code.NO_SPACE, Code.MEMBER_FULL, Code.OVERLOADED}
+UNDECIDED = REFUSALS | BOTCHED | NO_ROOM | {Code.TIMEOUT, Code.OVERLOADED}
 
 
 class FsError(Exception):

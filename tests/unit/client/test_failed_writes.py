@@ -18,6 +18,7 @@ from fusefs.client.volume import Volume
 from metadata.api import Submit
 from node.wire.errors import Code, FsError
 from node.wire.limits import LOG_DATA_COMMIT_BYTES, MIB
+from node.wire.types import ROOT_INO
 from storage.api import Put
 
 from .test_leases import Link, Truth, with_two_mounts
@@ -213,5 +214,41 @@ def test_an_append_that_is_in_doubt_is_not_told_of_a_full_disk(refusal: Code) ->
         refuse(truth.links[1], None)
         await trio.sleep(10)
         assert await contents(first, log.ino) == b"old doubtful"
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("change", ["write", "rename"])
+@pytest.mark.parametrize(
+    ("arrived", "takes_removals", "told"),
+    [(False, True, "NO_SPACE"), (True, True, "TIMEOUT"), (True, False, "TIMEOUT")],
+)
+def test_no_change_is_told_of_a_full_disk_if_a_try_without_an_answer_may_have_made_it(
+    change: str, arrived: bool, takes_removals: bool, told: str
+) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        link = truth.links[1]
+
+        async def fills_up(request: Any, *data: Any, timeout_s: float) -> Any:
+            if arrived or not isinstance(request, Submit):
+                answer = await Link.call(link, request, *data, timeout_s=timeout_s)
+            if not isinstance(request, Submit):
+                return answer
+            truth.node.full = True
+            refuse(link, None if takes_removals else Code.MEMBER_FULL)
+            raise FsError(Code.UNREACHABLE, "the answer was lost")
+
+        mine, theirs = await looked_at(truth, first, second)
+        link.call = fills_up
+        with pytest.raises(FsError, match=f"^{told}"):
+            if change == "write":
+                await second.write(theirs, 0, b"new")
+            else:
+                await second.rename(ROOT_INO, b"f", ROOT_INO, b"g")
+        refuse(link, None)
+        truth.node.full = False
+        await trio.sleep(10)
+        renamed = truth.world.machine.child(ROOT_INO, b"g") == mine.ino
+        assert (renamed or await contents(first, mine.ino) == b"new") == arrived
 
     with_two_mounts(scene)
