@@ -288,13 +288,21 @@ class Mount:
         handle = await self._open(parent, name, os.O_RDWR)
         if handle is None:
             return
+        async with self._released(handle):
+            await self._fault(handle)
 
+    async def _fault(self, handle: Handle) -> None:
         async def read() -> int:
             return int.from_bytes(bytes(await self.volume.read(handle, 0, BYTES, held=True)), "big")
 
-        async with self._released(handle):
-            await self.wire.running()
-            await self.kernel.fill(handle.ino, read)
+        await self.wire.running()
+        await self.kernel.fill(handle.ino, read)
+
+    def _lost_to_another(self, ino: int) -> bool:
+        """Whether leases have just ended here, and another mount has the file to itself. The kernel has no page of it
+        then, or a stale one, for which README promises nothing."""
+        files = [mount.volume._files.get(ino) for mount in self.sea.mounts if mount is not self]
+        return self.volume._session.recalls.giving_all > 0 and any(file and file.exclusive for file in files)
 
     async def store(self, parent: int, name: bytes) -> None:
         """Map a file, change it, and wait until that is durable."""
@@ -304,6 +312,8 @@ class Mount:
         sea, key, value = self.sea, (handle.ino, DATA), self.sea.next_value()
         plain = value.to_bytes(BYTES, "big")
         async with self._released(handle), self._locks[handle.ino]:
+            if self._lost_to_another(handle.ino):
+                await self._fault(handle)
             if self.kernel.size(handle.ino) < BYTES:
                 return  # there is no page
             sea.contents[name_block(plain)] = value
