@@ -279,6 +279,8 @@ class Collector:
         self, record: ServerRecord, blocks: Sequence[bytes], epoch: int, pg_epoch: int, missing: dict[bytes, int]
     ) -> None:
         if record.server in self._failed or not self._fleet().alive(record.server):
+            if self._circumstances() != self._able:
+                self._able = None  # it may be back before the next round, which would see no change
             return  # asked again when it is back
         try:
             at, most, least_s = 0, GC_DELETE_BLOCKS_MIN, GC_CALL_S

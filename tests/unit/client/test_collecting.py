@@ -318,6 +318,32 @@ async def test_a_server_that_is_away_keeps_candidates_and_hears_of_them_later() 
         assert not world.machine.candidates(1 << 30)
 
 
+async def test_a_server_that_falls_silent_within_a_round_and_is_back_for_the_next_hears_of_all(
+    monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only its heartbeats were missed, so no call has failed."""
+    monkeypatch.setattr("metadata.server.collector.GC_PAGE_BLOCKS", 2)
+    world = GcWorld()
+    async with world.mount() as volume:
+        for number in range(4):
+            await write(volume, b"f", DATA + b"%d" % number)
+            await volume.unlink(ROOT_INO, b"f")
+    third = world.reals[2]
+
+    def silent_after_its_first_delete() -> Fleet:
+        fleet = world.fleet()
+        fleet.beats[3].alive = not third.deletes
+        return fleet
+
+    world.collector._fleet = silent_after_its_first_delete
+    await world.collect(3)
+    assert [len(store.live()) for store in world.reals] == [0, 0, 2]
+    world.collector._fleet = world.fleet
+    await world.collect(3)
+    world.check_nothing_stays()
+    assert not world.machine.candidates(1 << 30)
+
+
 @pytest.mark.parametrize("wait_s", [0, GC_CALL_S])
 @pytest.mark.parametrize("servers", [3, 4])
 async def test_a_server_that_lives_and_does_not_delete_holds_up_no_other(
