@@ -8,7 +8,8 @@ A round has three steps, one after the other:
 2. *Delete*. Candidates two epochs old go to every server of their placement group that is not out, with the condition
    that nobody touched them since. Those that all of these servers have deleted are forgotten, by an entry that looks
    again whether they are still candidates. A block that one of them kept stays a candidate and is tried again. What is
-   left on one that was out is read by the others when it comes back, and listed by them; where all are out it waits.
+   left on one that was out is read by the others when it comes back, and listed by them; where all complete members
+   are out it waits.
 3. *Advance* the epoch, only where something waits for it. A state from a backup is behind the epochs of chunk
    servers, which would list, and so compact, nothing until it has caught up: it goes beyond theirs at once.
 
@@ -31,7 +32,7 @@ be a candidate is deleted, or kept as a candidate, after that. Copies that repai
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple, Optional
 
 import trio
@@ -255,7 +256,8 @@ class Collector:
         for block in blocks:
             row = self._row(block)
             members = [server for server in row if server in records]
-            missing[block] = len(members) or len(away.intersection(row))
+            awaited = () if self._any_complete(block, members) else away.intersection(row)
+            missing[block] = len(members) + len(awaited)
             for server in members:
                 wanted.setdefault(server, []).append(block)
         async with trio.open_nursery() as nursery:
@@ -274,6 +276,14 @@ class Collector:
     def _row(self, block: bytes) -> Iterable[int]:
         table = self._machine.table
         return table[group_of(block, len(table))] if table else ()
+
+    def _any_complete(self, block: bytes, members: Collection[int]) -> bool:
+        """Whether one of these members of a block's row is neither filling nor leaving: such may go without reading."""
+        if not members:
+            return False
+        groups = self._machine.groups
+        group = groups[group_of(block, len(groups))]
+        return any(server not in group.filling and server not in group.leaving for server in members)
 
     async def _delete_on(
         self, record: ServerRecord, blocks: Sequence[bytes], epoch: int, pg_epoch: int, missing: dict[bytes, int]

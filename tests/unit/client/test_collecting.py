@@ -78,6 +78,28 @@ async def test_what_was_removed_while_all_servers_were_out_is_deleted_when_they_
         world.check_nothing_stays()
 
 
+@pytest.mark.parametrize("filling", [(), (2,)])
+async def test_what_a_substitute_has_deleted_is_deleted_on_who_was_out_too(filling: tuple[int, ...]) -> None:
+    """One that still fills may be withdrawn, and never read what is left. A complete member does, and lists it."""
+    world = GcWorld(servers=2, replicas=1)
+    move(world, (1,))
+    async with world.mount() as volume:
+        await write(volume, b"f")
+        await world.collect(3)
+        await volume.unlink(ROOT_INO, b"f")
+        await volume.syncfs()
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "out"))
+    move(world, (1, 2), filling)
+    await world.collect(5)
+    assert bool(world.machine.candidates(1 << 30)) == bool(filling)
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "serving"))
+    move(world, (1,))
+    await world.collect(5)
+    assert not world.machine.candidates(1 << 30)
+    if filling:
+        world.check_nothing_stays()
+
+
 async def test_a_writer_that_dies_between_put_and_commit_leaves_nothing() -> None:
     world = GcWorld()
     async with world.mount() as volume:
