@@ -42,6 +42,7 @@ class Entry(Struct, eq=False):
     carry: bool = False  # little data may travel with its commit: somebody waits for it
     group: Optional[Group] = None  # on its way to the chunk servers, to be committed in a batch
     number: int = 0
+    vital: bool = False  # the file replaces another: nothing overtakes these bytes, and they are never given up
 
 
 class Unit(NamedTuple):
@@ -74,6 +75,15 @@ class Data(Protocol):
 
     def hasten(self, *, carry: bool) -> None:
         """The journal waits for what is reserved; with ``carry`` somebody waits for the journal."""
+        ...
+
+    def carry(self, file: File, group: Group) -> bool:
+        """Have the first bytes of a new file travel with their commit, so that they need no chunk server. False where
+        they cannot."""
+        ...
+
+    async def put(self, file: File, group: Group) -> None:
+        """Put a group that ``put_again`` has not helped; then that may be tried anew. Raises as any put."""
         ...
 
     def message(self, file: File, put: Group) -> api.Commit:

@@ -34,7 +34,7 @@ from fusefs.client.askers import killable
 from fusefs.client.batching import BATCH_OPS, SAME, Data, Entry, Growth, Unit, gather
 from fusefs.client.ledger import PASSING
 from metadata import api
-from node.wire.errors import Code, FsError
+from node.wire.errors import NO_ROOM, Code, FsError
 from node.wire.limits import INO_RANGE_MAX, JOURNAL_LAG_S, JOURNAL_STILL_S, SUBMIT_BASES_MAX, SUBMIT_OPS_MAX
 
 if TYPE_CHECKING:
@@ -178,6 +178,15 @@ class Journal:
         if alone:
             self._mark()
 
+    def secure(self, file: File) -> bool:
+        """A file is about to replace another. Return whether its bytes, which are all in here, are sure to arrive
+        before: elsewhere the journal goes on without those that chunk servers refuse, and both files would be lost."""
+        entry = next((one for one in reversed(self._entries) if one.file is file), None)
+        if entry is None or entry.group is None or file.journaled > 1:
+            return False
+        entry.vital = entry.vital or self.data.carry(file, entry.group)
+        return entry.vital
+
     def _append(self, entry: Entry) -> None:
         self._channel.changed_here()
         entry.number = number = self._number = self._number + 1
@@ -314,7 +323,7 @@ class Journal:
         if not self._sending:  # a file's own task was refused, and nothing here waits for it
             return
         self._refused = True
-        if error.code is not Code.MEMBER_FULL:
+        if error.code not in NO_ROOM:
             self._full_since_s = None
         elif self._full_since_s is None:
             self._full_since_s = trio.current_time()
@@ -494,7 +503,11 @@ class Journal:
                 return
             entry.carry = False
             behind = [one.group for one in islice(self._entries, 1, SUBMIT_OPS_MAX) if one.group is not None]
-            if not await self.data.put_again(entry.file, entry.group, error.code, behind) and self._first(entry):
+            if await self.data.put_again(entry.file, entry.group, error.code, behind) or not self._first(entry):
+                return
+            if entry.vital and error.code in (Code.LOG_FULL, Code.STALE_EPOCH):
+                await self._put_at_last(entry)
+            else:
                 await self._bring_data(entry)  # once more, with everything that can be done about it
             return
         log.error("a change of inodes %s that was made here failed at the service: %s", list(entry.inos), error)
@@ -503,6 +516,17 @@ class Journal:
             self._versions.pop(ino, None)
         self._leave(entry)
         self.on_failed(entry.inos, error)
+
+    async def _put_at_last(self, entry: Entry) -> None:
+        """Neither the log nor chunk servers take vital bytes: all waits until those do, as the log itself has to."""
+        assert entry.file is not None and entry.group is not None
+        with self._sent_now():
+            while self._first(entry):
+                try:
+                    return await self.data.put(entry.file, entry.group)
+                except FsError as error:
+                    self.refused(error)
+                await trio.sleep(RETRY_S)
 
     def _leave(self, entry: Entry) -> None:
         assert self._entries[0] is entry

@@ -324,15 +324,16 @@ class Namespace:
         return True
 
     def _replaces_early(self, op: api.Rename) -> bool:
-        """Whether a file would be replaced by one whose bytes are not stored yet. The order of the journal is not
-        enough then: where chunk servers refuse them it goes on, and both would be lost."""
+        """Whether a file would be replaced by one whose bytes are not stored yet, nor sure to be before."""
         if not self._writeback.dirty or op.flags:
             return False
         leases, now_s = self._session.leases, self._session.now_s()
         if not leases.name(op.new_parent, op.new_name, now_s):
             return False
         file = self._files.get(leases.name(op.parent, op.name, now_s) or 0)
-        return file is not None and not _at_rest(file)
+        if file is None or _at_rest(file):
+            return False
+        return not (self._sealed(file) and not file.unsealed and self._session.journal.secure(file))
 
     def _rename_here(self, op: api.Rename) -> bool:
         parent, name, new_parent, new_name = op.parent, op.name, op.new_parent, op.new_name

@@ -64,6 +64,18 @@ class Parcels:
             group.done.set()
         return carried
 
+    def take_out(self, group: Group) -> bool:
+        """As ``carry``, for a group that was added. False once its put has begun."""
+        others = [item for item in self._waiting if item.group is not group]
+        if len(others) == len(self._waiting) or not self.carry(group):
+            return False
+        self._bytes -= group.bytes
+        if others:
+            self._waiting[:] = others
+        else:
+            self._waiting = []  # the next one lingers for its own time
+        return True
+
     async def _linger(self, parcel: list[Item]) -> None:
         await trio.sleep(LINGER_S)
         if parcel is self._waiting:

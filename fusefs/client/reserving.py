@@ -57,6 +57,18 @@ class Reserving:
         """The journal waits for what it has reserved; with ``carry`` somebody waits for the journal."""
         self._parcels.hasten(carry=carry)
 
+    def carry(self, file: File, group: Group) -> bool:
+        """Have the first bytes of a new file travel with their commit, so that they need no chunk server. False where
+        they cannot: they are too many or on their way already, or their chunk might have to be rewritten."""
+        if not file.fresh or file.extents or len(group.runs) > 1:
+            return False
+        return bool(group.data) or self._parcels.take_out(group)
+
+    async def put(self, file: File, group: Group) -> None:
+        """Put a group that ``put_again`` has not helped; then that may be tried anew. Raises as any put."""
+        await self._committer.put_together([group], self._flushing.step(file))
+        group.again = False
+
     def message(self, file: File, put: Group) -> Commit:
         """The commit of a finished put, none of whose chunks is crowded."""
         return self._committer.message(file, [put])

@@ -1,0 +1,149 @@
+"""A small new file replaces another without waiting, as for ``sed -i``: whatever is full, one of the two is there."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections import Counter
+from contextlib import suppress
+from typing import Any
+from unittest import mock
+
+import pytest
+import trio
+
+from fusefs.client.journal import Journal
+from fusefs.client.parcels import LINGER_S
+from fusefs.client.volume import Volume
+from metadata import api
+from metadata.state import logged
+from node.wire.errors import Code, FsError
+from node.wire.limits import LOG_DATA_COMMIT_BYTES, LOG_DATA_STATE_BYTES
+from storage.api import Put
+from tests.harness import LONG
+from tests.seeded import play_schedules, run_seeded
+
+from .world import World, always, contents, own_directory
+
+SCHEDULES = 1000 if LONG else 20
+
+
+async def replace(volume: Volume, directory: int, data: bytes, *, closed: bool = True, pause_s: float = 0.0) -> None:
+    """Write a file beside ``f`` and rename it to that."""
+    name = b"new%d" % len(data)
+    handle, _ = await volume.create(directory, name, 0o644, os.O_WRONLY, 0, 0)
+    try:
+        await volume.write(handle, 0, data)
+        if closed:
+            await volume.flush(handle)
+        await trio.sleep(pause_s)
+        await volume.rename(directory, name, directory, b"f")
+    finally:
+        await volume.release(handle)  # noqa: ASYNC102  nobody cancels it
+
+
+async def with_old(volume: Volume) -> int:
+    """A directory with a durable ``f`` of one byte."""
+    directory = await own_directory(volume)
+    await replace(volume, directory, b"o")
+    await volume.syncfs()
+    return directory
+
+
+def stored_size(world: World, directory: int) -> int:
+    """Of ``f``, as it would be if the mount died now."""
+    (found,) = world.machine.query((api.Lookup(directory, b"f"),))
+    assert isinstance(found, api.AttrResult)
+    return found.attr.size
+
+
+@pytest.mark.parametrize("closed", [True, False])
+async def test_it_waits_for_nobody_and_needs_no_chunk_server(closed: bool, autojump_clock: object) -> None:
+    world = World(alone=True, log_data=True)
+    async with world.mount() as volume:
+        directory = await with_old(volume)
+        world.store.full = True
+        for size in range(2, 50):
+            await replace(volume, directory, b"x" * size, closed=closed)
+        assert stored_size(world, directory) == 1
+        await volume.syncfs()
+        assert await contents(volume, (await volume.lookup(directory, b"f")).ino) == b"x" * 49
+        assert stored_size(world, directory) == 49
+    world.check()
+
+
+async def test_where_the_log_is_full_too_all_waits_for_room(autojump_clock: object) -> None:
+    world = World(alone=True, log_data=True)
+    async with world.mount() as volume:
+        directory = await with_old(volume)
+        world.store.full = True
+        with mock.patch.object(logged, "LOG_DATA_STATE_BYTES", 1):
+            await replace(volume, directory, b"new")
+            await replace(volume, directory, b"newer")  # which makes the bytes before needless, but for a crash
+            with pytest.raises(FsError, match="MEMBER_FULL"):
+                await volume.flush_all()
+            await trio.sleep(100)
+            assert stored_size(world, directory) == 1
+            world.store.full = False
+            await trio.sleep(1)
+            await volume.syncfs()
+        assert await contents(volume, (await volume.lookup(directory, b"f")).ino) == b"newer"
+    world.check()
+
+
+async def schedule(seed: int) -> Counter[str]:
+    """Chunk servers and the log fill up and go away as they like; ``f`` is looked at after each entry of the log."""
+    rng, world, counts = random.Random(seed), World(alone=True, log_data=True), Counter[str]()
+    apply, emptied = world.apply, []
+
+    def looked_at(*command: Any) -> Any:
+        reply = apply(*command)
+        if not stored_size(world, directory):
+            emptied.append(trio.current_time())
+        return reply
+
+    async def trouble() -> None:
+        while True:
+            await trio.sleep(rng.choice((0.01, 0.3, 40.0)) * rng.random())
+            world.store.full = rng.random() < 0.4
+            world.store.before[:] = [always(Put, Code.UNREACHABLE)] * (rng.random() < 0.2)
+            logged.LOG_DATA_STATE_BYTES = rng.choice((1, LOG_DATA_STATE_BYTES))
+            for _ in range(rng.choice((0, 0, 3))):
+                world.advance_epoch()
+
+    async with world.mount() as volume:
+        directory, newest = await with_old(volume), b"o"
+        world.apply = looked_at
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trouble)
+            for number in range(2, 40):
+                data = rng.randbytes(number + rng.choice((0, 0, 0, 5000, LOG_DATA_COMMIT_BYTES)))
+                pause_s = rng.choice((0.0, 0.0, 3 * LINGER_S)) * rng.random()
+                with suppress(FsError):
+                    await replace(volume, directory, data, closed=rng.random() < 0.8, pause_s=pause_s)
+                    newest = data
+                    counts["replaced"] += 1
+                await trio.sleep(rng.choice((0.0, 0.1, 3.0)) * rng.random())
+            nursery.cancel_scope.cancel()
+        world.store.full, world.store.before[:] = False, []
+        await trio.sleep(100)
+        assert not emptied, "a file was replaced by one without its bytes"
+        assert await contents(volume, (await volume.lookup(directory, b"f")).ino) == newest
+    world.check()
+    return counts
+
+
+def play(seed: int) -> Counter[str]:
+    with mock.patch.object(logged, "LOG_DATA_STATE_BYTES", LOG_DATA_STATE_BYTES):
+        return run_seeded(seed, schedule, seed)
+
+
+def test_the_old_or_the_new_is_there_at_every_moment() -> None:
+    assert play_schedules("replacing", SCHEDULES, play)["replaced"] > 10 * SCHEDULES
+
+
+def test_not_so_if_such_bytes_may_be_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Journal, "_put_at_last", Journal._bring_data)
+    with pytest.raises((AssertionError, ExceptionGroup)) as caught:
+        play_schedules("replacing", SCHEDULES, play)
+    assert "without its bytes" in repr(caught.value)
