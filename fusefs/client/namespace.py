@@ -273,6 +273,9 @@ class Namespace:
 
     def _set_here(self, op: api.SetAttr, file: Optional[File]) -> Optional[api.AttrResult]:
         """Attributes may be set before data that the journal has not; a size may not."""
+        record = self._local.owned(op.ino) if op.drop_setid else None
+        if record is not None and record.attr is not None and record.attr.mode & (stat.S_ISUID | stat.S_ISGID):
+            self._session.recalls.changing((op.ino,))  # the answer to a write or an open tells the kernel no mode
         if op.size is not None and file is not None and not _at_rest(file):
             return self._closing.erase(file, op.size, None, lambda gone: self._local.set_attr(op, gone))
         return self._local.set_attr(op) if self._free(file) else None

@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import run
+from fusefs.mount.wanted import WANTED_S
+from tests.harness import Cluster, run
 
 NOBODY = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--")
 
@@ -114,6 +115,32 @@ def test_a_write_takes_setuid(how: str, work: Path) -> None:
     assert stat.S_IMODE(path.stat().st_mode) == 0o6777, "not from root"
     run(*NOBODY, "sh", "-c", write, cwd=work)
     assert stat.S_IMODE(path.stat().st_mode) == 0o777
+
+
+@pytest.mark.parametrize("change", [": > tool", "echo >> tool"])
+def test_who_asks_for_the_mode_alone_is_told_that_setuid_has_gone(change: str, work: Path) -> None:
+    """After a write the kernel asks again for size and times only."""
+    (work / "tool").touch()
+    (work / "tool").chmod(0o6777)
+    assert run("stat", "-c", "%a", "tool", cwd=work).stdout == "6777\n"
+    run(*NOBODY, "sh", "-c", change, cwd=work)
+    assert run("stat", "-c", "%a", "tool", cwd=work).stdout == "777\n"
+
+
+def test_who_runs_a_file_that_he_has_filled_past_the_pages(volume: Cluster, work: Path, tmp_path: Path) -> None:
+    """No read of it has the kernel ask for attributes there."""
+    direct = volume.mount(tmp_path / "direct", "-o", "pages=off")
+    try:
+        place = direct / work.name / "own"
+        place.mkdir()
+        time.sleep(2 * WANTED_S)  # until then the kernel believes nothing of what is made in it
+        (place / "tool").touch()
+        (place / "tool").chmod(0o6777)
+        fill = "f = os.open('tool', os.O_WRONLY); os.write(f, open('/usr/bin/id', 'rb').read()); os.close(f)"
+        program = f"import os; {fill}; os.execv('./tool', ['id', '-u'])"
+        assert run(*NOBODY, "/usr/bin/python3", "-c", program, cwd=place).stdout == "65534\n"
+    finally:
+        volume.umount(direct)
 
 
 DIRECT = os.O_RDWR | os.O_DIRECT
