@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import mmap
 import os
 import shutil
+import signal
 import stat
 import struct
+import subprocess
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from fusefs.mount.wanted import WANTED_S
-from tests.harness import Cluster, run
+from tests.harness import Cluster, run, wait_for
 
 NOBODY = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--")
 
@@ -127,20 +130,37 @@ def test_who_asks_for_the_mode_alone_is_told_that_setuid_has_gone(change: str, w
     assert run("stat", "-c", "%a", "tool", cwd=work).stdout == "777\n"
 
 
-def test_who_runs_a_file_that_he_has_filled_past_the_pages(volume: Cluster, work: Path, tmp_path: Path) -> None:
-    """No read of it has the kernel ask for attributes there."""
+@pytest.fixture
+def direct_tool(volume: Cluster, work: Path, tmp_path: Path) -> Iterator[Path]:
+    """An empty setuid file on a mount where no read has the kernel ask for attributes."""
     direct = volume.mount(tmp_path / "direct", "-o", "pages=off")
     try:
-        place = direct / work.name / "own"
-        place.mkdir()
+        tool = direct / work.name / "own" / "tool"
+        tool.parent.mkdir()
         time.sleep(2 * WANTED_S)  # until then the kernel believes nothing of what is made in it
-        (place / "tool").touch()
-        (place / "tool").chmod(0o6777)
-        fill = "f = os.open('tool', os.O_WRONLY); os.write(f, open('/usr/bin/id', 'rb').read()); os.close(f)"
-        program = f"import os; {fill}; os.execv('./tool', ['id', '-u'])"
-        assert run(*NOBODY, "/usr/bin/python3", "-c", program, cwd=place).stdout == "65534\n"
+        tool.touch()
+        tool.chmod(0o6777)
+        yield tool
     finally:
         volume.umount(direct)
+
+
+def test_who_runs_a_file_that_he_has_filled_past_the_pages(direct_tool: Path) -> None:
+    fill = "f = os.open('tool', os.O_WRONLY); os.write(f, open('/usr/bin/id', 'rb').read()); os.close(f)"
+    program = f"import os; {fill}; os.execv('./tool', ['id', '-u'])"
+    assert run(*NOBODY, "/usr/bin/python3", "-c", program, cwd=direct_tool.parent).stdout == "65534\n"
+
+
+def test_who_runs_a_file_that_is_filled_after_his_rights_were_checked(direct_tool: Path) -> None:
+    """A lease of fcntl(2) holds him there."""
+    with open(direct_tool, "wb") as tool:
+        fcntl.fcntl(tool, fcntl.F_SETSIG, signal.SIGURG)  # which is ignored
+        fcntl.fcntl(tool, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+        runner = subprocess.Popen([*NOBODY, "./tool", "-u"], cwd=direct_tool.parent, stdout=subprocess.PIPE)
+        wait_for(lambda: fcntl.fcntl(tool, fcntl.F_GETLEASE) != fcntl.F_WRLCK, 30, "the file to be opened")
+        program = f"import os; os.write({tool.fileno()}, open('/usr/bin/id', 'rb').read())"
+        run(*NOBODY, "/usr/bin/python3", "-c", program, pass_fds=(tool.fileno(),))
+    assert runner.communicate(timeout=30)[0] in (b"65534\n", b"")  # ETXTBSY where he is quicker than the close
 
 
 DIRECT = os.O_RDWR | os.O_DIRECT

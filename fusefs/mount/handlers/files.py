@@ -21,7 +21,7 @@ from fusefs.mount.groups import is_member
 from fusefs.mount.handlers.base import Handlers
 from fusefs.mount.mapped import Held
 from fusefs.mount.misled import process_of
-from fusefs.mount.rights import check_access, wanted_by
+from fusefs.mount.rights import TO_EXECUTE, check_access, wanted_by
 from fusefs.mount.sizes import Sizes
 from metadata.api import ATTR_ACCESS_ACL, Attr
 from node.wire.errors import Code, FsError
@@ -106,11 +106,14 @@ class FileHandlers(Handlers):
         are changing at this moment, where programs can map the file all the same.
 
         Who only writes an ``empty`` file needs no pages either. The kernel would cut his writes at their ends, ask for
-        capabilities first, and drop them all for the next reader, because the mtime is another by then."""
+        capabilities first, and drop them all for the next reader, because the mtime is another by then.
+
+        What is run is read through pages: only then does the kernel ask for attributes between its check of rights and
+        its look at setuid, which a write may have taken meanwhile."""
         cache, handle.thread, ino, mode = self.cache, thread, handle.ino, handle.flags & os.O_ACCMODE
         anew = empty and mode == os.O_WRONLY and not self.mappable.readable(ino)
         bypasses = (anew or (cache is not None and cache.contended(ino))) and self.maps_direct()
-        direct_io = handle.append or bypasses or not self.cache_pages
+        direct_io = (handle.append or bypasses or not self.cache_pages) and not handle.flags & TO_EXECUTE
         handle.direct = direct_io or bool(handle.flags & os.O_DIRECT)
         number = self.files.add(handle, self.quiet if mode == os.O_RDONLY else 0)
         pageless = anew and direct_io and self.kernel.untouched(ino) is not None  # and so it stays for its first reader
