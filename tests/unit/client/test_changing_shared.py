@@ -10,10 +10,12 @@ import pytest
 import trio
 
 from fusefs.client.chunking import extents_max
+from fusefs.client.claims import ANSWER_S
 from fusefs.client.leases import Leases
 from fusefs.client.merging import merging
 from fusefs.client.volume import Volume
 from metadata import api
+from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 
 from .test_leases import Call, Truth, attr_of, with_two_mounts
@@ -183,6 +185,27 @@ def test_who_is_denied_files_that_were_just_looked_at_asks_again_soon() -> None:
         seen = served(truth)
         await change_all(first)
         assert 2 < sum([isinstance(one, api.SetAttr) for one in seen]) < len(NAMES) / 2
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("removes", [False, True])
+def test_a_claim_that_is_not_answered_does_not_double_the_deadline(removes: bool) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        async def change(at: int) -> None:
+            await (first.unlink(ROOT_INO, NAMES[at]) if removes else first.setattr(files[at].ino, mode=0o600))
+
+        await made_and_looked_at(truth, first, second)
+        files = await listed(first)
+        await trio.sleep(5.0)
+        await change(0)
+        await second.getattr(ROOT_INO)
+        await first.getattr(ROOT_INO)
+        truth.links[0].connected, began_s = False, trio.current_time()
+        with pytest.raises(FsError) as failure:
+            await change(1)
+        assert failure.value.code is Code.TIMEOUT and first._claims.statistics()["claims"] == 1
+        assert trio.current_time() - began_s < first._options.request_timeout_s + ANSWER_S + 1
 
     with_two_mounts(scene)
 
