@@ -60,9 +60,8 @@ class Reserving:
     def carry(self, file: File, group: Group) -> bool:
         """Have the first bytes of a new file travel with their commit, so that they need no chunk server. False where
         they cannot: they are too many or on their way already, or their chunk might have to be rewritten."""
-        if not file.fresh or file.extents or len(group.runs) > 1:
-            return False
-        return bool(group.data) or self._parcels.take_out(group)
+        roomy = not file.extents if group.unsure is None else not group.unsure
+        return file.fresh and roomy and len(group.runs) == 1 and (bool(group.data) or self._parcels.take_out(group))
 
     async def put(self, file: File, group: Group) -> None:
         """Put a group that ``put_again`` has not helped; then that may be tried anew. Raises as any put."""
