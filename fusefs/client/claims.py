@@ -38,6 +38,7 @@ USED = 8  # changes that a claim has to serve before it is taken back, or it was
 WINDOW_MIN, WINDOW_MAX = 16, 256  # files that are asked for at once
 WATCHED_MAX = 256
 EDITED = 4  # files in a row
+ENTERED = 3  # directories in a row
 
 
 @dataclass(slots=True)
@@ -66,6 +67,7 @@ class Claims:
         self._paused_s = -math.inf  # until when nothing is asked for, after a denial: others want the same
         self._pause_s = 0.0  # for how long that was
         self._edited = Streak()
+        self._entered = Streak()
         self._claims = 0
         self._inodes = 0
         self._in_vain = 0
@@ -92,6 +94,18 @@ class Claims:
             self._edited.extend(trio.current_time())
         else:
             self._edited.end()
+
+    async def directory(self, ino: int) -> bool:
+        """As ``name``, for a directory in which one is to be made. Only for who goes from one to the next, as a build
+        does: who keeps to a few, as those of a Maildir, may have to share them."""
+        now_s = trio.current_time()
+        if not self._shared(ino) or not self._session.journal.open:
+            return False
+        if self._repeats.meet(ino, b"", now_s):
+            self._entered.end()
+            return False
+        goes_on = self._entered.extend(now_s) > ENTERED
+        return goes_on and self._paused_s <= now_s and await self._claim([ino], [ino], False)
 
     def replaces(self, parent: int, name: bytes) -> bool:
         """Whether this name means something that others have leases on."""
@@ -125,7 +139,10 @@ class Claims:
             return False
         names = record.ordered() if record.complete else [name]
         at = bisect_left(names, name)
-        following = names[max(at + 1 - window, 0) : at + 1] if directory.backwards else names[at : at + window]
+        if len(names) <= window:  # cp(1) and rm(1) may go through them in any order
+            following = names
+        else:
+            following = names[max(at + 1 - window, 0) : at + 1] if directory.backwards else names[at : at + window]
         directory.first, directory.until, directory.entry = following[0], following[-1], journal.newest
         inos = [*needed, *map(record.names.__getitem__, following)]
         return await self._claim([ino, *needed], list(filter(self._shared, inos)), data)

@@ -158,8 +158,11 @@ class Namespace:
         return made
 
     async def _make_asking(self, op: api.Make) -> api.Made:
-        """Have the service make a name; but where it is only unknown what the directory hands down, ask for that."""
-        under, parent = self._session.standing, self._local.owned(op.parent)
+        """Have the service make a name; unless it will do to claim the directory, or to ask what that hands down."""
+        under = self._session.standing
+        if await self._claims.directory(op.parent) and (made := self._local.make(op)):
+            return made
+        parent = self._local.owned(op.parent)
         if parent and parent.attr and parent.attr.flags & api.ATTR_DEFAULT_ACL and api.acl.DEFAULT not in parent.xattrs:
             await self._session.read(api.GetXattr(op.parent, api.acl.DEFAULT))
             self._session.believe(under)
@@ -177,6 +180,8 @@ class Namespace:
         op = api.Link(ino, parent, name)
         under = self._session.standing
         result = self._link_here(op)
+        if result is None and await self._claims.directory(parent):
+            result = self._link_here(op)
         if result is None and self._local.owned(parent) is not None and await self._claims.file(ino):
             result = self._link_here(op)
         file = self._files.get(ino)

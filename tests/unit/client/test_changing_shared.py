@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from fusefs.client.chunking import extents_max
-from fusefs.client.claims import ANSWER_S
+from fusefs.client.claims import ANSWER_S, ENTERED
 from fusefs.client.leases import Leases
 from fusefs.client.merging import merging
 from fusefs.client.volume import Volume
@@ -39,16 +39,16 @@ def served(truth: Truth, *, journals: bool = False) -> list[Any]:
     return seen
 
 
-async def write(volume: Volume, name: bytes, data: bytes = b"x") -> None:
-    await volume.getattr(ROOT_INO)  # as the kernel does first
-    handle, _ = await volume.create(ROOT_INO, name, 0o644, os.O_WRONLY, 0, 0)
+async def write(volume: Volume, name: bytes, data: bytes = b"x", directory: int = ROOT_INO) -> None:
+    await volume.getattr(directory)  # as the kernel does first
+    handle, _ = await volume.create(directory, name, 0o644, os.O_WRONLY, 0, 0)
     await volume.write(handle, 0, data)
     await volume.flush(handle)
     await volume.release(handle)
 
 
-async def listed(volume: Volume) -> list[api.Attr]:
-    return [attr for _, attr, _ in await volume.readdir(volume.opendir(ROOT_INO), 0)]
+async def listed(volume: Volume, directory: int = ROOT_INO) -> list[api.Attr]:
+    return [attr for _, attr, _ in await volume.readdir(volume.opendir(directory), 0)]
 
 
 async def made_and_looked_at(truth: Truth, maker: Volume, other: Volume, data: bytes = b"x") -> None:
@@ -237,5 +237,57 @@ def test_who_append_to_one_log_in_turns_seldom_ask_what_it_consists_of() -> None
         assert sum([isinstance(one, api.GetExtents) for one in seen]) < len(NAMES) / 2
         reader = await first.open(ino, os.O_RDONLY)
         assert bytes(await first.read(reader, 0, 1 << 20)) == b"".join([line * 2 for line in NAMES])
+
+    with_two_mounts(scene)
+
+
+async def directories_looked_at(truth: Truth, first: Volume, second: Volume, count: int) -> list[int]:
+    """Each has a few files; both mounts have listed them all."""
+    truth.leasing.table._cool_s = 1.0
+    directories = [(await first.mkdir(ROOT_INO, name, 0o755, 0, 0)).ino for name in NAMES[:count]]
+    for directory in directories:
+        for at in range(8):
+            await write(first, NAMES[at], directory=directory)
+    for volume in (second, first):
+        for directory in directories:
+            await listed(volume, directory)
+    await trio.sleep(5.0)
+    return directories
+
+
+@pytest.mark.parametrize("links", [False, True])
+def test_who_adds_names_to_one_directory_after_the_other_makes_them_here(links: bool) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        directories = await directories_looked_at(truth, first, second, 30)
+        target = await first.mknod(ROOT_INO, b"target", 0o100644, 0, 0, 0)
+        seen = served(truth)
+        for directory in directories:
+            await (first.link(target.ino, directory, b"new") if links else first.symlink(directory, b"new", b"x", 0, 0))
+        assert sum([isinstance(one, (api.Make, api.Link)) for one in seen]) == ENTERED
+        assert [len(await listed(second, directory)) for directory in directories] == [9] * len(directories)
+
+    with_two_mounts(scene)
+
+
+def test_who_keeps_to_a_few_directories_that_others_look_at_claims_none() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        directories = await directories_looked_at(truth, first, second, ENTERED)
+        for name in NAMES[100:120]:
+            for directory in directories:
+                await listed(second, directory)
+                await listed(first, directory)
+                await first.symlink(directory, name, b"x", 0, 0)
+        assert not first._claims.statistics()["claims"]
+
+    with_two_mounts(scene)
+
+
+def test_all_files_of_a_small_directory_are_asked_for_at_once() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        directories = await directories_looked_at(truth, first, second, 10)
+        for directory in directories:
+            for at in (5, 6, 2, 7, 0, 3, 1, 4):
+                await first.setattr((await first.lookup(directory, NAMES[at])).ino, mode=0o600)
+        assert first._claims.statistics()["claims"] == len(directories)
 
     with_two_mounts(scene)
