@@ -45,6 +45,7 @@ BRIEF_S = 0.2
 SHORT_S = 1.0  # and they are remembered for twice as long
 NAMES_MAX = 1024  # taken back one by one in one recall; more of them would cost others more than the epoch costs us
 LOCK_S = 0.1  # a lock that we know nothing of is waited for so long
+INSIDE_S = 1.0  # and a look at what is mounted inside
 
 
 class LeasedNames(Protocol):
@@ -287,8 +288,12 @@ class KernelNames:
         return True
 
     async def _raise_epoch(self) -> bool:
-        """Not while something is mounted inside or shows it, which would be gone."""
-        await self.look_inside()
+        """Not while something is mounted inside or shows it, which would be gone. Nor where that takes long to find
+        out, as any user can have it: a recall that is not answered costs the session."""
+        if not self.crowded:
+            with trio.move_on_after(INSIDE_S) as looking:
+                await self.look_inside()
+            self.crowded |= looking.cancelled_caught
         return not self.crowded and self._notifier.epochs and self._notifier.forget_all_names()
 
     async def _outlive(self, parents: Collection[int]) -> bool:

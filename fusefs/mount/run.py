@@ -466,7 +466,7 @@ class _Kernel:
 
         async def look() -> None:
             try:
-                names.crowded = await in_thread(table.carries_mounts, self._device)
+                names.crowded = await in_thread(table.carries_mounts, self._device, abandon_on_cancel=True)
             except OSError:  # no descriptor is left, say
                 names.crowded = True
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import errno
 import logging
 import os
@@ -19,12 +20,14 @@ from node.host.identity import is_ending
 from node.host.libc import LIBC, checked, syscall
 from node.host.paths import full_path
 from node.wire.errors import Code, FsError
+from node.wire.limits import MIB
 
 log = logging.getLogger(__name__)  # commands come here too: they set up no log, and must not print one
 
 FUSE_TYPE = "fuse.fusefs"
 LINKS_MAX = 40  # as the kernel follows
 KEPT_S = 1.0  # a mount namespace that has a mount for longer after its unmount is taken for one that stays
+TABLES_BYTES_MAX = 8 * MIB  # that a mount reads of all namespaces: any user can make one whose table has gigabytes
 
 MTAB = "/etc/mtab"
 _MNT_DETACH, _UMOUNT_NOFOLLOW = 2, 8
@@ -64,10 +67,10 @@ def cluster_of(source: str) -> Path:
     return Path(os.fsdecode(urllib.parse.unquote_to_bytes(quoted)))
 
 
-def read_table(text: str | None = None, *, process: str = "self") -> list[Mount]:
-    """Parse what a process sees mounted, in order: of several mounts on one path the last is on top."""
+def read_table(text: str | None = None) -> list[Mount]:
+    """Parse what this process sees mounted, in order: of several mounts on one path the last is on top."""
     if text is None:
-        text = Path(f"/proc/{process}/mountinfo").read_bytes().decode(errors="surrogateescape")
+        text = Path("/proc/self/mountinfo").read_bytes().decode(errors="surrogateescape")
     return list(_parse(text))
 
 
@@ -133,8 +136,8 @@ def places_of(device: str, source: str) -> list[str]:
 def keeper_of(device: str, source: str) -> str:
     """A process, as a person knows it, for which this filesystem is mounted, in whatever namespace; "" where there is
     none, as far as we may look."""
-    for process, mounts in _tables():
-        if any((mount.device, mount.source) == (device, source) for mount in mounts):
+    for process, text in _tables():
+        if any((mount.device, mount.source) == (device, source) for mount in read_table(text)):
             return f"{_name(process)} ({process})"
     return ""
 
@@ -142,35 +145,49 @@ def keeper_of(device: str, source: str) -> str:
 def carries_mounts(device: str) -> bool:
     """Whether something is mounted on a directory of this filesystem, or an overlayfs shows one, in any namespace:
     containers have their own, and what is mounted there on a directory of a volume that they were given is not in our
-    table. As far as we may look."""
+    table. As far as we may look; True where there is too much to read."""
     places: set[str] = set()
     layers: set[str] = set()
-    for _, mounts in _tables():
+    left = TABLES_BYTES_MAX
+    for _, text in _tables():
+        left -= len(text)
+        if left <= 0:
+            return True
+        mounts = read_table(text)
         ours = {mount.number for mount in mounts if mount.device == device}
         if any(mount.below in ours for mount in mounts):
             return True
         places.update(mount.path for mount in mounts if mount.number in ours)
         layers.update(layer for mount in mounts for layer in mount.layers)
-    return any(_may_be_below(layer, place) for layer in layers for place in places)
+    return bool(places) and _may_be_below(layers, places)
 
 
-def _tables() -> Iterator[tuple[str, list[Mount]]]:
-    """A process of each mount namespace that we may look at, and its table; ours first."""
+def _tables() -> Iterator[tuple[str, str]]:
+    """A process of each mount namespace that we may look at, and its table, up to ``TABLES_BYTES_MAX``; ours first."""
     seen: set[str] = set()
     for process in ["self", *filter(str.isdigit, os.listdir("/proc"))]:
         try:
             namespace = os.readlink(f"/proc/{process}/ns/mnt")
-            mounts = [] if namespace in seen else read_table(process=process)
+            if namespace in seen:
+                continue
+            with open(f"/proc/{process}/mountinfo", encoding="utf-8", errors="surrogateescape", newline="") as file:
+                text = file.read(TABLES_BYTES_MAX)
         except OSError:
             continue  # it has ended, or is another user's
-        if mounts:  # a thread of the kernel has none
+        if text:  # a thread of the kernel has none
             seen.add(namespace)
-            yield process, mounts
+            yield process, text
 
 
-def _may_be_below(path: str, place: str) -> bool:
+def _may_be_below(paths: set[str], places: set[str]) -> bool:
     """Nobody tells where a relative path began; and some namespaces show an overlayfs, but not its layers."""
-    return not path.startswith("/") or f"{path}/".startswith(f"{place.rstrip('/')}/")
+    ordered = sorted(f"{path}/" for path in paths)  # there may be too many of both to compare each with each
+    for place in places:
+        above = f"{place.rstrip('/')}/"
+        first = bisect.bisect_left(ordered, above)
+        if first < len(ordered) and ordered[first].startswith(above):
+            return True
+    return not all(path.startswith("/") for path in paths)
 
 
 class Changes:

@@ -26,6 +26,7 @@ from fusefs.mount.options import parse_options
 from fusefs.mount.wanted import WANTED_S
 from metadata.api import ATTR_ACCESS_ACL, Attr
 from node.host.exitcodes import UsageError
+from node.wire.limits import SESSION_LEASE_S
 
 from .attrs import Opened
 from .attrs import attr as attr_of
@@ -598,6 +599,17 @@ async def test_what_was_just_mounted_inside_is_not_taken_away(leased: Leased, ke
     cache.names._busy.enter(1)
     await cache.forget([1])
     assert kernel.epochs == 1 and kernel.names == [b"n"]
+
+
+async def test_no_recall_waits_long_for_a_look_at_what_is_mounted(leased: Leased, kernel: Kernel) -> None:
+    """Any user can make that as slow as he likes, by the mounts of a namespace of his own."""
+    cache, _ = made(leased, 3)
+    cache.names.name_s(1, b"n", 5)
+    cache.names.look_inside = trio.sleep_forever
+    cache.names._busy.enter(1)
+    with trio.fail_after(SESSION_LEASE_S / 2):
+        await cache.forget([1])
+    assert kernel.epochs == 1 and kernel.names == [b"n"] and cache.names.crowded
 
 
 async def test_a_name_that_was_carried_over_is_recalled_too(leased: Leased, kernel: Kernel) -> None:

@@ -68,8 +68,14 @@ def test_what_is_covered_further_up_is_not_at_its_path(
 )
 def test_layers_of_an_overlayfs_are_seen(options: str, carries: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     mounts = table.read_table(f"{TEXT}92 22 0:59 / /merged rw - overlay overlay {options}\n")
-    monkeypatch.setattr(table, "read_table", lambda process: mounts)
+    monkeypatch.setattr(table, "read_table", lambda text: mounts)
     assert table.carries_mounts("0:57") is carries
+
+
+def test_tables_that_are_too_long_to_read_may_hide_anything(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert not table.carries_mounts("0:0")
+    monkeypatch.setattr(table, "TABLES_BYTES_MAX", 10)
+    assert table.carries_mounts("0:0")
 
 
 def test_mounts_of_a_cluster_by_any_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
