@@ -31,7 +31,7 @@ import trio
 from fusefs.mount.kernel import MARGIN_S
 from fusefs.mount.names import Arriving, Busy, Cooling, Names, ToldNames, Voided
 from fusefs.mount.notify import Notifier
-from fusefs.mount.pages import LOOK_S
+from fusefs.mount.pages import LOOK_S, THREADS_MAX
 from metadata.api import Attr
 from node.host.identity import rests
 from node.threads import in_thread
@@ -84,6 +84,7 @@ class KernelNames:
         self._listed: dict[int, float] = {}  # directories of which a page was told, when last
         self._renamed: Names = {}  # names carried over without a lease
         self._forgetting: dict[trio.Event, set[int]] = {}  # who takes names back that may be believed, and where
+        self._threads = trio.CapacityLimiter(THREADS_MAX)  # their own: each may wait for a lock that a user keeps
         self._long_s = 0.0  # until when it may believe what it was not told briefly
         self._contended = 0
         self.on_renamed: Callable[[], None] = lambda: None  # ``forget_renamed`` has something to do
@@ -250,7 +251,7 @@ class KernelNames:
             done = trio.Event()
 
             async def forget() -> None:
-                await in_thread(self._notifier.forget_names, names, abandon_on_cancel=True)
+                await in_thread(self._notifier.forget_names, names, abandon_on_cancel=True, limiter=self._threads)
                 done.set()
 
             nursery.start_soon(forget)

@@ -15,7 +15,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from fusefs.mount.caching import ARRIVAL_S, CONTENDED_MAX, CONTENDED_S, KernelCache
+from fusefs.mount.caching import ARRIVAL_S, CONTENDED_MAX, CONTENDED_S, INLINE_MAX, KernelCache
 from fusefs.mount.calls import KernelCalls
 from fusefs.mount.entries import BRIEF_S, NAMES_MAX, NEGATIVE_AFTER, SHORT_S
 from fusefs.mount.kernel import MARGIN_S, KernelView
@@ -489,6 +489,24 @@ async def test_a_recall_that_meets_a_lock_does_not_wait(leased: Leased, kernel: 
             cache.names._busy.enter(1)
     assert kernel.epochs == 2
     assert cache._notifier._calls.close(), "or its thread may tell the next test's kernel"
+
+
+async def test_threads_that_wait_for_locks_keep_no_recall_from_having_one(
+    leased: Leased, kernel: Kernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A user holds that of a directory for as long as he likes, by listing it into a page that does not come."""
+    monkeypatch.setattr("fusefs.mount.entries.LOCK_S", 0.0)
+    trio.to_thread.current_default_thread_limiter().total_tokens = 2
+    cache, _ = made(leased, 3)
+    inos = range(100, 101 + INLINE_MAX)
+    with kernel.lock, trio.fail_after(SESSION_LEASE_S):
+        for directory in range(1, 9):
+            cache.names.name_s(directory, b"n", 50)
+            await cache.forget([directory])
+        for ino in inos:
+            cache.attr_s(attr_of(ino))
+        await cache.forget(inos)
+    assert sorted(kernel.forgot) == list(inos)
 
 
 async def test_a_page_on_its_way_outlives_the_epoch_that_another_directory_raises(
