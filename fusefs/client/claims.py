@@ -27,11 +27,9 @@ from fusefs.client.repeats import Repeats
 from fusefs.client.session import Session
 from fusefs.client.streak import Streak
 from metadata.api import GetAttr, GetExtents
-from node.wire.errors import FsError
 from node.wire.limits import BLOCK_BYTES_MAX
 
 SOON_S = 1.0
-ANSWER_S = 2.0  # then it counts as denied: the change has a deadline of its own, and may need less of others
 PAUSE_S_MIN, PAUSE_S_MAX = 0.125, 1.0  # after a denial; what others have only looked at is denied for a tenth
 IN_VAIN_S_MAX = 8.0  # of the pause in one directory
 USED = 8  # changes that a claim has to serve before it is taken back, or it was in vain
@@ -155,12 +153,7 @@ class Claims:
         self._inodes += len(inos)
         under = self._session.standing
         layouts = [GetExtents(ino, 0, BLOCK_BYTES_MAX) for ino in inos if data and self._lacks_layout(ino)]
-        try:
-            with trio.move_on_after(ANSWER_S):
-                await self._session.read(*map(GetAttr, inos), *layouts, own=True)
-        except FsError:
-            self._session.believe(under)
-            return False  # whoever asks the service is told why
+        await self._session.apply_for(*map(GetAttr, inos), *layouts, own=True)
         self._session.believe(under)
         if any(map(self._shared, needed)):
             self._denied()

@@ -8,7 +8,6 @@ does with each that it reads, one is asked for with the first lock.
 
 from __future__ import annotations
 
-import logging
 from collections import OrderedDict
 from dataclasses import dataclass, field
 
@@ -18,9 +17,6 @@ from fusefs.client.newest import keep_newest
 from fusefs.client.session import Session
 from fusefs.client.streak import Streak
 from metadata import api
-from node.wire.errors import FsError
-
-log = logging.getLogger(__name__)
 
 ROW_MIN, ROW_MAX = 4, 256  # shared locks; SQLite takes two for a query
 ROW_DENIED = 16  # at least, after a denial
@@ -86,10 +82,7 @@ class Delegating:
         keep_newest(self._files, ino, file, WATCHED_MAX)
         if not file.due(now_s):
             return
-        try:
-            await session.read(api.GetAttr(ino), delegate=True)
-        except FsError as error:
-            log.info("inode %d: %s", ino, error)  # and so will say whoever is asked for the lock
+        await session.apply_for(api.GetAttr(ino), delegate=True)
         file.granted = self.stands(ino)
         if not file.granted:
             file.needed = max(file.needed, ROW_DENIED)

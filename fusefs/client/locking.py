@@ -21,6 +21,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from typing import Any, Optional
 
 import trio
@@ -370,12 +371,10 @@ class Locking:
         if ino in self._owners and all(now_s < one.since_s + LOCK_ALONE_ASK_S for one in self._owners[ino].values()):
             return
         own = self._pace.asks(ino, now_s)
-        try:
-            await session.read(api.GetAttr(ino), own=own, delegate=not own and self._delegating.sweeps())
-            if ino in self._owners and not self._decides(ino):
+        await session.apply_for(api.GetAttr(ino), own=own, delegate=not own and self._delegating.sweeps())
+        if ino in self._owners and not self._decides(ino):
+            with suppress(FsError):  # whoever is asked for the lock will say why
                 await self._adopting.attempt(ino)
-        except FsError as error:
-            log.info("inode %d: %s", ino, error)  # and so will say whoever is asked for the lock
         if self._decides(ino):  # when that has ended it is worth another question; less soon where locks wait for it
             self._pace.anew(ino, now_s if ino in self._tables else -math.inf)
 

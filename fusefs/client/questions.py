@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from functools import partial
 from typing import Optional, TypeVar
 
@@ -17,7 +18,10 @@ from fusefs.client.results import data_of, expect, whole
 from metadata import api
 from node.wire.errors import FsError
 
+log = logging.getLogger(__name__)
+
 ALONG_S = 0.5  # who asks waits no longer for what was asked for along, which somebody may have to give up first
+APPLY_S = 2.0  # for leases that only save later requests: those have their own deadline, and may need less of others
 ASKED_AGAIN_MAX = 8  # an answer that a recall met on its way
 
 R = TypeVar("R")
@@ -52,6 +56,15 @@ class Questions(Registration):
     async def query(self, query: api.Query, kind: type[R], deadline: Optional[float] = None, **how: bool) -> R:
         """Answer one query; raises what it failed with."""
         return expect((await self.read(query, deadline=deadline, **how))[0], kind)
+
+    async def apply_for(self, *queries: api.Query, own: bool = False, delegate: bool = False) -> None:
+        """Ask only for the sake of the leases that may come with the answer, and not for long. Raises nothing: who goes
+        to the service without them is told why."""
+        try:
+            with trio.move_on_after(APPLY_S):
+                await self.read(*queries, own=own, delegate=delegate)
+        except FsError as error:
+            log.info("no leases for %s: %s", queries[0], error)
 
     async def _read(
         self, queries: tuple[api.Query, ...], deadline: float, held: bool, own: bool = False, teach: bool = False,

@@ -10,9 +10,10 @@ import pytest
 import trio
 
 from fusefs.client.chunking import extents_max
-from fusefs.client.claims import ANSWER_S, ENTERED
+from fusefs.client.claims import ENTERED
 from fusefs.client.leases import Leases
 from fusefs.client.merging import merging
+from fusefs.client.questions import APPLY_S
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
@@ -205,7 +206,7 @@ def test_a_claim_that_is_not_answered_does_not_double_the_deadline(removes: bool
         with pytest.raises(FsError) as failure:
             await change(1)
         assert failure.value.code is Code.TIMEOUT and first._claims.statistics()["claims"] == 1
-        assert trio.current_time() - began_s < first._options.request_timeout_s + ANSWER_S + 1
+        assert trio.current_time() - began_s < first._options.request_timeout_s + APPLY_S + 1
 
     with_two_mounts(scene)
 
