@@ -35,7 +35,7 @@ from fusefs.client.batching import BATCH_OPS, SAME, Data, Entry, Growth, Unit, g
 from fusefs.client.ledger import PASSING
 from metadata import api
 from node.wire.errors import NO_ROOM, Code, FsError
-from node.wire.limits import INO_RANGE_MAX, JOURNAL_LAG_S, JOURNAL_STILL_S, SUBMIT_BASES_MAX, SUBMIT_OPS_MAX
+from node.wire.limits import INO_RANGE_MAX, JOURNAL_LAG_S, JOURNAL_STILL_S, KIB, SUBMIT_BASES_MAX, SUBMIT_OPS_MAX
 
 if TYPE_CHECKING:
     from fusefs.client.files import File
@@ -44,6 +44,7 @@ log = logging.getLogger(__name__)
 
 DELAY_S = 0.1  # for others to come along
 UNIT_OPS = 128  # and what files that are open have
+UNIT_BYTES = 128 * KIB  # that are vital: those of a parcel and of open files must fit into its entry of the log too
 LONGER_S = 5.0  # by which the deadline of who waits for data on their way is put off at a time
 HURRY_OPS = BATCH_OPS  # as many do not wait
 ENTRIES_MAX = 16_384  # beyond, operations go to the service themselves
@@ -91,6 +92,7 @@ class Journal:
         self._done = 0  # all up to here have left
         self._units: deque[Unit] = deque()
         self._unit_end = 0  # the last entry of the newest of them
+        self._unit_bytes = 0  # vital, in the one that is being made
         self._ending = False  # a unit is being ended
         self._tight = False  # the one that is being made must not be cut
         self._advanced_s = -math.inf  # when something was answered last
@@ -184,7 +186,9 @@ class Journal:
         entry = next((one for one in reversed(self._entries) if one.file is file), None)
         if entry is None or entry.group is None or file.journaled > 1:
             return False
-        entry.vital = entry.vital or self.data.carry(file, entry.group)
+        if not entry.vital and self.data.carry(file, entry.group):
+            entry.vital = True
+            self._unit_bytes += entry.group.bytes
         return entry.vital
 
     def _append(self, entry: Entry) -> None:
@@ -197,7 +201,7 @@ class Journal:
             self._concerned[ino] = number
         if len(self._entries) >= HURRY_OPS:
             self._hurry.set()
-        if number - self._unit_end >= UNIT_OPS and not self._ending:
+        if (number - self._unit_end >= UNIT_OPS or self._unit_bytes >= UNIT_BYTES) and not self._ending:
             self._end_unit()
 
     def _end_unit(self, but: Optional[File] = None, *, hurried: bool = False) -> None:
@@ -213,7 +217,7 @@ class Journal:
         if self._number > self._unit_end:
             self._units.append(Unit(self._number, self._tight, trio.current_time()))
             self._unit_end = self._number
-        self._tight = False
+        self._tight, self._unit_bytes = False, 0
 
     def complete(self) -> None:
         """Something is about to be changed that is not in here: what was written to open files comes first. Also

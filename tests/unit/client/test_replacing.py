@@ -91,6 +91,33 @@ async def test_where_the_log_is_full_too_all_waits_for_room(autojump_clock: obje
     world.check()
 
 
+async def test_many_of_them_do_not_overtake_what_was_written_to_an_open_file(autojump_clock: object) -> None:
+    """More bytes than one entry of the log takes, within as few operations as a unit of the journal may have."""
+    world = World(alone=True, log_data=True)
+    apply, moments = world.apply, set()
+
+    def looked_at(*command: Any) -> Any:
+        reply = apply(*command)
+        (found,) = world.machine.query((api.GetAttr(notes.ino),))
+        assert isinstance(found, api.AttrResult)
+        moments.add((found.attr.size, LOG_DATA_COMMIT_BYTES - stored_size(world, directory)))
+        return reply
+
+    async with world.mount() as volume:
+        directory = await with_old(volume)
+        notes, _ = await volume.create(directory, b"notes", 0o644, os.O_WRONLY, 0, 0)
+        await replace(volume, directory, bytes(LOG_DATA_COMMIT_BYTES))
+        await volume.syncfs()
+        world.apply = looked_at
+        for number in range(1, 400):
+            await volume.write(notes, number - 1, b"n")
+            await replace(volume, directory, bytes(LOG_DATA_COMMIT_BYTES - number))
+        await volume.release(notes)
+        await volume.syncfs()
+    assert not {(noted, replaced) for noted, replaced in moments if noted < replaced}
+    world.check()
+
+
 async def schedule(seed: int) -> Counter[str]:
     """Chunk servers and the log fill up and go away as they like; ``f`` is looked at after each entry of the log."""
     rng, world, counts = random.Random(seed), World(alone=True, log_data=True), Counter[str]()
