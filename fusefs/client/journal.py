@@ -44,7 +44,7 @@ log = logging.getLogger(__name__)
 
 DELAY_S = 0.1  # for others to come along
 UNIT_OPS = 128  # and what files that are open have
-UNIT_BYTES = 128 * KIB  # that are vital: those of a parcel and of open files must fit into its entry of the log too
+UNIT_BYTES = 128 * KIB  # carried unasked: those of a parcel and of open files must fit into its entry of the log too
 LONGER_S = 5.0  # by which the deadline of who waits for data on their way is put off at a time
 HURRY_OPS = BATCH_OPS  # as many do not wait
 ENTRIES_MAX = 16_384  # beyond, operations go to the service themselves
@@ -92,7 +92,7 @@ class Journal:
         self._done = 0  # all up to here have left
         self._units: deque[Unit] = deque()
         self._unit_end = 0  # the last entry of the newest of them
-        self._unit_bytes = 0  # vital, in the one that is being made
+        self._unit_bytes = 0  # of vital and watched files, in the one that is being made
         self._ending = False  # a unit is being ended
         self._tight = False  # the one that is being made must not be cut
         self._advanced_s = -math.inf  # when something was answered last
@@ -171,6 +171,8 @@ class Journal:
         file.journaled += 1
         if file.reserved == file.journaled - 1:  # else an earlier entry has still to take its bytes
             entry.group = self.data.reserve(file, entry.generation, carry)
+        if entry.group is not None and file.watched:  # each is carried when it is closed, and nobody waits for it
+            self._unit_bytes += entry.group.carried_bytes
         alone = entry.group is None and not self._ending
         if alone:  # it may have to be brought outside of a batch
             self._end_unit(file)

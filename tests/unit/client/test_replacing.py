@@ -118,6 +118,38 @@ async def test_many_of_them_do_not_overtake_what_was_written_to_an_open_file(aut
     world.check()
 
 
+async def test_nor_do_files_that_go_with_the_log_because_others_look_at_their_directory(autojump_clock: object) -> None:
+    world = World(alone=True, log_data=True)
+    apply, moments, made = world.apply, set(), []
+
+    def looked_at(*command: Any) -> Any:
+        reply = apply(*command)
+        noted, *others = world.machine.query(tuple(map(api.GetAttr, (notes.ino, *made))))
+        assert isinstance(noted, api.AttrResult)
+        moments.add((noted.attr.size, sum(isinstance(one, api.AttrResult) for one in others)))
+        return reply
+
+    async with world.mount() as volume:
+        directory = await own_directory(volume)
+        notes, _ = await volume.create(directory, b"notes", 0o644, os.O_WRONLY, 0, 0)
+        await volume.syncfs()
+        world.apply = looked_at
+        world.member.before.append(lambda request: trio.sleep(0.05))  # files pile up behind each batch
+        for number in range(600):
+            await volume.write(notes, number, b"n")
+            handle, attr = await volume.create(directory, b"%d" % number, 0o644, os.O_WRONLY, 0, 0)
+            handle.file.watched = True
+            made.append(attr.ino)
+            await volume.write(handle, 0, bytes(LOG_DATA_COMMIT_BYTES))
+            await volume.flush(handle)
+            await volume.release(handle)
+            await trio.sleep(0.001)
+        await volume.release(notes)
+        await volume.syncfs()
+    assert not {(noted, files) for noted, files in moments if noted < files}
+    world.check()
+
+
 async def schedule(seed: int) -> Counter[str]:
     """Chunk servers and the log fill up and go away as they like; ``f`` is looked at after each entry of the log."""
     rng, world, counts = random.Random(seed), World(alone=True, log_data=True), Counter[str]()
