@@ -76,7 +76,7 @@ class Session(Questions):
                 self.believe(under)
                 return await self.finish(mutation, deadline)
             except FsError as error:
-                refused = error.code in NO_ROOM and not mutation.journal
+                refused = error.code in NO_ROOM and not (mutation.journal and _written(ops))  # those bytes stay dirty
                 if refused and await self._may_be_made(mutation, deadline):  # noqa: ASYNC120  cancelled, it may be too
                     raise FsError(Code.TIMEOUT, f"a change is in doubt; last: {error}") from error
                 if error.code not in ENDED or incarnation is not None or mutation.doubtful:

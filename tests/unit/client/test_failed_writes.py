@@ -15,7 +15,7 @@ from fusefs.client.commit import Committer
 from fusefs.client.handles import Handle
 from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
-from metadata.api import Submit
+from metadata.api import SetAttr, Submit
 from node.wire.errors import Code, FsError
 from node.wire.limits import LOG_DATA_COMMIT_BYTES, MIB
 from node.wire.types import ROOT_INO
@@ -44,6 +44,17 @@ def refuse(link: Link, code: Code | None) -> None:
         return await Link.call(link, request, *data, timeout_s=timeout_s)
 
     link.call = call
+
+
+def refuse_after_silence(truth: Truth, code: Code) -> None:
+    """The second mount's changes get no answer for a second, and then this one."""
+
+    async def later() -> None:
+        await trio.sleep(1)
+        refuse(truth.links[1], code)
+
+    refuse(truth.links[1], Code.UNREACHABLE)
+    truth.nursery.start_soon(later)
 
 
 @pytest.mark.parametrize("refusal", [Code.NO_SPACE, Code.UNREACHABLE])
@@ -200,13 +211,8 @@ def test_an_append_that_is_in_doubt_is_not_told_of_a_full_disk(refusal: Code) ->
     """It lands when there is room: who believed that error would append it twice."""
 
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
-        async def fill_up() -> None:
-            await trio.sleep(1)
-            refuse(truth.links[1], refusal)
-
         _, log = await looked_at(truth, first, second, os.O_RDWR | os.O_APPEND)
-        refuse(truth.links[1], Code.UNREACHABLE)
-        truth.nursery.start_soon(fill_up)
+        refuse_after_silence(truth, refusal)
         with pytest.raises(FsError, match="^TIMEOUT"):
             await second.write(log, 0, b" doubtful")
         with pytest.raises(FsError, match=f"^{refusal.name}"):
@@ -250,5 +256,15 @@ def test_no_change_is_told_of_a_full_disk_if_a_try_without_an_answer_may_have_ma
         await trio.sleep(10)
         renamed = truth.world.machine.child(ROOT_INO, b"g") == mine.ino
         assert (renamed or await contents(first, mine.ino) == b"new") == arrived
+
+    with_two_mounts(scene)
+
+
+def test_nor_is_a_truncation_that_goes_as_part_of_the_journal() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        _, theirs = await looked_at(truth, first, second)
+        refuse_after_silence(truth, Code.MEMBER_FULL)
+        with pytest.raises(FsError, match="^TIMEOUT"):
+            await second._session.submit(SetAttr(theirs.ino, size=1), journal=True)
 
     with_two_mounts(scene)
