@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import random
 from collections import Counter
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 from unittest import mock
 
 import pytest
@@ -26,6 +27,8 @@ from tests.seeded import play_schedules, run_seeded
 from .world import World, always, contents, own_directory
 
 SCHEDULES = 1000 if LONG else 20
+
+T = TypeVar("T")
 
 
 async def replace(volume: Volume, directory: int, data: bytes, *, closed: bool = True, pause_s: float = 0.0) -> None:
@@ -55,6 +58,25 @@ def stored_size(world: World, directory: int) -> int:
     (found,) = world.machine.query((api.Lookup(directory, b"f"),))
     assert isinstance(found, api.AttrResult)
     return found.attr.size
+
+
+def after_each_entry(world: World, look: Callable[[], T]) -> set[T]:
+    """All that a crash may leave from now on, as ``look`` sees it."""
+    apply, moments = world.apply, set[T]()
+
+    def applied(*command: Any) -> Any:
+        reply = apply(*command)
+        moments.add(look())
+        return reply
+
+    world.apply = applied
+    return moments
+
+
+def stored_sizes(world: World, inos: Iterable[int]) -> list[int]:
+    """Of those files that the service has."""
+    results = world.machine.query(tuple(map(api.GetAttr, inos)))
+    return [result.attr.size for result in results if isinstance(result, api.AttrResult)]
 
 
 @pytest.mark.parametrize("closed", [True, False])
@@ -94,46 +116,29 @@ async def test_where_the_log_is_full_too_all_waits_for_room(autojump_clock: obje
 async def test_many_of_them_do_not_overtake_what_was_written_to_an_open_file(autojump_clock: object) -> None:
     """More bytes than one entry of the log takes, within as few operations as a unit of the journal may have."""
     world = World(alone=True, log_data=True)
-    apply, moments = world.apply, set()
-
-    def looked_at(*command: Any) -> Any:
-        reply = apply(*command)
-        (found,) = world.machine.query((api.GetAttr(notes.ino),))
-        assert isinstance(found, api.AttrResult)
-        moments.add((found.attr.size, LOG_DATA_COMMIT_BYTES - stored_size(world, directory)))
-        return reply
-
     async with world.mount() as volume:
         directory = await with_old(volume)
         notes, _ = await volume.create(directory, b"notes", 0o644, os.O_WRONLY, 0, 0)
         await replace(volume, directory, bytes(LOG_DATA_COMMIT_BYTES))
         await volume.syncfs()
-        world.apply = looked_at
+        moments = after_each_entry(world, lambda: (*stored_sizes(world, [notes.ino]), stored_size(world, directory)))
         for number in range(1, 400):
             await volume.write(notes, number - 1, b"n")
             await replace(volume, directory, bytes(LOG_DATA_COMMIT_BYTES - number))
         await volume.release(notes)
         await volume.syncfs()
-    assert not {(noted, replaced) for noted, replaced in moments if noted < replaced}
+    assert not {(noted, size) for noted, size in moments if noted < LOG_DATA_COMMIT_BYTES - size}
     world.check()
 
 
 async def test_nor_do_files_that_go_with_the_log_because_others_look_at_their_directory(autojump_clock: object) -> None:
     world = World(alone=True, log_data=True)
-    apply, moments, made = world.apply, set(), []
-
-    def looked_at(*command: Any) -> Any:
-        reply = apply(*command)
-        noted, *others = world.machine.query(tuple(map(api.GetAttr, (notes.ino, *made))))
-        assert isinstance(noted, api.AttrResult)
-        moments.add((noted.attr.size, sum(isinstance(one, api.AttrResult) for one in others)))
-        return reply
-
+    made: list[int] = []
     async with world.mount() as volume:
         directory = await own_directory(volume)
         notes, _ = await volume.create(directory, b"notes", 0o644, os.O_WRONLY, 0, 0)
         await volume.syncfs()
-        world.apply = looked_at
+        moments = after_each_entry(world, lambda: (*stored_sizes(world, [notes.ino]), len(stored_sizes(world, made))))
         world.member.before.append(lambda request: trio.sleep(0.05))  # files pile up behind each batch
         for number in range(600):
             await volume.write(notes, number, b"n")
@@ -153,13 +158,6 @@ async def test_nor_do_files_that_go_with_the_log_because_others_look_at_their_di
 async def schedule(seed: int) -> Counter[str]:
     """Chunk servers and the log fill up and go away as they like; ``f`` is looked at after each entry of the log."""
     rng, world, counts = random.Random(seed), World(alone=True, log_data=True), Counter[str]()
-    apply, emptied = world.apply, []
-
-    def looked_at(*command: Any) -> Any:
-        reply = apply(*command)
-        if not stored_size(world, directory):
-            emptied.append(trio.current_time())
-        return reply
 
     async def trouble() -> None:
         while True:
@@ -172,7 +170,7 @@ async def schedule(seed: int) -> Counter[str]:
 
     async with world.mount() as volume:
         directory, newest = await with_old(volume), b"o"
-        world.apply = looked_at
+        sizes = after_each_entry(world, lambda: stored_size(world, directory))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trouble)
             for number in range(2, 40):
@@ -186,7 +184,7 @@ async def schedule(seed: int) -> Counter[str]:
             nursery.cancel_scope.cancel()
         world.store.full, world.store.before[:] = False, []
         await trio.sleep(100)
-        assert not emptied, "a file was replaced by one without its bytes"
+        assert 0 not in sizes, "a file was replaced by one without its bytes"
         assert await contents(volume, (await volume.lookup(directory, b"f")).ino) == newest
     world.check()
     return counts
