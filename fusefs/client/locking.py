@@ -31,6 +31,7 @@ from fusefs.client.delegating import Delegating
 from fusefs.client.handles import Handle
 from fusefs.client.lockowners import ALL, Key, Owner, Range, outside
 from fusefs.client.lockpace import LockPace
+from fusefs.client.lockqueues import LockQueues, ask_after_s
 from fusefs.client.lockretries import Retries
 from fusefs.client.locktables import LockTables
 from fusefs.client.results import expect
@@ -39,7 +40,7 @@ from fusefs.client.writeback import WriteBack
 from metadata import api
 from metadata.api import Held, lockset
 from node.wire.errors import Code, FsError
-from node.wire.limits import LOCK_ALONE_ASK_S, LOCK_ASK_S, SUBMIT_OPS_MAX
+from node.wire.limits import LOCK_ALONE_ASK_S, SUBMIT_OPS_MAX
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +59,7 @@ class Locking:
         self._adopting = Adopting(session, self._tables)
         self._delegating = Delegating(session)
         self._pace = LockPace()
+        self._queues = LockQueues()
         self._retries = Retries(session)
         self._waiting: dict[int, tuple[int, bool]] = {}  # ticket -> (inode, flock)
         self._writeback = writeback
@@ -456,16 +458,17 @@ class Locking:
         """The result of the last operation. Waits that the owner has left are withdrawn first: their turn would come
         when nobody is there to unlock, and replace what he has locked since."""
         deadline = max(deadline, trio.current_time() + TELL_S)
-        left = set() if known is None else set(known.left)
-        await self._session.handing.arrived((handle.ino,), deadline)
-        await self._session.shut_out(deadline)  # or a request comes after its withdrawal, an unlock after the next lock
-        while known is not None and len(left) + len(ops) > SUBMIT_OPS_MAX:  # each wait that has failed leaves one
-            some = {left.pop() for _ in range(SUBMIT_OPS_MAX // 2)}
-            cancels = [api.CancelLock(handle.ino, ticket) for ticket in some]
-            await self._session.submit(*cancels, incarnation=handle.file.incarnation, deadline=deadline)
-            known.left -= some
-        ops = (*[api.CancelLock(handle.ino, ticket) for ticket in left], *ops)
-        results = await self._session.submit(*ops, incarnation=handle.file.incarnation, deadline=deadline)
+        async with self._queues.place(handle.ino, deadline):
+            left = set() if known is None else set(known.left)
+            await self._session.handing.arrived((handle.ino,), deadline)
+            await self._session.shut_out(deadline)  # or a lock comes after its withdrawal, an unlock after the next one
+            while known is not None and len(left) + len(ops) > SUBMIT_OPS_MAX:  # each wait that has failed leaves one
+                some = {left.pop() for _ in range(SUBMIT_OPS_MAX // 2)}
+                cancels = [api.CancelLock(handle.ino, ticket) for ticket in some]
+                await self._session.submit(*cancels, incarnation=handle.file.incarnation, deadline=deadline)
+                known.left -= some
+            ops = (*[api.CancelLock(handle.ino, ticket) for ticket in left], *ops)
+            results = await self._session.submit(*ops, incarnation=handle.file.incarnation, deadline=deadline)
         if known is not None:
             known.left -= left
         return results[-1]
@@ -520,7 +523,7 @@ class Locking:
         self._counts["waits"] += 1
         with wait:
             while not turn.is_set():
-                with trio.move_on_after(LOCK_ASK_S):
+                with trio.move_on_after(ask_after_s(len(self._turns))):
                     await turn.wait()
                 if turn.is_set() or self._tables.waits(op.ino, op.ticket):
                     continue
@@ -532,11 +535,10 @@ class Locking:
 
     async def _still_waits(self, handle: Handle, op: api.Lock) -> bool:
         self._counts["asked"] += 1
-        query = api.GetLock(
-            self._session.id, op.ino, op.owner, op.flock, op.low, op.high, op.exclusive, op.ticket
-        )
+        query = api.GetLock(self._session.id, op.ino, op.owner, op.flock, op.low, op.high, op.exclusive, op.ticket)
         try:
-            state = await self._session.query(query, api.LockState)
+            async with self._queues.place(op.ino, deadline := self._session.deadline()):
+                state = await self._session.query(query, api.LockState, deadline)
         except FsError as error:
             log.info("inode %d: cannot ask for the turn of a lock: %s", op.ino, error)
             return handle.file.dead is None
@@ -550,7 +552,8 @@ class Locking:
             return False
         cancel = api.CancelLock(op.ino, op.ticket)
         try:
-            results = await self._session.submit(cancel, incarnation=handle.file.incarnation)
+            async with self._queues.place(op.ino, deadline := self._session.deadline()):
+                results = await self._session.submit(cancel, incarnation=handle.file.incarnation, deadline=deadline)
             return expect(results[0], api.Locked).granted
         except FsError as error:
             log.warning("inode %d: a wait for a lock could not be withdrawn: %s", op.ino, error)

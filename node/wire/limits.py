@@ -167,6 +167,8 @@ LOCAL_LOCKS_MAX = 128  # of an inode, held and waited for, that a mount decides 
 LOCAL_LOCKED_FILES_MAX = 4096  # inodes with such
 LOCK_ALONE_ASK_S = 1.0  # a mount that may not decide about a file's locks asks again after this at the latest
 LOCK_ASK_S = 2.0  # a waiter asks this often whether its turn has come, should the message have been lost
+LOCK_ASKERS_MAX = 256  # waiters of a mount that do so often; more ask the less often
+LOCK_REQUESTS_MAX = 16  # that a mount has under way for the locks of one file
 
 # The state machine
 DIRECTORY_DEPTH_MAX = 16_384  # directories between the root and the target of a directory's rename

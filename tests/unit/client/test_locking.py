@@ -72,6 +72,39 @@ async def test_a_lost_message_costs_time_and_not_the_turn(autojump_clock: trio.t
     world.check()
 
 
+async def test_a_crowd_of_waiters_asks_few_at_a_time_and_seldom(autojump_clock: trio.testing.MockClock) -> None:
+    world, scopes = World(), [trio.CancelScope() for _ in range(600)]
+    under_way = most = 0
+
+    async def slow(request: Any) -> None:
+        nonlocal under_way, most
+        if any(isinstance(one, (api.Lock, api.CancelLock, api.GetLock)) for one in parts(request)):
+            under_way += 1
+            most = max(most, under_way)
+            await trio.sleep(0.01)
+            under_way -= 1
+
+    def parts(request: Any) -> Any:
+        return getattr(request, "ops", getattr(request, "queries", ()))
+
+    async def waits(owner: int, scope: trio.CancelScope) -> None:
+        with pytest.raises(FsError, match="INTERRUPTED"):
+            await lock(second, two, owner, wait=scope, flock=True)
+
+    async with world.mount() as first, world.mount() as second, trio.open_nursery() as nursery:
+        one, two = await both(world, first, second)
+        await lock(first, one, flock=True)
+        world.member.before.append(slow)
+        for owner, scope in enumerate(scopes, 1):
+            nursery.start_soon(waits, owner, scope)
+        await trio.sleep(10)
+        asked = second.locking.statistics()["asked"]
+        for scope in scopes:
+            scope.cancel()
+    assert most <= 16 and len(scopes) <= asked <= 10 * 128
+    world.check()
+
+
 async def test_a_message_ends_the_wait_at_once(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with world.mount() as first, world.mount() as second, trio.open_nursery() as nursery:
