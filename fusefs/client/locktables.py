@@ -16,7 +16,7 @@ from collections.abc import Collection, Sequence
 
 from metadata import api
 from metadata.api import Held, LockRow, lockset
-from node.wire.limits import LOCAL_LOCKED_FILES_MAX, LOCAL_LOCKS_MAX
+from node.wire.limits import LOCAL_CROWDED_FILES_MAX, LOCAL_LOCKED_FILES_MAX, LOCAL_LOCKS_FEW, LOCAL_LOCKS_MAX
 
 
 class LockTables:
@@ -25,6 +25,7 @@ class LockTables:
     def __init__(self) -> None:
         self._rows: dict[int, LockRow] = {}
         self._ranged: dict[int, LockRow] = {}  # those in which somebody waits for a range
+        self._crowded: set[int] = set()  # those that may have more than a few locks
         self._adopted: dict[int, tuple[Held, ...]] = {}
         self.delegated: set[int] = set()
 
@@ -39,6 +40,8 @@ class LockTables:
         row = self._rows.get(ino)
         if row is None:
             return len(self._rows) >= LOCAL_LOCKED_FILES_MAX
+        if ino not in self._crowded and len(row.held) + len(row.waiting) >= LOCAL_LOCKS_FEW:
+            return True
         # One more may split one that is held, and so may each that waits, when its turn comes
         return len(row.held) + 2 * len(row.waiting) >= LOCAL_LOCKS_MAX - 2
 
@@ -54,6 +57,7 @@ class LockTables:
         if ino not in self._rows and not self.full(ino):
             self._rows[ino] = LockRow(tuple(held))
             self._adopted[ino] = tuple(held)
+            self._weigh(ino, self._rows[ino])
 
     def holds(self, ino: int, want: Held) -> bool:
         """Whether the owner of ``want`` holds anything here."""
@@ -117,6 +121,7 @@ class LockTables:
         row, delegated = self._rows.pop(ino), ino in self.delegated
         self.delegated.discard(ino)
         self._ranged.pop(ino, None)
+        self._crowded.discard(ino)
         self._adopted.pop(ino, None)
         held = [lockset.operation(ino, one) for one in row.held]
         waiting = [lockset.operation(ino, one.want, one.ticket) for one in row.waiting]
@@ -125,11 +130,13 @@ class LockTables:
     def clear(self) -> None:
         self._rows.clear()
         self._ranged.clear()
+        self._crowded.clear()
         self._adopted.clear()
         self.delegated.clear()
 
     def _settle(self, ino: int, row: LockRow) -> list[int]:
         row, granted = lockset.settled(row)
+        self._weigh(ino, row)
         if row.held or row.waiting:
             self._rows[ino] = row
         else:
@@ -140,6 +147,12 @@ class LockTables:
         else:
             self._ranged.pop(ino, None)
         return [one.ticket for one in granted]
+
+    def _weigh(self, ino: int, row: LockRow) -> None:
+        if len(row.held) + len(row.waiting) < LOCAL_LOCKS_FEW:
+            self._crowded.discard(ino)
+        elif len(self._crowded) < LOCAL_CROWDED_FILES_MAX:
+            self._crowded.add(ino)
 
     def _waits_on(self, owner: lockset.Owner) -> list[LockRow]:
         return [

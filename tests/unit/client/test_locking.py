@@ -486,6 +486,23 @@ async def test_the_turn_of_another_session_is_not_ours_and_the_end_of_ours_is_to
         assert second.locking.statistics()["waiting"] == 0
 
 
+async def test_a_new_leader_is_not_kept_waiting_for_many_locks_of_many_files(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        directory = await own_directory(volume)
+
+        async def granted_at_once(name: bytes, wanted: int) -> int:
+            handle, _ = await volume.create(directory, name, 0o644, os.O_RDWR, 0, 0)
+            at_once = partial(volume.locking.at_once, handle, 1, flock=False, exclusive=True, pid=7)
+            return sum(at_once(low=2 * at, high=2 * at) for at in range(wanted))
+
+        granted = [await granted_at_once(b"%d" % number, 40) for number in range(300)]
+        assert granted[0] == 40 and sum(granted[-40:]) <= 40 * 8
+        assert await granted_at_once(b"modest", 4) == 4
+        volume.locking.hand_over()
+        assert await granted_at_once(b"afterwards", 40) == 40
+
+
 async def test_no_lock_is_taken_at_once_that_a_close_would_take_along_later(autojump_clock: object) -> None:
     world = World(alone=True)
     async with world.mount() as volume:
