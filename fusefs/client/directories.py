@@ -17,6 +17,8 @@ from node.wire.errors import Code, FsError
 from node.wire.limits import READDIR_PAGE_MAX
 
 MARKS_MAX = 64  # pages whose names an open directory remembers, for seekdir
+OPEN_NAMES_MAX = 1 << 19  # that all of them do; beyond it those that were read longest ago are left with one page's
+ENTRY_NAMES = 4  # with its attributes an entry takes the memory of so many
 
 
 class DirHandle:
@@ -93,6 +95,16 @@ class DirHandle:
                 self._marks.popitem(last=False)
         self._start, self._page, self._end = offset, page, end
 
+    def weight(self) -> int:
+        """What it keeps, in names."""
+        return ENTRY_NAMES * len(self._page) + sum(map(len, self._marks.values()))
+
+    def shed(self) -> None:
+        """Keep only the names that are needed to read on: after any, where the kernel may have the whole listing."""
+        if self._page and not self.whole:
+            self._marks.clear()
+        self.turn(self.stop, [], self._end)
+
 
 WHOLE_MAX = 16_384  # names that a handle remembers where all are known when it is opened
 REST_MAX = 256  # of a page that is read in several replies: each takes 25 to 200, by the kernel
@@ -123,6 +135,8 @@ class Directories:
         self._coming = coming
         self._trails = trails
         self._pages = 0
+        self._weights: OrderedDict[DirHandle, int] = OrderedDict()  # in the order of their last pages
+        self._weight = 0
 
     def open(self, ino: int) -> DirHandle:
         """A handle; ``whole`` where all names in a directory are known under its lease."""
@@ -132,6 +146,11 @@ class Directories:
         if names is not None and len(names) <= WHOLE_MAX:
             handle.remember(leases.read_last(ino, now_s))
         return handle
+
+    def close(self, handle: DirHandle) -> None:
+        """Forget what was read through a handle."""
+        handle.restart()
+        self._weight -= self._weights.pop(handle, 0)
 
     async def read(self, handle: DirHandle, offset: int, plus: bool) -> list[tuple[bytes, Attr, int]]:
         """A page from ``offset`` on; empty at the end, also of a directory that was removed. Unless ``plus`` there may
@@ -205,8 +224,19 @@ class Directories:
         self._found(handle.ino, page)
         self._trails.listed(handle.ino, handle.trail, page)
         handle.turn(offset, page, end)
+        self._weigh(handle)
         if end:
             self._session.leases.read_out(handle.ino)
+
+    def _weigh(self, handle: DirHandle) -> None:
+        """A program may leave thousands open, and each would keep megabytes."""
+        weight = handle.weight()
+        self._weight += weight - self._weights.pop(handle, 0)
+        while self._weight > OPEN_NAMES_MAX and self._weights:
+            oldest, freed = self._weights.popitem(last=False)
+            oldest.shed()
+            self._weight -= freed
+        self._weights[handle] = weight
 
     def statistics(self) -> dict[str, Any]:
         return {"pages": self._pages, "ahead": self._ahead.statistics()}

@@ -469,7 +469,7 @@ class Volume:
 
     def releasedir(self, handle: DirHandle) -> None:
         """Close a directory."""
-        handle.restart()
+        self._directories.close(handle)
 
     async def fsyncdir(self, handle: DirHandle) -> None:
         """Make all completed operations on names in this directory durable. IO: any change through this volume was lost

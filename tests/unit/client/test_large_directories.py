@@ -239,3 +239,21 @@ def test_a_walk_takes_no_lease_from_what_is_in_use(bound: str, monkeypatch: pyte
         assert bool(lost) == (bound == "none")
 
     with_two_mounts(scene)
+
+
+async def test_directories_that_are_left_open_keep_little_and_are_read_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(directories, "OPEN_NAMES_MAX", 2 * FILES)
+    async with filled("empty", leases=False) as (_, volume):
+        names, handles, stop = [name for name, _ in await listed(volume)], [], FILES // 2 + 1
+        for _ in range(40):
+            handles.append(handle := volume.opendir(ROOT_INO))
+            for offset in range(0, stop, PAGE):
+                await volume.readdir(handle, offset)
+        kept = sum(len(one._page) + sum(map(len, one._marks.values())) for one in handles)
+        assert kept <= 2 * FILES + len(handles) * PAGE
+        assert (await volume.readdir(handles.pop(), 1))[0][0] == names[1]  # who has read last can go back
+        for handle in handles:
+            rest, offset = [], stop
+            while page := await volume.readdir(handle, offset):
+                rest, offset = rest + [name for name, _, _ in page], page[-1][2]
+            assert rest == names[stop:]
