@@ -256,8 +256,9 @@ class Collector:
         for block in blocks:
             row = self._row(block)
             members = [server for server in row if server in records]
-            awaited = () if self._any_complete(block, members) else away.intersection(row)
-            missing[block] = len(members) + len(awaited)
+            missing[block] = len(members)
+            if (out := away.intersection(row)) and not self._any_complete(block, members):
+                missing[block] += len(out)
             for server in members:
                 wanted.setdefault(server, []).append(block)
         async with trio.open_nursery() as nursery:
@@ -279,8 +280,6 @@ class Collector:
 
     def _any_complete(self, block: bytes, members: Collection[int]) -> bool:
         """Whether one of these members of a block's row is neither filling nor leaving: such may go without reading."""
-        if not members:
-            return False
         groups = self._machine.groups
         group = groups[group_of(block, len(groups))]
         return any(server not in group.filling and server not in group.leaving for server in members)
