@@ -139,8 +139,10 @@ class Claims:
         at = bisect_left(names, name)
         if len(names) <= window:  # cp(1) and rm(1) may go through them in any order
             following = names
+        elif directory.backwards:
+            following = names[max(at + 1 - window, 0) : at + 1]
         else:
-            following = names[max(at + 1 - window, 0) : at + 1] if directory.backwards else names[at : at + window]
+            following = names[at : at + window]
         directory.first, directory.until, directory.entry = following[0], following[-1], journal.newest
         inos = [*needed, *map(record.names.__getitem__, following)]
         return await self._claim([ino, *needed], list(filter(self._shared, inos)), data)
