@@ -2,8 +2,8 @@
 
 A small file that is synced costs one round of durability then, not two in series. But the log is for that only: its
 bytes are written once more when the leader moves them to chunk servers. So only what somebody waits for goes that way,
-and only while the service has room for it, and chunk servers for what it moves: else who writes would not hear that
-they are full.
+or would have to, as for a file that replaces another; and only while the service has room for it, and chunk servers for
+what it moves: else who writes would not hear that they are full.
 
 Nor is more under way than the line has been seen to take soon. Renewals wait behind a batch, and one cannot be cut
 anywhere: with a megabyte in it on a slow line, the mount would be fenced. The rest is put, by other connections.
