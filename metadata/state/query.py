@@ -44,7 +44,6 @@ from metadata.state.validate import check_name
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
     BODY_BYTES_MAX,
-    CHANGES_KEPT_MAX,
     CHANGES_TOLD_MAX,
     EXTENT_PAGE_MAX,
     FILE_BYTES_MAX,
@@ -206,7 +205,7 @@ class Queries:
         names = self._shard.names
         directory = names.directory(query.ino)
         self._check_budget()
-        self._spend(CHANGES_KEPT_MAX)  # looking for them takes time
+        self._spend(CHANGES_TOLD_MAX * _NAME_BYTES)  # looking for them takes time
         count = directory.data_version - query.since
         changed = names.recent.last(query.ino, count) if 0 <= count <= CHANGES_TOLD_MAX else None
         if changed is None:

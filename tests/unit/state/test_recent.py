@@ -67,3 +67,12 @@ def test_too_many_or_forgotten_changes_are_not_told(monkeypatch: pytest.MonkeyPa
     assert answered() == [2, 3, 4]
     world.machine.reload()  # as for a snapshot, which may be any number of changes ahead
     assert answered() == [4]
+
+
+def test_nothing_is_left_of_directories_whose_changes_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recent, "CHANGES_KEPT_MAX", 4)
+    changes = recent.Recent()
+    for ino in (1, 2, 3, 2, 4, 5, 6):
+        changes.note(ino, (b"%d" % ino,))
+    assert sorted(changes._newest) == [2, 4, 5, 6]
+    assert (changes.last(2, 1), changes.last(2, 2), changes.last(3, 1)) == ({b"2"}, None, None)
