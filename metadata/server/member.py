@@ -411,8 +411,8 @@ class Parts:
 
         hooks.applied = applied
         reporter: Reporter = Reporter(node, machine, leader, leasing, place.own, lambda: self._members)
-        configured = max(member.id for member in config.members)
-        self.membership = membership = Membership(node, peers, lambda: self._members, configured, alone)
+        configured, tcp = max(member.id for member in config.members), config.transport == "tcp"
+        self.membership = membership = Membership(node, peers, lambda: self._members, configured, alone, tcp=tcp)
         self._make_duties(connect, wall_ns)
         healer = self.healer
         leader.reported, leader.orders_for = healer.reported, healer.orders_for

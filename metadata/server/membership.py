@@ -40,17 +40,18 @@ def lacks_state(name: str) -> FsError:
 
 class Membership:
     """Handles ChangeMembers. ``members`` are all by number; ``configured`` the highest number in cluster.toml.
-    ``alone`` has this member begin anew as the only one."""
+    ``alone`` has this member begin anew as the only one. ``tcp``: that is the cluster's transport."""
 
     def __init__(
         self, node: Node, peers: Peers, members: Callable[[], Mapping[int, Member]], configured: int,
-        alone: Callable[[], None],
+        alone: Callable[[], None], *, tcp: bool,
     ) -> None:
         self._node = node
         self._peers = peers
         self._members = members
         self._configured = configured
         self._alone = alone
+        self._tcp = tcp
         self._moving: list[tuple[Call, int, float]] = []  # transfers that wait: to whom, until when
         self._asked: tuple[list[int], int, float] = [], 0, 0.0  # voters to be, the commit index then, and since when
         self._succession = Succession(node, self._lives)
@@ -85,8 +86,11 @@ class Membership:
     def _add(self, call: Call, request: ChangeMembers) -> None:
         if not request.name or not request.address or not request.peer_address:
             raise FsError(Code.INVALID, "a new member needs a name and addresses")
-        if request.address.startswith("tcp://") and len(request.public_key) != KEY_TEXT_BYTES:
+        # Whoever has the entry connects to it, at each start too, and would end where that cannot even be tried
+        if self._tcp and len(request.public_key.encode()) != KEY_TEXT_BYTES:
             raise FsError(Code.INVALID, "a new member needs its public key: without it nobody could connect to it")
+        if not self._tcp and (request.address.startswith("tcp://") or request.peer_address.startswith("tcp://")):
+            raise FsError(Code.INVALID, "this cluster has no keys, so no member can be reached by tcp")
         wanted = (request.name, request.address, request.peer_address, request.public_key)
         for member in self._members().values():
             if (member.name, member.address, member.peer_address, member.public_key) == wanted:

@@ -198,8 +198,8 @@ class Root:
         state = body.state if known is None else known.state
         note = body.note if known is None else known.note
         public_key = body.public_key or self._key_of(body.name, body.address)
-        if len(public_key) not in KEY_LENGTHS:
-            raise FsError(Code.INVALID, f"a public key of {len(public_key)} characters")
+        if len(public_key.encode()) not in KEY_LENGTHS:
+            raise FsError(Code.INVALID, f"a public key of {len(public_key.encode())} bytes")
         server = Server(ident, body.uuid, *texts, body.weight, body.capacity_bytes, state, note, public_key)
         if known is None:
             self._save(next_server=ident + 1)
@@ -216,8 +216,8 @@ class Root:
     def introduce_server(self, body: IntroduceServer, turn: Turn) -> ServerRecord:
         if not body.name or max(len(body.name), len(body.address)) > SESSION_TEXT_BYTES_MAX:
             raise FsError(Code.INVALID, "a chunk server without a name, or with too long a one")
-        if len(body.public_key) not in KEY_LENGTHS:
-            raise FsError(Code.INVALID, f"a public key of {len(body.public_key)} characters")
+        if len(body.public_key.encode()) not in KEY_LENGTHS:
+            raise FsError(Code.INVALID, f"a public key of {len(body.public_key.encode())} bytes")
         rest = tuple([known for known in self.introduced if known.name != body.name])
         if body.public_key:
             if len(rest) >= INTRODUCED_MAX:

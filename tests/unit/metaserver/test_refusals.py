@@ -146,3 +146,21 @@ async def test_a_state_that_was_put_back_from_another_cluster_is_refused(
     shutil.copytree(state_of(theirs).parent, state_of(ours).parent, dirs_exist_ok=True)
     with trio.fail_after(5), pytest.raises(FsError, match="holds the volume of cluster ffff"):
         await ours.make(1).run(trio.Event())
+
+
+@pytest.mark.parametrize(
+    ("keyed", "address", "peer_address", "key"),
+    [
+        (True, "ipc://m2", "tcp://h:2", ""),
+        (True, "tcp://h:1", "tcp://h:2", "\xe4" * 40),
+        (False, "ipc://m2", "tcp://h:2", ""),
+        (False, "tcp://h:1", "ipc://p2", "k" * 40),
+    ],
+)
+async def test_no_member_is_added_to_whom_no_connection_can_be_made(
+    tmp_path: Path, autojump_clock: object, keyed: bool, address: str, peer_address: str, key: str
+) -> None:
+    """Everybody would end at the attempt, and again at each start."""
+    async with world(tmp_path, keyed=keyed) as made:
+        with pytest.raises(FsError, match="INVALID"):
+            await made.ask(api.ChangeMembers("add", "metadata-2", address, peer_address, key))

@@ -190,12 +190,13 @@ def test_introduced_servers_are_known_by_their_keys(world: World) -> None:
     assert register(world, name="s1", address="tcp://h:1").public_key == first
     assert register(world, 2, name="s1", address="tcp://h:2").public_key == "", "somebody else"
     assert register(world, 3, public_key=second).public_key == second
+    assert world.code(register(world, 4, public_key="\xe4" * 40)) is Code.INVALID
     world.run(CommandKind.INTRODUCE_SERVER, IntroduceServer("s2", "tcp://h:2", second))
     world.sound()
     assert Machine(world.tables).introduced == world.machine.introduced
     world.run(CommandKind.INTRODUCE_SERVER, IntroduceServer("s1", ""))
     assert [known.name for known in world.machine.introduced] == ["s2"]
-    for name, key in (("", first), ("n" * 5000, first), ("s", "short")):
+    for name, key in (("", first), ("n" * 5000, first), ("s", "short"), ("s", "\xe4" * 40)):
         refused = world.run(CommandKind.INTRODUCE_SERVER, IntroduceServer(name, "a", key))
         assert isinstance(refused, FsError) and refused.code is Code.INVALID
     world.sound()
