@@ -50,15 +50,14 @@ from node.host.tasks import Tasks
 from node.rpc.server import Call
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import (
-    DUTY_STEP_S, GC_CALL_S, GC_COUNT_MAX, GC_DELETE_BLOCKS_MIN, GC_DELETE_S, GC_LOOK_S, GC_PAGE_BLOCKS,
-    GC_PAGES_PER_ROUND_MAX, GC_STEP_BLOCKS, PUT_BLOCKS_MAX, SERVER_SILENT_S,
+    DUTY_STEP_S, EPOCH_BELIEVED_MAX, GC_CALL_S, GC_COUNT_MAX, GC_DELETE_BLOCKS_MIN, GC_DELETE_S, GC_LOOK_S,
+    GC_PAGE_BLOCKS, GC_PAGES_PER_ROUND_MAX, GC_STEP_BLOCKS, PUT_BLOCKS_MAX, SERVER_SILENT_S,
 )
 from storage.api import Delete, ListUnconfirmed, Unconfirmed
 
 log = get_logger(__name__)
 
 DISTANCE = 2  # epochs between the loss of the last reference and the deletion
-_BELIEVED_MAX = 1 << 31  # no epoch is skipped to that leaves few: records have 32 bits for them
 
 
 class Round(NamedTuple):
@@ -190,7 +189,7 @@ class Collector:
             request = ListUnconfirmed(record.uuid, epoch, GC_PAGE_BLOCKS, place)
             reply: Unconfirmed = await self._call(record, request, timeout_s=GC_CALL_S)
             self._left_bytes[record.server] = reply.left_bytes
-            if reply.epoch_max < _BELIEVED_MAX:
+            if reply.epoch_max < EPOCH_BELIEVED_MAX:
                 self._highest = max(self._highest, reply.epoch_max)
             if not reply.blocks and not reply.more and reply.place == place:
                 break  # all that was listed is confirmed

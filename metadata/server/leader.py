@@ -41,6 +41,7 @@ from node.rpc.server import Call
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
     DUTY_STEP_S,
+    EPOCH_BELIEVED_MAX,
     LEADER_DUTY_S,
     LOG_DATA_STATE_BYTES,
     RECLAIM_ROWS,
@@ -240,6 +241,8 @@ class Leader:
             raise FsError(Code.RETRY, "the volume is not formatted yet")
         request: Heartbeat = call.request
         status = request.status
+        if status.pg_epoch > max(EPOCH_BELIEVED_MAX, self._machine.pg_epoch):  # the healer would go beyond it
+            raise FsError(Code.INVALID, f"there has been no placement table of epoch {status.pg_epoch}")
         record = self._machine.server_of(status.uuid)
         ours = request.founded_ns in self._machine.foundings if request.founded_ns else record is not None
         if status.blocks and not ours:  # they would be dropped, or collected

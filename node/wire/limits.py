@@ -246,6 +246,7 @@ REPLICAS_MAX = 16
 PLACEMENT_GROUPS_MIN = 64  # powers of two: a group splits in two when the table doubles
 PLACEMENT_GROUPS_MAX = 1 << 16
 PLACEMENT_GROUPS_PER_SERVER = 8
+EPOCH_BELIEVED_MAX = 1 << 31  # of the table or of garbage: none is skipped to that leaves few, for records have 32 bits
 TABLE_ITEMS_MAX = 4096  # of one entry
 TABLE_SETTLE_S = 3.0  # a new volume's first table waits this long for the servers that the configuration names
 FIRST_HEARD_S = 5.0  # after an election: a chunk server that lives has found the new leader by then

@@ -45,3 +45,14 @@ async def test_a_leader_that_may_be_deposed_does_not_say_so(
         assert not (await made.call(leader, knowing(epoch))).went_back, "it still takes itself for the leader"
         with pytest.raises(FsError):
             await made.call(leader, knowing(epoch + 1))
+
+
+async def test_no_epoch_is_believed_that_would_leave_few(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
+    """The table would get a higher one, which no chunk server takes and no member can store."""
+    async with world(tmp_path, servers=1) as made:
+        await first_table(made)
+        for epoch in (1 << 32, (1 << 64) - 1):
+            with pytest.raises(FsError, match="INVALID"):
+                await made.ask(Heartbeat(msgspec.structs.replace(beat(1).status, pg_epoch=epoch)))
