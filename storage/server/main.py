@@ -115,7 +115,7 @@ class Registration:
         """Take the answer to a heartbeat."""
         self._store.joined(reply.founded_ns)
         self._store.reported(sent.bad_blocks)
-        self._table.server, self._table.unanswered = reply.server, 0
+        self._table.server, self._table.gc_epoch, self._table.unanswered = reply.server, reply.gc_epoch, 0
         self._table.due_s = trio.current_time() + reply.interval_s + HEARTBEAT_TIMEOUT_S
         refounded = reply.founded_ns != sent.founded_ns and sent.reached != (0, 0)
         if refounded or reply.went_back:  # it gives epochs out a second time

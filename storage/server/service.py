@@ -145,6 +145,7 @@ class Service:
         """Verify, store, and answer when durable (here, and as far down the pipeline as it got)."""
         request: api.Put = call.request
         size_bytes = _check_put(request, call.data)
+        self._table.check_touch(request.touch_epoch)
         self._table.check_put(request.server, request.pg_epoch)
         if self._pending_bytes + size_bytes > STORE_PENDING_BYTES_MAX:
             self._counts["overloaded"] += 1
@@ -196,6 +197,7 @@ class Service:
         request: api.Touch = call.request
         _check_names(request.blocks, PUT_BLOCKS_MAX)
         _check_epochs(request.touch_epoch, request.pg_epoch)
+        self._table.check_touch(request.touch_epoch)
         if request.server:  # its sender counts copies
             self._table.check_put(request.server, request.pg_epoch)
         self._counts["touches"] += 1

@@ -16,7 +16,7 @@ from typing import Optional
 import trio
 
 from node.wire.errors import Code, FsError
-from node.wire.limits import TABLE_REPLY_ROWS_MAX
+from node.wire.limits import EPOCH_BELIEVED_MAX, TABLE_REPLY_ROWS_MAX
 from storage.table import PlacementTable, TableDifference, place_of
 
 
@@ -27,6 +27,7 @@ class KnownTable:
         self.table = PlacementTable()
         self.behind = behind
         self.server = 0  # this one's number, 0: not yet registered
+        self.gc_epoch = 0  # as a leader has told last
         self.unanswered = 0  # heartbeats since a leader answered, with the one that is on its way
         self.due_s = math.inf  # of the next answer: one that was frozen, or whose disk hung, has sent no heartbeats
         self._told = 0  # the newest epoch that anybody told of
@@ -66,6 +67,12 @@ class KnownTable:
             raise FsError(Code.RETRY, "this chunk server has not been registered since its start")
         if server not in (0, self.server):
             raise FsError(Code.RETRY, f"this is chunk server {self.server}, not {server}")
+
+    def check_touch(self, touch_epoch: int) -> None:
+        """Raise RETRY for an epoch that the volume has not reached and would not skip to: nothing behind a record of it
+        would ever be listed, nor compacted."""
+        if touch_epoch >= EPOCH_BELIEVED_MAX and touch_epoch > self.gc_epoch:
+            raise FsError(Code.RETRY, f"touch epoch {touch_epoch} has not begun, as far as is known here")
 
     def news(self, pg_epoch: int) -> Optional[TableDifference]:
         """Return what one who knows the table of ``pg_epoch`` lacks, None where he lacks nothing, or too much.

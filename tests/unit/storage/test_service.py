@@ -80,6 +80,17 @@ async def test_acknowledged_means_durable() -> None:
         assert len(data.durable) > 200_000
 
 
+async def test_no_record_gets_an_epoch_that_the_volume_will_not_reach() -> None:
+    """Nothing behind it would ever be listed, nor compacted."""
+    async with chunk_servers() as (server,):
+        await send(server.client, [plain(1)], (1 << 31) - 1)  # a leader goes beyond this one
+        assert await refused(server.client, api.Touch((api.name_block(plain(1)),), 1 << 31)) is Code.RETRY
+        with pytest.raises(FsError, match="RETRY"):
+            await send(server.client, [plain(2)], 1 << 31)
+        server.table.gc_epoch = 1 << 31
+        assert (await send(server.client, [plain(2)], 1 << 31)).codes == (0,)
+
+
 async def test_a_server_that_lacks_descriptors_lists_its_blocks_later() -> None:
     async with chunk_servers() as (server,):
         await send(server.client, [plain(1)])
