@@ -16,7 +16,7 @@ from node.threads import in_thread
 log = logging.getLogger(__name__)
 
 _REQUEST_TIMEOUT_S = 10.0
-_CONNECTIONS_MAX = 32
+_CONNECTIONS_MAX = 32  # then the oldest goes: anybody may connect, and the process needs descriptors for its files
 _RECEIVE_BYTES = 4096
 
 Check = Callable[[], "str | None"]  # None: fine; else one line that says why not
@@ -33,7 +33,7 @@ async def serve_http(
     """Serve HOST:PORT until cancelled; ``started()`` carries the port. OSError when it is in use, UsageError when
     ``address`` is not HOST:PORT. ``health`` is about this process, ``ready`` about whether it can do its work."""
     host, port = _split(address)
-    limit = trio.CapacityLimiter(_CONNECTIONS_MAX)
+    served: list[trio.CancelScope] = []  # the oldest first
 
     def answer(path: str) -> tuple[int, str, bytes]:
         if path == "/metrics":
@@ -46,12 +46,16 @@ async def serve_http(
 
     async def connection(stream: trio.SocketStream) -> None:
         async with stream:
-            with trio.move_on_after(_REQUEST_TIMEOUT_S):  # waiting for its turn too: each holds a descriptor
+            with trio.move_on_after(_REQUEST_TIMEOUT_S) as scope:
+                served.append(scope)
+                for older in served[:-_CONNECTIONS_MAX]:
+                    older.cancel()
                 try:
-                    async with limit:
-                        await _serve_one(stream, answer)
+                    await _serve_one(stream, answer)
                 except (trio.BrokenResourceError, h11.ProtocolError) as error:
                     log.debug("http: %s", error)
+                finally:
+                    served.remove(scope)
 
     try:
         sockets = await in_thread(bound_sockets, host, port, abandon_on_cancel=True)

@@ -362,6 +362,16 @@ async def test_who_says_nothing_is_not_kept(nursery: trio.Nursery, monkeypatch: 
                 silent.start_soon(fetch, port, b"")
 
 
+async def test_a_crowd_that_says_nothing_keeps_neither_descriptors_nor_others_out(nursery: trio.Nursery) -> None:
+    port: int = await nursery.start(serve_http, "127.0.0.1:0", Metrics("meta"), lambda: None, lambda: None)
+    async with contextlib.AsyncExitStack() as stack:
+        crowd = [await stack.enter_async_context(await trio.open_tcp_stream("127.0.0.1", port)) for _ in range(100)]
+        with trio.fail_after(5):
+            assert b" 200 " in await fetch(port, b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
+            for stream in crowd[:60]:
+                assert await stream.receive_some() == b""
+
+
 async def test_http_does_without_a_number_that_its_host_lacks(
     nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
