@@ -122,7 +122,8 @@ class Submit(msgspec.Struct, frozen=True, array_like=True):
     UNKNOWN_SESSION; FENCED (``fence`` is not the session's); RETRY; OVERLOADED (the window, or SESSION_RESULT_BYTES_MAX
     of results: raise ``lowest_unacked``); TOO_BIG (SUBMIT_EXTENTS_MAX); INVALID (not 1 to SUBMIT_OPS_MAX operations,
     numbers that make no sense). Else each operation stands alone: one that Failed left no trace, the others count. What
-    is left after SUBMIT_WORK_MAX rows and extents were touched (by clones, truncates, releases) is Failed OVERLOADED.
+    is left after SUBMIT_WORK_MAX rows, extents and locks were touched (by clones, truncates, removals, releases, locks
+    and unlocks) is Failed OVERLOADED.
 
     ``journal``: operations that the session has answered already, under exclusive leases on all that they touch or
     under delegations. They wait for no recall and no grace: whoever else wants to see these inodes waits for them.

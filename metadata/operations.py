@@ -303,7 +303,8 @@ class PutLocks(msgspec.Struct, frozen=True, array_like=True, tag=23):
     ``delegated``: they are shared ones that it has granted by right of a delegation, and are added to that.
     At most LOCAL_LOCKS_MAX. Result: Done, also where the inode is gone.
 
-    Failed: LOCKED where they are in the way of one another or of another session's.
+    Failed: LOCKED where they are in the way of one another or of another session's. ``delegated`` ones: INVALID
+    where one is exclusive or waits, NO_LOCKS where the session holds LOCKS_DELEGATED_MAX there.
     """
 
     ino: int

@@ -140,6 +140,7 @@ class Inodes:
                 continue
             self._tables.put(keys.orphan(session, ino), b"")
             inode.holders += 1
+        turn.work += inode.holders
         if inode.holders:
             self.save(inode)
             return not vouched and turn.session in turn.live

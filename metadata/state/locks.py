@@ -23,7 +23,9 @@ from metadata.state.records import encode
 from metadata.state.tables import Tables
 from metadata.state.turn import Turn
 from node.wire.errors import Code, FsError
-from node.wire.limits import LOCAL_LOCKS_MAX, LOCKS_PER_INODE_MAX, LOCKS_PER_SESSION_MAX, LOCKS_WEAKENING_MAX
+from node.wire.limits import (
+    LOCAL_LOCKS_MAX, LOCKS_DELEGATED_MAX, LOCKS_PER_INODE_MAX, LOCKS_PER_SESSION_MAX, LOCKS_WEAKENING_MAX,
+)
 
 K = TypeVar("K")
 
@@ -54,6 +56,7 @@ class Locks:
         check_number(op.ticket)
         self._inodes.load(op.ino)
         row = self._rows.get(op.ino, LockRow())
+        turn.work += len(row.held) + len(row.waiting)
         asked = lockset.request(row, want, op.ticket, lambda blocking: self._circular(want, blocking))
         if asked is row:
             return Locked(True)
@@ -68,6 +71,7 @@ class Locks:
     def unlock(self, op: Unlock, turn: Turn) -> Done:
         row = self._rows.get(op.ino)
         if row is not None:
+            turn.work += len(row.held) + len(row.waiting)
             held = take_out(row.held, wanted(turn.session, op))
             if len(held) > len(row.held):  # it splits one
                 self._check_room(op.ino, row, turn.session)
@@ -93,6 +97,10 @@ class Locks:
         row = self._rows.get(op.ino, LockRow())
         if not op.delegated:
             row = without(row, turn.session)
+        elif any([one.exclusive or one.ticket for one in op.locks]):
+            raise FsError(Code.INVALID, "a delegation is to grant shared locks")
+        elif sum([one.session == turn.session for one in row.held]) >= LOCKS_DELEGATED_MAX:
+            raise FsError(Code.NO_LOCKS, f"session {turn.session} has {LOCKS_DELEGATED_MAX} locks on inode {op.ino}")
         held, waiting = list(row.held), list(row.waiting)
         for one in op.locks:
             want = wanted(turn.session, one)

@@ -161,6 +161,7 @@ BATCH_ORPHANS_MAX = 8192  # soft: removals of one batch times sessions, 35 ms of
 # Locks of files
 LOCKS_PER_INODE_MAX = 4096  # held and waited for
 LOCKS_WEAKENING_MAX = 128  # of those, waits for shared ranges by who has or wants exclusive ones
+LOCKS_DELEGATED_MAX = 2 * LOCKS_PER_INODE_MAX  # of one session there, with all that it brings: no mount comes near it
 LOCKS_PER_SESSION_MAX = 16_384  # inodes: their locks go in one entry when the session ends
 LOCK_CYCLE_STEPS_MAX = 65_536  # comparisons until a search for a deadlock is given up
 LOCAL_LOCKS_MAX = 128  # of an inode, held and waited for, that a mount decides about by itself: many in one Submit

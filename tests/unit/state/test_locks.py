@@ -352,3 +352,29 @@ def test_locks_that_cannot_be_are_not_put(world: World) -> None:
     world.do(api.PutLocks(999, (lock(999, 1),)))
     world.sound()
     assert world.do(lock(ino, 1, 20, 30)).granted, "nothing is left of what was refused"
+
+
+def test_a_delegation_brings_only_shared_locks_that_are_held_and_not_without_end(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They are added, so waiters would get past LOCKS_WEAKENING_MAX: one unlock could then take hours."""
+    ino = world.make(b"f")
+    for one in (lock(ino, 1), lock(ino, 1, exclusive=False, ticket=1)):
+        assert world.fail(api.PutLocks(ino, (one,), True)) is Code.INVALID
+    monkeypatch.setattr(locks_module, "LOCKS_DELEGATED_MAX", 2)
+    *fitting, last = [api.PutLocks(ino, (lock(ino, owner, exclusive=False),), True) for owner in range(3)]
+    for table in fitting:
+        world.do(table)
+    assert world.fail(last) is Code.NO_LOCKS
+    world.do(last, 2)
+
+
+@pytest.mark.parametrize("op", [lock(2, 0, 0, 0), unlock(2, 0)])
+def test_changes_of_a_crowded_file_are_work(world: World, monkeypatch: pytest.MonkeyPatch, op: api.Op) -> None:
+    ino = world.make(b"f")
+    for owner in range(1, 11):
+        world.do(lock(ino, owner, owner, owner))
+    monkeypatch.setattr("metadata.state.shard.SUBMIT_WORK_MAX", 15)
+    *withdrawn, _, second, third = world.submit(*[api.CancelLock(ino, 1)] * 20, op, op, op)
+    assert not any(isinstance(result, api.Failed) for result in (*withdrawn, second)), "as mounts send them"
+    assert isinstance(third, api.Failed) and third.code == Code.OVERLOADED

@@ -116,3 +116,13 @@ def test_a_removed_file_gets_no_new_name(world: World) -> None:
     ino = filled(world)
     world.do(api.Remove(ROOT, b"f"))
     assert world.fail(api.Link(ino, ROOT, b"g")) == Code.NOT_FOUND
+
+
+def test_each_session_that_a_file_is_kept_for_is_work(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = b"a", b"b", b"c"
+    for name in names:
+        world.make(name)
+    monkeypatch.setattr("metadata.state.shard.SUBMIT_WORK_MAX", 5)
+    *_, last = world.submit(*[api.Remove(ROOT, name) for name in names])
+    assert isinstance(last, api.Failed) and last.code == Code.OVERLOADED
+    assert world.names() == [b"c"]
