@@ -50,8 +50,8 @@ from metadata.state.tables import Tables
 from metadata.state.turn import Turn
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
-    BEGINNINGS_MAX, INTRODUCED_MAX, PLACEMENT_GROUPS_MAX, REPLICAS_MAX, SESSION_LEASE_S, SESSION_TEXT_BYTES_MAX,
-    SESSIONS_SKIPPED,
+    BEGINNINGS_MAX, INTRODUCED_MAX, PLACEMENT_GROUPS_MAX, REPLICAS_MAX, SERVER_BYTES, SERVERS_BYTES_MAX,
+    SESSION_LEASE_S, SESSION_TEXT_BYTES_MAX, SESSIONS_SKIPPED,
 )
 
 FORMAT = 1
@@ -201,6 +201,9 @@ class Root:
         if len(public_key.encode()) not in KEY_LENGTHS:
             raise FsError(Code.INVALID, f"a public key of {len(public_key.encode())} bytes")
         server = Server(ident, body.uuid, *texts, body.weight, body.capacity_bytes, state, note, public_key)
+        others = [other for other in self.servers.values() if other is not known]
+        if sum([SERVER_BYTES + len(encode(one)) for one in (*others, server)]) > SERVERS_BYTES_MAX:
+            raise FsError(Code.TOO_BIG, f"beside {len(others)} chunk servers the cluster map has no room for this one")
         if known is None:
             self._save(next_server=ident + 1)
             self._tables.put(keys.server_uuid(body.uuid), keys.NUMBER.pack(ident))

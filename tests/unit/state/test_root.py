@@ -30,6 +30,7 @@ from metadata.state.command import (
 from metadata.state.machine import Machine
 from metadata.store.engine_memory import MemoryEngine
 from node.wire.errors import Code, FsError
+from node.wire.limits import BODY_BYTES_MAX
 from tests.unit.state.support import World
 
 
@@ -178,6 +179,15 @@ def test_every_slot_belongs_to_group_0_until_the_table_says_otherwise(world: Wor
     assert {world.machine.group_of(ino) for ino in (1, 1 << 44, (1 << 64) - 1)} == {0}
     world.tables.put(keys.slot(5), keys.NUMBER.pack(3))
     assert [world.machine.group_of(slot << 44) for slot in (4, 5, 6)] == [0, 3, 3]
+
+
+def test_all_servers_fit_into_one_answer(world: World) -> None:
+    """No record is ever removed, so else nobody would get the cluster map again."""
+    texts = dict.fromkeys(("name", "address", "host", "rack"), "\U0001f600" * 4096)
+    *_, last = [register(world, number, **texts) for number in range(1, 100)]
+    assert world.code(last) is Code.TOO_BIG
+    assert len(msgspec.msgpack.encode(world.machine.servers())) <= BODY_BYTES_MAX // 2
+    assert register(world, 1, **texts).server == 1, "who is known may say so again"
 
 
 def test_introduced_servers_are_known_by_their_keys(world: World) -> None:
