@@ -94,7 +94,7 @@ class Claims:
             self._edited.end()
 
     async def directory(self, ino: int) -> bool:
-        """As ``name``, for a directory in which one is to be made. Only for who goes from one to the next, as a build
+        """As ``name``, for a directory that is to get one. Only for who goes from one to the next, as a build
         does: who keeps to a few, as those of a Maildir, may have to share them."""
         now_s = trio.current_time()
         if not self._shared(ino) or not self._session.journal.open:

@@ -212,16 +212,8 @@ class Namespace:
     async def rename(self, op: api.Rename, whiteout: Optional[tuple[int, int]]) -> None:
         parent, name, new_parent, new_name = op.parent, op.name, op.new_parent, op.new_name
         under = self._session.standing
-        if whiteout is None:
-            if self._replaces_early(op):
-                await self._flush_source(parent, name)
-                self._session.believe(under)
-            if self._rename_here(op):
-                return
-            # Who replaces files by new ones, as sed -i does, goes through the names that are replaced
-            place = (new_parent, new_name) if self._claims.replaces(new_parent, new_name) else (parent, name)
-            if await self._claims.name(*place) and self._rename_here(op):
-                return
+        if whiteout is None and (self._rename_here(op) or await self._rename_later(op, under)):
+            return
         await self._flush_source(parent, name)
         if op.flags & api.RENAME_EXCHANGE:
             await self._flush_source(new_parent, new_name)
@@ -242,6 +234,20 @@ class Namespace:
         if whiteout is not None:
             await self._learn_names(*names)
         await self._learn_anew(moved, victim)
+
+    async def _rename_later(self, op: api.Rename, under: int) -> bool:
+        """Rename here after all, where it will do to store the file first, or to have others let go of something."""
+        source, target = (op.parent, op.name), (op.new_parent, op.new_name)
+        if not self._secure(op):
+            await self._flush_source(*source)
+            self._session.believe(under)
+            if self._rename_here(op):
+                return True
+        # Who replaces files by new ones, as sed -i does, goes through the names that are replaced
+        if await self._claims.name(*(target if self._claims.replaces(*target) else source)) and self._rename_here(op):
+            return True
+        leaves_ours = self._local.owned(op.parent) is not None
+        return leaves_ours and await self._claims.directory(op.new_parent) and self._rename_here(op)
 
     def _as_it_is(self, ino: int, now_s: float) -> Optional[Last]:
         attr = self._session.leases.attr(ino, now_s)
@@ -331,23 +337,21 @@ class Namespace:
         self._holds.removed(removed.ino, removed.nlink, removed.held, last, unseen=unseen)
         return True
 
-    def _replaces_early(self, op: api.Rename) -> bool:
-        """Whether a file would be replaced by one whose bytes are not stored yet, nor sure to be before."""
-        if not self._writeback.dirty or op.flags:
-            return False
+    def _secure(self, op: api.Rename) -> bool:
+        """See to it that the bytes of a file which replaces another are stored before that. False: it takes a wait."""
         leases, now_s = self._session.leases, self._session.now_s()
-        if not leases.name(op.new_parent, op.new_name, now_s):
-            return False
+        if not self._writeback.dirty or op.flags or not leases.name(op.new_parent, op.new_name, now_s):
+            return True
         file = self._files.get(leases.name(op.parent, op.name, now_s) or 0)
         if file is None or _at_rest(file):
-            return False
-        return not (self._sealed(file) and not file.unsealed and self._session.journal.secure(file))
+            return True
+        return self._sealed(file) and not file.unsealed and self._session.journal.secure(file)
 
     def _rename_here(self, op: api.Rename) -> bool:
         parent, name, new_parent, new_name = op.parent, op.name, op.new_parent, op.new_name
         leases, now_s = self._session.leases, self._session.now_s()
         ino, other = leases.name(parent, name, now_s), leases.name(new_parent, new_name, now_s)
-        if not ino or other is None or self._replaces_early(op) or not self._sealed(self._files.get(ino)):
+        if not ino or other is None or not self._secure(op) or not self._sealed(self._files.get(ino)):
             return False
         self._writeback.losses.tell_renamer(ino)
         not_held = self._vouched(other) if other else ()

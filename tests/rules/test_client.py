@@ -251,7 +251,7 @@ def test_rule_11_first_the_data_then_the_name(monkeypatch: pytest.MonkeyPatch, a
     play_fast(main)
     monkeypatch.setattr(Namespace, "_sealed", _sealed_already)
     monkeypatch.setattr(Namespace, "_flush_source", _nothing_to_flush)
-    monkeypatch.setattr(Namespace, "_replaces_early", lambda self, op: False)
+    monkeypatch.setattr(Namespace, "_secure", lambda self, op: True)
     monkeypatch.setattr(Journal, "newest", property(lambda self: sys.maxsize))  # nothing seems done since the write
     assert violated(lambda: play_fast(main))
 

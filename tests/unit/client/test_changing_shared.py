@@ -270,6 +270,20 @@ def test_who_adds_names_to_one_directory_after_the_other_makes_them_here(links: 
     with_two_mounts(scene)
 
 
+def test_so_does_who_moves_files_into_them() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        directories = await directories_looked_at(truth, first, second, 30)
+        own = (await first.mkdir(directories[0], b"own", 0o755, 0, 0)).ino
+        seen = served(truth)
+        for directory in directories[1:]:
+            await write(first, b"new", directory=own)
+            await first.rename(own, b"new", directory, b"new")
+        assert sum([isinstance(one, api.Rename) for one in seen]) <= ENTERED
+        assert [len(await listed(second, directory)) for directory in directories] == [9] * len(directories)
+
+    with_two_mounts(scene)
+
+
 def test_who_keeps_to_a_few_directories_that_others_look_at_claims_none() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         directories = await directories_looked_at(truth, first, second, ENTERED)
