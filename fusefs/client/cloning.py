@@ -2,7 +2,8 @@
 
 The source is read page by page and made anew in batches, each one log entry. A file, or each part of a large one,
 is as the source was when its batch was applied; a tree that changes meanwhile is cloned as it is met. What cannot be
-finished stays and is named.
+finished stays and is named. Until then nobody else gets into it: he could read what has not its group yet, or have what
+is still to come inherit a list of his.
 From when a file is met until its batch is applied it is held as if open, so that its data outlast a removal.
 """
 
@@ -35,6 +36,7 @@ SPARSE_COST = 16  # a byte of a file with holes counts as so many, for it may be
 INOS_AT_ONCE = 1024
 STEP_TIMEOUT_S = 30.0
 PAUSE_S = 0.05
+_SETID = stat.S_ISUID | stat.S_ISGID
 _PRIVILEGED = (b"trusted.", b"security.")  # attributes that only root may set
 
 
@@ -96,16 +98,35 @@ class Cloner:
         (entry,) = await self._details([api.DirEntry(name, source, attr.mode, attr)])
         if entry.gone:
             raise FsError(Code.STALE, "it was removed while it was cloned")
-        if (await self._session.query(api.GetAttr(parent), api.AttrResult)).attr.flags & api.ATTR_DEFAULT_ACL:
-            self._handing.add(parent)
-        self._cloned.ino = await self._make(parent, entry)
+        place = (await self._session.query(api.GetAttr(parent), api.AttrResult)).attr
+        self._cloned.ino = await self._make(parent, entry, closed=True)
         await self._submit()  # whether the name is free shows now
         if stat.S_ISDIR(attr.mode):
             await self._tree(source, self._cloned.ino)
         for op in reversed(self._finishing):
             await self._add(op)
         await self._submit()
+        await self._open(entry, place)
         return self._cloned
+
+    async def _open(self, top: _Entry, place: api.Attr) -> None:
+        """Give the clone, which was made ``closed``, its rights. In one batch."""
+        attr, ino = top.attr, self._cloned.ino
+        if stat.S_ISLNK(attr.mode):
+            return
+        for name, value in top.xattrs:
+            if name == api.acl.ACCESS:
+                await self._add(api.SetXattr(ino, name, value))
+        if self._keeps(attr):
+            await self._add(api.SetAttr(ino, attr.mode, attr.uid, attr.gid))
+        else:
+            handed = place.mode & stat.S_ISGID if stat.S_ISDIR(attr.mode) else 0
+            await self._add(api.SetAttr(ino, attr.mode & ~_SETID | handed))
+        await self._submit()
+
+    def _keeps(self, attr: api.Attr) -> bool:
+        """Whether the clone of this has its owner and group."""
+        return self._user is None or self._user.may_be(attr)
 
     async def _tree(self, source: int, target: int) -> None:
         waiting = deque([(source, target)])
@@ -186,8 +207,8 @@ class Cloner:
             results += takewhile(lambda result: not _overloaded(result), answer)  # the rest is asked for again
         return results
 
-    async def _make(self, parent: int, entry: _Entry) -> int:
-        """Add what makes one entry to the batch; return its inode number."""
+    async def _make(self, parent: int, entry: _Entry, *, closed: bool = False) -> int:
+        """Add what makes one entry to the batch; return its inode number. ``closed``: it is only for who clones."""
         attr = entry.attr
         linked = self._linked.get(attr.ino)
         if linked is not None:
@@ -197,14 +218,19 @@ class Cloner:
         user = self._user
         if user is not None and (stat.S_ISBLK(attr.mode) or stat.S_ISCHR(attr.mode)):
             raise FsError(Code.PERMISSION, f"{entry.name.decode(errors='replace')} is a device")
-        kept = user is None or user.may_be(attr)
+        kept = self._keeps(attr)
         if user is None or kept:
-            owned = attr.mode, attr.uid, attr.gid
+            mode, uid, gid = attr.mode, attr.uid, attr.gid
         else:
-            owned = attr.mode & ~(stat.S_ISUID | stat.S_ISGID), user.uid, user.gid
-        await self._add(api.Make(parent, entry.name, *owned, attr.rdev, target=entry.target, ino=ino))
-        if parent in self._handing and not stat.S_ISLNK(attr.mode):
-            await self._disinherit(ino, owned[0])
+            mode, uid, gid = attr.mode & ~_SETID, user.uid, user.gid
+        if closed := closed and not stat.S_ISLNK(mode):
+            mode, uid, kept = mode & ~(stat.S_ISUID | stat.S_IRWXG | stat.S_IRWXO), user.uid if user else 0, False
+        await self._add(api.Make(parent, entry.name, mode, uid, gid, attr.rdev, target=entry.target, ino=ino))
+        if closed:  # its place may be another user's, and have got a list just now
+            await self._disinherit(ino, mode)
+        elif parent in self._handing and not stat.S_ISLNK(mode):
+            await self._disinherit(ino, mode)
+            await self._add(api.SetAttr(ino, mode=mode))
         if attr.flags & api.ATTR_DEFAULT_ACL:
             self._handing.add(ino)
         if stat.S_ISREG(attr.mode):
@@ -215,7 +241,7 @@ class Cloner:
                 length = min(step, FILE_BYTES_MAX - offset)
                 await self._add(api.CloneRange(attr.ino, offset, ino, offset, length), cost_bytes // parts)
         for name, value in entry.xattrs:
-            if user is None or not name.startswith(_PRIVILEGED):
+            if (user is None or not name.startswith(_PRIVILEGED)) and not (closed and name == api.acl.ACCESS):
                 await self._add(api.SetXattr(ino, name, value), VALUE_COST * len(value))
         times = api.SetAttr(ino, atime_ns=attr.atime_ns, mtime_ns=attr.mtime_ns)
         if stat.S_ISDIR(attr.mode):
@@ -233,11 +259,10 @@ class Cloner:
         return ino
 
     async def _disinherit(self, ino: int, mode: int) -> None:
-        """Undo what a directory has handed down to a clone: it might let in somebody whom the original keeps out."""
+        """Take the lists that a directory has handed down: they might let in somebody whom the original keeps out."""
         await self._add(api.SetXattr(ino, api.acl.ACCESS, b""))
         if stat.S_ISDIR(mode):
             await self._add(api.SetXattr(ino, api.acl.DEFAULT, b""))
-        await self._add(api.SetAttr(ino, mode=mode))
 
     async def _ino(self) -> int:
         if not self._inos:

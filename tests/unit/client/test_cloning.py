@@ -261,3 +261,53 @@ async def test_a_clone_has_the_lists_of_its_original_and_no_others() -> None:
         cloned = await volume.clone(top, ROOT_INO, b"copy")
         assert await tree_of(volume, cloned.ino) == await tree_of(volume, top)
     world.check()
+
+
+@pytest.mark.parametrize("source", [b"top", b"file"])
+async def test_a_clone_is_its_makers_alone_until_it_is_complete(source: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else its owner could have what is still to come inherit a list, and the group of its place could read it."""
+    monkeypatch.setattr(cloning, "BATCH_OPS_MAX", 4)
+    perms = {acl.USER_OBJ: 7, acl.USER: 5, acl.GROUP_OBJ: 0, acl.MASK: 5, acl.OTHER: 0}
+    entries = acl.encode([acl.Entry(tag, perm, 1000 if tag == acl.USER else 0) for tag, perm in perms.items()])
+    world = World()
+    async with world.mount() as volume, world.mount() as other:
+        shared = (await volume.mkdir(ROOT_INO, b"shared", 0o2775, 0, 100)).ino
+        await volume.setattr(shared, mode=0o2775)
+        await write(volume, (await volume.mkdir(ROOT_INO, b"top", 0o750, 5, 6)).ino, b"f", (0, b"data"))
+        await write(volume, ROOT_INO, b"file", (0, b"data"), mode=0o6750)
+        ino = (await volume.lookup(ROOT_INO, source)).ino
+        for name in (b"user.a", b"user.b", b"user.c", acl.ACCESS):
+            await volume.setxattr(ino, name, entries)
+        seen: list[api.Attr] = []
+        submit = cloning.Cloner._submit
+
+        async def looking(cloner: cloning.Cloner) -> None:
+            await submit(cloner)
+            seen.append(await other.lookup(shared, b"copy"))
+
+        monkeypatch.setattr(cloning.Cloner, "_submit", looking)
+        cloned = await volume.clone(ino, shared, b"copy")
+        assert {(attr.uid, attr.mode & 0o4077) for attr in seen[:-1]} == {(0, 0)}
+        assert await tree_of(volume, cloned.ino) == await tree_of(volume, ino)
+        monkeypatch.undo()
+        cloned = await volume.clone(ino, shared, b"his", user=cloning.User(9, 10, frozenset()))
+        attr = await volume.getattr(cloned.ino)
+        assert (attr.uid, attr.gid, stat.S_IMODE(attr.mode)) == (9, 100, 0o2750 if source == b"top" else 0o750)
+    world.check()
+
+
+async def test_a_list_that_its_place_gets_at_the_last_moment_is_not_inherited(monkeypatch: pytest.MonkeyPatch) -> None:
+    perms = {acl.USER_OBJ: 7, acl.USER: 7, acl.GROUP_OBJ: 0, acl.MASK: 7, acl.OTHER: 0}
+    entries = acl.encode([acl.Entry(tag, perm, 1000 if tag == acl.USER else 0) for tag, perm in perms.items()])
+    world = World()
+    async with world.mount() as volume, world.mount() as other:
+        ino = await write(volume, ROOT_INO, b"file", (0, b"data"))
+        number = cloning.Cloner._ino
+
+        async def overtaken(cloner: cloning.Cloner) -> int:
+            await other.setxattr(ROOT_INO, acl.DEFAULT, entries)
+            return await number(cloner)
+
+        monkeypatch.setattr(cloning.Cloner, "_ino", overtaken)
+        assert not await volume.listxattr((await volume.clone(ino, ROOT_INO, b"copy")).ino)
+    world.check()
