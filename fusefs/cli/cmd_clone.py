@@ -128,16 +128,24 @@ def _prepare(source: str, target: str) -> tuple[Path, _Source, int, str]:
     _check(source, parent, target, name)
     for mount in {mount.path: mount for mount in mounts}.values():
         _flush(mount.path)
-    return Path(paths[0]), _find(source), os.stat(parent).st_ino, name
+    return Path(paths[0]), _find(source, mounts[0]), _status(parent, mounts[1]).st_ino, name
 
 
-def _find(path: str) -> _Source:
-    found = os.lstat(path)
+def _find(path: str, mount: table.Mount) -> _Source:
+    found = _status(path, mount, follow=False)
     directory, name = os.path.split(path)
     directory = os.path.realpath(directory or ".")
     if stat.S_ISDIR(found.st_mode) or table.mounted_at(os.path.join(directory, name)) is not None:
         return _Source(found.st_ino)
-    return _Source(os.stat(directory).st_ino, os.fsencode(name))
+    return _Source(_status(directory, mount).st_ino, os.fsencode(name))
+
+
+def _status(path: str, mount: table.Mount, *, follow: bool = True) -> os.stat_result:
+    """Of a path that was on this mount. A user may have put a link on its way since, to numbers of his choice."""
+    found = os.stat(path, follow_symlinks=follow)
+    if f"{os.major(found.st_dev)}:{os.minor(found.st_dev)}" != mount.device:
+        raise Failure(f"{path} leads to another filesystem now")
+    return found
 
 
 def _flush(path: str) -> None:

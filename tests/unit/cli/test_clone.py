@@ -104,3 +104,29 @@ def test_another_users_mount_is_not_believed(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr("fusefs.cli.cmd_clone.mount_of", lambda *_: his)
     with pytest.raises(Failure, match="was mounted by user"):
         _prepare(str(tmp_path / "a"), str(tmp_path / "b"))
+
+
+@pytest.mark.parametrize("swapped", ["from", "to"])
+@pytest.mark.parametrize("name", ["file", "directory"])
+def test_numbers_of_another_filesystem_are_not_taken(
+    tmp_path: Path, swapped: str, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Who owns a directory on the way can put a link in its place, and so choose any inode of the volume."""
+    (tmp_path / "from" / "directory").mkdir(parents=True)
+    (tmp_path / "from" / "file").touch()
+    (tmp_path / "to").mkdir()
+    device = tmp_path.stat().st_dev
+    ours = Mount(str(tmp_path), f"{os.major(device)}:{os.minor(device)}", "fuse.fusefs", "/etc/fusefs/cluster.toml")
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as elsewhere:
+        if os.stat(elsewhere).st_dev == device:
+            pytest.skip("this test needs two filesystems")
+        shutil.copytree(tmp_path / "from", elsewhere, dirs_exist_ok=True)
+
+        def swap(_: str) -> None:
+            (tmp_path / swapped).rename(tmp_path / "old")
+            (tmp_path / swapped).symlink_to(elsewhere)
+
+        monkeypatch.setattr("fusefs.cli.cmd_clone.mount_of", lambda *_: ours)
+        monkeypatch.setattr("fusefs.cli.cmd_clone._flush", swap)
+        with pytest.raises(Failure, match="another filesystem"):
+            _prepare(str(tmp_path / "from" / name), str(tmp_path / "to" / "copy"))
