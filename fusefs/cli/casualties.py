@@ -10,7 +10,7 @@ from typing import Any
 from fusefs.cli.leading import Ask
 from metadata.api import ExtentsOfFiles, FindNames, FoundNames, ListExtents, Named
 from node.host.units import format_size
-from node.wire.limits import INVENTORY_ROWS_MAX
+from node.wire.limits import INVENTORY_ROWS_MAX, PATH_BYTES_MAX
 from node.wire.types import ROOT_INO
 
 
@@ -18,8 +18,8 @@ from node.wire.types import ROOT_INO
 class Casualty:
     """A file of which ``lost_bytes`` cannot be read, the first at ``offset``.
 
-    ``path`` is one of its ``links`` names, from the top of the volume. None: it is removed and still open, or its
-    directories were moved while they were asked for."""
+    ``path`` is one of its ``links`` names, from the top of the volume. None: it is removed and still open, lies
+    deeper than a path may be long, or its directories were moved while they were asked for."""
 
     ino: int
     offset: int
@@ -73,8 +73,9 @@ async def _names_above(inos: Collection[int], ask: Ask, timeout_s: float) -> dic
 def _path(ino: int, names: dict[int, Named]) -> str | None:
     """Answers of different moments need not lead to the root, and may even make a circle."""
     steps: dict[int, bytes] = {}
+    length = -1  # the first name has no slash before it
     while ino != ROOT_INO:
-        if ino in steps or ino not in names:
+        if ino in steps or ino not in names or (length := length + 1 + len(names[ino].name)) > PATH_BYTES_MAX:
             return None
         steps[ino], ino = names[ino].name, names[ino].parent
     return os.fsdecode(b"/".join(reversed(steps.values())))

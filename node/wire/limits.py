@@ -10,6 +10,7 @@ GIB = 1 << 30
 # Names and inodes
 NAME_BYTES_MAX = 255
 SYMLINK_BYTES_MAX = 4095
+PATH_BYTES_MAX = 4095  # that fsck names a file by: Linux takes no longer one
 FILE_BYTES_MAX = (1 << 63) - 1
 LINKS_MAX = 65_000
 XATTR_NAME_BYTES_MAX = 255

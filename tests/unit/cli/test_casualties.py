@@ -88,6 +88,16 @@ async def test_directories_that_change_places_meanwhile(world: World) -> None:
     assert await hit(world, 1, then=swap) == [Casualty(ino, 0, 8, None, 1)]
 
 
+async def test_a_path_that_no_call_would_take_is_left_out(world: World) -> None:
+    """Any user can make thousands of files whose paths have megabytes each."""
+    parent = ROOT
+    for _ in range(16):
+        parent = world.make(b"d" * 254, DIR, parent)
+    for name in (b"f" * 15, b"f" * 16):
+        world.write(world.make(name, parent=parent), extent(0, 8, 1))
+    assert [one.path and len(one.path) for one in await hit(world, 1)] == [4095, None]
+
+
 async def test_nothing_is_asked_where_nothing_is_lost(world: World) -> None:
     asked: list[Any] = []
     assert not await hit(world, then=asked.append) and not asked
