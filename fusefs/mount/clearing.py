@@ -4,7 +4,7 @@ Taking another size from a reply it clears the rest of the last page: in the tim
 have to wait for that page, and whatever a program has written there meanwhile. Most replies are made void for that
 reason, but one on which its thread acts must not be. So a write that comes soon after such a one, from another thread,
 and has nothing but zeros just there, is refused once (EINTR): most programs then write again by themselves, and no
-other is told that zeros are stored for its bytes.
+other is told that zeros are stored for its bytes. What may be mapped pages is not: the kernel would drop them.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import mmap
 import os
 import shutil
 import subprocess
@@ -97,3 +98,17 @@ def test_a_mount_that_keeps_its_locks_to_itself(volume: Cluster, work: Path, tmp
             fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
         fcntl.flock(one, fcntl.LOCK_UN)
     volume.umount(path)
+
+
+def test_mapped_pages_are_taken_just_after_another_mount_has_cut_the_file(plain: tuple[Path, Path], work: Path) -> None:
+    """Unlike a program, the kernel does not write again what was refused."""
+    there, here = work / "f", plain[0] / work.name / "f"
+    there.write_bytes(b"x" * 9000)
+    with open(here, "r+b", buffering=0) as file:
+        for size in (100, 8192):
+            os.truncate(there, size)
+            assert os.fstat(file.fileno()).st_size == size
+        with mmap.mmap(file.fileno(), 0) as pages:
+            pages[:6] = b"stored"
+            pages.flush()
+    assert there.read_bytes()[:7] == b"storedx"

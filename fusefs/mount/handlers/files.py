@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import stat
 from collections.abc import Callable, Iterator, Sequence
@@ -271,7 +272,9 @@ class FileHandlers(Handlers):
             if not paged:  # nobody has waited for those, and the kernel does not bring them again
                 self.complaints.endured.again(handle.ino)
                 queues.turn(handle.ino, thread, came_s, "write")
-            if held is not None and self._clearings.spoil(handle.ino, off, buf, thread):
+            # Without the extension this may be of mapped pages, too
+            maybe_pages = mapped and bool(handle.flags & os.O_RDWR) and not off % mmap.PAGESIZE
+            if held is not None and not maybe_pages and self._clearings.spoil(handle.ino, off, buf, thread):
                 raise FsError(Code.INTERRUPTED, "the file was given another size meanwhile")
             strips = not paged and (handle.direct or self.paged is not None)  # else it may hold up a recall
             if strips:
