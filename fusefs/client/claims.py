@@ -105,6 +105,12 @@ class Claims:
         goes_on = self._entered.extend(now_s) > ENTERED
         return goes_on and self._paused_s <= now_s and await self._claim([ino], [ino], False)
 
+    @property
+    def sweeping(self) -> bool:
+        """Whether names are being added to one directory after the other. That is work in bulk, for whose single files
+        nobody waits."""
+        return self._entered.length(trio.current_time()) > ENTERED
+
     def replaces(self, parent: int, name: bytes) -> bool:
         """Whether this name means something that others have leases on."""
         return self._shared(self._session.leases.name(parent, name, self._session.now_s()) or 0)

@@ -72,7 +72,7 @@ class FileIO:
             break
         if not made.existed:
             file.fresh = True
-            file.watched = watched
+            file.watched = watched and not self._claims.sweeping
             file.note(made.attr)
             return Handle(file, flags), made.attr
         attr = await self._opened(file, flags, uid)

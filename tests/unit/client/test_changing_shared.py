@@ -270,7 +270,18 @@ def test_who_adds_names_to_one_directory_after_the_other_makes_them_here(links: 
     with_two_mounts(scene)
 
 
-def test_so_does_who_moves_files_into_them() -> None:
+def test_the_files_that_he_makes_there_go_in_batches() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        directories = await directories_looked_at(truth, first, second, 30)
+        before = first._session.journal.statistics()["batches"]
+        for directory in directories:
+            await write(first, b"new", directory=directory)
+        assert first._session.journal.statistics()["batches"] - before < len(directories) // 3
+
+    with_two_mounts(scene)
+
+
+def test_who_moves_files_into_one_directory_after_the_other_does_so_here() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         directories = await directories_looked_at(truth, first, second, 30)
         own = (await first.mkdir(directories[0], b"own", 0o755, 0, 0)).ino
