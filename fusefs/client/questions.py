@@ -76,7 +76,7 @@ class Questions(Registration):
         held_inos = tuple(named(queries)) if held else ()
         only, reading = NO_FILE if held_inos else None, partial(self._reading, queries, own, delegate)
         while True:
-            await self.ready(deadline, changing=False)
+            await self.ready(deadline)
             merge = merging(self.leases, self.journal, queries, self.now_s(), listing=teach)
             if merge is None and not drained and self.journal.concerns(named(queries)):
                 deadline = await self.behind_journal(deadline)

@@ -327,18 +327,15 @@ class Registration(ABC):
             self.leases.drop_all()
         return now_s
 
-    async def ready(self, deadline: float, *, changing: bool = False) -> None:
-        """Wait for a session, and to change something also for room in its window of results."""
-        while not self._opened.is_set() or (changing and self._window.full):
+    async def ready(self, deadline: float) -> None:
+        """Wait for a session."""
+        while not self._opened.is_set():
             if self._leader.parted:
                 raise FsError(Code.IO, self._leader.parted)
             with killable(), trio.move_on_at(deadline) as scope:
-                if not self._opened.is_set():
-                    await self._opened.wait()
-                else:
-                    await self._window.changed()
+                await self._opened.wait()
             if scope.cancelled_caught:
-                raise FsError(Code.TIMEOUT, "no session" if not self._opened.is_set() else "too much under way")
+                raise FsError(Code.TIMEOUT, "no session")
 
     async def _ask(
         self, request: Callable[[], msgspec.Struct], deadline: float, misses: Optional[list[FsError]] = None,

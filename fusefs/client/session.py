@@ -14,7 +14,7 @@ from typing import Optional, TypeVar, cast
 
 import trio
 
-from fusefs.client.askers import see_through
+from fusefs.client.askers import killable, see_through
 from fusefs.client.channel import SessionChannel
 from fusefs.client.journal import FULL_S, Channel
 from fusefs.client.leader import PAUSE_S_MAX
@@ -166,8 +166,12 @@ class Session(Questions):
 
     async def _number(self, mutation: Mutation, deadline: float) -> None:
         """As late as can be: the journal must not run out of numbers because of one that waits for it."""
-        if self._window.full:
-            await self.ready(deadline, changing=True)
+        if not self._window.admits(journal=mutation.journal):
+            with killable(), trio.move_on_at(deadline) as scope:
+                await self._window.turn(journal=mutation.journal)
+            if scope.cancelled_caught:
+                raise FsError(Code.TIMEOUT, "too much under way")
+            await self.ready(deadline)  # waits only where the session has ended
         self._check_session(mutation)  # it may have ended meanwhile: the window is another's then
         mutation.sequence = self._window.next()
 

@@ -1,7 +1,8 @@
 """The numbers of one session's mutations: which are given, under way and answered.
 
 The service keeps the results of the last ``RESULT_WINDOW`` of them (module docstring of metadata.api), so no more than
-that may lie between the oldest that is under way and the next.
+that may lie between the oldest that is under way and the next. The last ones are left to the journal: the oldest may
+wait for another mount, and that one for our journal.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections import OrderedDict, deque
 import trio
 
 from fusefs.client.newest import keep_newest
-from node.wire.limits import RESULT_WINDOW
+from node.wire.limits import JOURNAL_WINDOW_SHARE, RESULT_WINDOW
 
 ARRIVAL_S = 0.005  # for an answer to reach who asked, through the kernel
 
@@ -24,7 +25,8 @@ class Window:
         self._unacked: OrderedDict[int, None] = OrderedDict()  # sent and not answered, in order
         self._fresh: deque[tuple[float, int]] = deque()  # until when, number: answered a moment ago
         self.given_up: OrderedDict[int, None] = OrderedDict()  # never answered: they may still come to be executed
-        self._room = trio.lowlevel.ParkingLot()
+        self._lines = {journal: trio.StrictFIFOLock() for journal in (False, True)}  # of those who wait for room
+        self._room = trio.lowlevel.ParkingLot()  # the first of each
         self.newest = 0
 
     def __len__(self) -> int:
@@ -67,9 +69,19 @@ class Window:
     @property
     def full(self) -> bool:
         """Whether the service would refuse the next number, told that all is answered up to ``lowest``."""
-        return self.newest + 1 - self.lowest() >= RESULT_WINDOW
+        return not self._has_room(journal=True)
 
-    async def changed(self) -> None:
-        """Return when there may be room again."""
-        with trio.move_on_at(self._fresh[0][0] if self._fresh else math.inf):
-            await self._room.park()
+    def admits(self, *, journal: bool) -> bool:
+        """Whether the ``next`` number may be taken without waiting for a ``turn``."""
+        return not self._lines[journal].locked() and self._has_room(journal=journal)
+
+    async def turn(self, *, journal: bool) -> None:
+        """Return, in the order of coming, when the ``next`` number may be taken: before anything else is awaited."""
+        async with self._lines[journal]:
+            while not self._has_room(journal=journal):
+                with trio.move_on_at(self._fresh[0][0] if self._fresh else math.inf):
+                    await self._room.park()
+
+    def _has_room(self, *, journal: bool) -> bool:
+        spared = 0 if journal else RESULT_WINDOW // JOURNAL_WINDOW_SHARE
+        return self.newest + 1 - self.lowest() < RESULT_WINDOW - spared

@@ -148,6 +148,7 @@ SESSION_EXPIRY_S = 60.0
 ROOM_BYTES_MAX = 1 * GIB  # what a session may acknowledge before it is durable
 ROOM_MARGIN_BYTES = 64 * MIB  # of the free space; heartbeats tell of it a little late
 RESULT_WINDOW = 4096  # unacknowledged results kept for a session
+JOURNAL_WINDOW_SHARE = 16  # this part of them is left to the journal
 SESSIONS_MAX = 4096
 INO_RANGE_MAX = 65_536
 INO_UNUSED_MAX = 4 * INO_RANGE_MAX  # inode numbers that a session was given and has not used
