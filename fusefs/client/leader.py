@@ -9,8 +9,10 @@ import msgspec
 import trio
 
 from fusefs.client.caller import Answer, Caller
+from fusefs.client.places import take
 from metadata import api
 from node.wire.errors import BOTCHED, REFUSALS, Code, FsError
+from node.wire.limits import LEADER_REQUESTS_MAX
 
 TRY_TIMEOUT_S = 5.0  # of one attempt; the next one, with the same sequence, may go to another member
 SLOW_BYTES_PER_S = 50_000  # and so much longer for a large request: its share of a slow line, beside puts
@@ -32,6 +34,7 @@ class Leader:
         self._members = members
         self._current = min(members)
         self._answered = 0  # who has last
+        self._places = trio.Semaphore(LEADER_REQUESTS_MAX)
         self.calls = 0
         self.retries = 0
         self.known = b""  # RenewSessionReply.standing
@@ -47,7 +50,21 @@ class Leader:
 
         ``misses_seen`` is told each answer that was not final. ``size_bytes``: of a request that may be large. Sent
         again too soon it would queue behind itself, and the renewals behind both.
+
+        A member takes only so many requests of a mount. Those that may wait there for other mounts take turns here, or
+        it would refuse what others wait for: acknowledgements, renewals and the journal.
         """
+        if not isinstance(request, (api.Read, api.Submit)) or request.journal:
+            return await self._call(request, deadline, misses_seen, size_bytes)
+        await take(self._places, deadline, "too many requests to the metadata service are not answered")
+        try:
+            return await self._call(request, deadline, misses_seen, size_bytes)
+        finally:
+            self._places.release()
+
+    async def _call(
+        self, request: msgspec.Struct, deadline: float, misses_seen: Optional[list[FsError]], size_bytes: int
+    ) -> Answer:
         pause_s = PAUSE_S_MIN
         tried: set[int] = set()
         refusals: dict[int, FsError] = {}

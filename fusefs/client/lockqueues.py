@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from node.wire.errors import Code, FsError
+from fusefs.client.places import take
 from node.wire.limits import LOCK_ASK_S, LOCK_ASKERS_MAX, LOCK_REQUESTS_MAX
 
 
@@ -30,13 +30,7 @@ class LockQueues:
     async def place(self, ino: int, deadline: float) -> AsyncIterator[None]:
         """Be one of the few that ask, in the order of coming; without a checkpoint where there is room. TIMEOUT."""
         places = self._places.get(ino) or self._places.setdefault(ino, trio.Semaphore(LOCK_REQUESTS_MAX))
-        if places.value:
-            places.acquire_nowait()
-        else:
-            with trio.move_on_at(deadline) as scope:
-                await places.acquire()
-            if scope.cancelled_caught:
-                raise FsError(Code.TIMEOUT, f"earlier requests for locks of inode {ino} are not answered")
+        await take(places, deadline, f"earlier requests for locks of inode {ino} are not answered")
         try:
             yield
         finally:

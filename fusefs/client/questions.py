@@ -17,6 +17,7 @@ from fusefs.client.registration import ENDED, Registration
 from fusefs.client.results import data_of, expect, whole
 from metadata import api
 from node.wire.errors import FsError
+from node.wire.limits import APPLICATIONS_MAX
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +30,8 @@ R = TypeVar("R")
 
 class Questions(Registration):
     """The part of a session that changes nothing."""
+
+    _applications = 0  # under way
 
     async def read(
         self, *queries: api.Query, deadline: Optional[float] = None, journal: bool = False, held: bool = False,
@@ -58,13 +61,18 @@ class Questions(Registration):
         return expect((await self.read(query, deadline=deadline, **how))[0], kind)
 
     async def apply_for(self, *queries: api.Query, own: bool = False, delegate: bool = False) -> None:
-        """Ask only for the sake of the leases that may come with the answer, and not for long. Raises nothing: who goes
-        to the service without them is told why."""
+        """Ask only for the sake of the leases that may come with the answer, and not for long; not at all where
+        many do. Raises nothing: who goes to the service without them is told why."""
+        if self._applications >= APPLICATIONS_MAX:
+            return
+        self._applications += 1
         try:
             with trio.move_on_after(APPLY_S):
                 await self.read(*queries, own=own, delegate=delegate)
         except FsError as error:
             log.info("no leases for %s: %s", queries[0], error)
+        finally:
+            self._applications -= 1
 
     async def _read(
         self, queries: tuple[api.Query, ...], deadline: float, held: bool, own: bool = False, teach: bool = False,

@@ -124,6 +124,8 @@ LOOKUP_PATH_DEPTH_MAX = 256
 DEADLINE_S_MAX = 300.0
 REQUEST_TIMEOUT_S = 30.0
 IN_FLIGHT_PER_PEER_MAX = 1024  # requests
+LEADER_REQUESTS_MAX = 768  # of those, a mount's that may wait for other mounts: the rest is for what they wait for
+APPLICATIONS_MAX = 64  # of those, questions that only save later requests; further ones are not asked
 CREDIT_BYTES = 32 * MIB  # payload in flight to one peer
 
 # Sessions
@@ -368,6 +370,7 @@ assert SYNC_BATCH_BYTES + BLOCK_STORED_BYTES_MAX <= GET_BYTES_MAX and SYNC_BATCH
 assert SYNC_PAGE_BLOCKS <= UNCONFIRMED_MAX
 assert PUT_BYTES_MAX <= STORE_GROUP_BYTES_MAX <= STORE_PENDING_BYTES_MAX
 assert BLOCK_BYTES_MAX <= GROUP_BYTES_MAX <= PUT_BYTES_MAX
+assert LEADER_REQUESTS_MAX + 2 * APPLICATIONS_MAX < IN_FLIGHT_PER_PEER_MAX  # some were given up, and count there
 assert SESSION_RENEW_S * 2 < SESSION_LEASE_S < SESSION_EXPIRY_S
 assert RAFT_HEARTBEAT_TICKS < RAFT_ELECTION_TICKS
 assert RAFT_ENTRY_BYTES_MAX > BODY_BYTES_MAX

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import os
+from collections import Counter
 from typing import Any
 
 import pytest
 import trio
 
+from fusefs.client.handles import Handle
+from fusefs.client.volume import Volume
 from fusefs.client.window import Window
 from metadata import api
+from node.wire.errors import Code, FsError
+from node.wire.limits import APPLICATIONS_MAX
 from node.wire.types import ROOT_INO
 
+from .test_leases import Call
+from .test_locks_alone import Locks, flock, scene
 from .world import Gate, World, submits
 
 TOUCH = api.SetAttr(ROOT_INO, mode=0o700)
@@ -58,3 +66,66 @@ async def test_a_crowd_behind_one_that_waits_leaves_numbers_to_the_journal(
             await volume._session.submit(api.Release(()), journal=True)
         waits.opened.set()
     assert not bringing.cancelled_caught
+
+
+async def test_few_apply_for_leases_at_a_time_however_much_else_is_under_way(autojump_clock: object) -> None:
+    """Programs that never pause would else stay with the service for good."""
+    world, asked = World(), list[Any]()
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        session, waits = volume._session, Gate(lambda request: type(request) in (api.Read, api.Submit))
+        world.member.before += [asked.append, waits]
+        for _ in range(2 * APPLICATIONS_MAX):
+            nursery.start_soon(session.submit, TOUCH)
+        await trio.sleep(0.1)
+        for _ in range(2 * APPLICATIONS_MAX):
+            nursery.start_soon(session.apply_for, api.GetAttr(ROOT_INO + 1))
+        await trio.sleep(0.1)
+        waits.opened.set()
+    assert sum(type(request) is api.Read for request in asked) == APPLICATIONS_MAX
+
+
+async def locked_alone(holder: Volume, other: Volume, prefix: bytes, count: int) -> list[Handle]:
+    """The other's handles of files whose locks the holder has, and decides about."""
+    made = [await holder.create(ROOT_INO, b"%s%d" % (prefix, n), 0o644, os.O_RDWR, 0, 0) for n in range(count)]
+    opened = [await other.open(attr.ino, os.O_RDWR) for _, attr in made]
+    await trio.sleep(2)
+    for handle, _ in made:
+        await flock(holder, handle)
+    assert holder.locking.statistics()["files_here"] == count
+    return opened
+
+
+async def refused(volume: Volume, handle: Handle) -> None:
+    with pytest.raises(FsError, match="^LOCKED"):
+        await flock(volume, handle, 2)
+
+
+def test_crowds_that_wait_for_each_other_leave_room_for_what_they_wait_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else a member refuses the journal and the acknowledgements of each, as one request too many."""
+    monkeypatch.setattr("fusefs.client.leader.LEADER_REQUESTS_MAX", 12, raising=False)
+    monkeypatch.setattr("fusefs.client.questions.APPLICATIONS_MAX", 2, raising=False)
+
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        calls, serve, overloads = list[Call](), truth.serve, Counter[type]()
+
+        def takes_few(call: Call) -> None:
+            calls[:] = [one for one in calls if not one.answered]
+            if sum(one.peer == call.peer for one in calls) < 16:
+                calls.append(call)
+                serve(call)
+            else:
+                overloads[type(call.request)] += 1
+                call.fail(FsError(Code.OVERLOADED, "16 requests in flight already"))
+
+        wanted = {
+            second: await locked_alone(first, second, b"a", 40), first: await locked_alone(second, first, b"b", 40)
+        }  # fmt: skip
+        truth.serve = takes_few
+        with trio.move_on_after(5) as waiting:
+            async with trio.open_nursery() as nursery:
+                for volume, handles in wanted.items():
+                    for handle in handles:
+                        nursery.start_soon(refused, volume, handle)
+        assert not overloads and not waiting.cancelled_caught
+
+    scene(play)
