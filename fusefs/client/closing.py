@@ -246,7 +246,8 @@ class Closing:
         they are not leased exclusively any more. Of all, return those that have to be, because a full disk refuses
         their data."""
         left: list[int] = []
-        files = [file for file in self._files if in_journal(file) and (inos is None or file.ino in inos)]
+        found = self._files if inos is None else map(self._files.get, inos)
+        files = [file for file in found if file is not None and in_journal(file)]
         self._turns.recalled(files)
         try:
             spared = inos is not None and self._brought(inos, files)

@@ -195,8 +195,8 @@ class Recalls:
 
     async def quiet(self, deadline: float, only: Optional[int] = None) -> None:
         """Wait for what is under way now, and as ``forgotten``. TIMEOUT at the deadline."""
-        for task in list(self._running.values()):
-            if not task.spares(only):
+        for task in list(reversed(self._running.values())):  # the newest is mostly done last: one wait for hundreds
+            if not task.done.is_set() and not task.spares(only):
                 await _happens(task.done, deadline)
         await self.forgotten(deadline, only)
 

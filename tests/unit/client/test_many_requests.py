@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 from collections import Counter
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
 
+from fusefs.client import closing, recalls
 from fusefs.client.handles import Handle
 from fusefs.client.volume import Volume
 from fusefs.client.window import Window
@@ -129,3 +131,29 @@ def test_crowds_that_wait_for_each_other_leave_room_for_what_they_wait_for(monke
         assert not overloads and not waiting.cancelled_caught
 
     scene(play)
+
+
+def test_a_recall_looks_only_at_its_own_files() -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        handles = await locked_alone(first, second, b"a", 40)
+        with mock.patch.object(closing, "in_journal", wraps=closing.in_journal) as looks:
+            await refused(second, handles[0])
+        assert 0 < looks.call_count < 10
+
+    scene(play)
+
+
+async def test_a_change_behind_many_recalls_does_not_wake_for_each(autojump_clock: object) -> None:
+    world = World()
+
+    async def in_order(request: Any) -> None:
+        await trio.sleep(getattr(request, "number", 0) / 100)
+
+    async with world.mount() as volume:
+        world.member.before.append(in_order)
+        for number in range(1, 41):
+            volume.pushed(1, api.Recall(volume._session.id, number, (ROOT_INO + number,)))
+        await trio.sleep(0.001)
+        with mock.patch.object(recalls, "_happens", wraps=recalls._happens) as waits:
+            await volume._session.submit(TOUCH)
+        assert waits.call_count == 1 and not volume._session.recalls.statistics()["recalls_under_way"]
