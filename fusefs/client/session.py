@@ -21,6 +21,7 @@ from fusefs.client.leader import PAUSE_S_MAX
 from fusefs.client.learning import Lesson, locking, only_names_and_attributes, touched
 from fusefs.client.leases import Ticket
 from fusefs.client.mutation import Mutation
+from fusefs.client.places import take
 from fusefs.client.questions import Questions
 from fusefs.client.registration import ENDED
 from fusefs.client.results import expect, whole
@@ -43,6 +44,10 @@ class Session(Questions):
     @cached_property
     def _sparing(self) -> Sparing:
         return Sparing()
+
+    @cached_property
+    def _shutter(self) -> trio.Semaphore:
+        return trio.Semaphore(1)
 
     def _channel(self) -> Channel:
         return SessionChannel(self)
@@ -202,7 +207,17 @@ class Session(Questions):
                     raise
 
     async def shut_out(self, deadline: float) -> None:
-        """Return when each mutation that was given up has been executed, or never will be."""
+        """Return when each mutation that was given up has been executed, or never will be. One at a time: else
+        each of a crowd would send for each of those."""
+        if not self._window.given_up:
+            return
+        await take(self._shutter, deadline, "changes that were given up are still in doubt")
+        try:
+            await self._shut_out(deadline)
+        finally:
+            self._shutter.release()
+
+    async def _shut_out(self, deadline: float) -> None:
         session, window = self.id, self._window
         while window.given_up and session == self.id:
             # A new number says that all below the lowest are over; one that has a result is only answered with that

@@ -157,3 +157,21 @@ async def test_a_change_behind_many_recalls_does_not_wake_for_each(autojump_cloc
         with mock.patch.object(recalls, "_happens", wraps=recalls._happens) as waits:
             await volume._session.submit(TOUCH)
         assert waits.call_count == 1 and not volume._session.recalls.statistics()["recalls_under_way"]
+
+
+@pytest.mark.parametrize("older_is_open", [False, True])
+async def test_a_crowd_has_each_that_was_given_up_shut_out_once(older_is_open: bool, autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        session = volume._session
+        older = session._window.next() if older_is_open else 0
+        world.member.before.append(Gate(submits(api.SetAttr)))
+        with trio.move_on_after(0.1):
+            async with trio.open_nursery() as nursery:
+                for _ in range(10):
+                    nursery.start_soon(session.submit, TOUCH)
+        async with trio.open_nursery() as nursery:
+            for _ in range(30):
+                nursery.start_soon(session.shut_out, session.deadline())
+        assert not session._window.given_up and len(world.ops(api.Release)) <= 10
+        session._window.leave(older)
