@@ -94,7 +94,7 @@ class Session(Questions):
         """Of one that is refused now. A try that was not answered may have been executed by another leader, or be the
         very entry that waits for room."""
         try:
-            return mutation.doubtful and await self.outcome(mutation, deadline) != (api.Done(),)
+            return mutation.doubtful and len(await self.outcome(mutation, deadline)) == len(mutation.ops)
         except FsError:
             return True
 
@@ -195,10 +195,11 @@ class Session(Questions):
 
     async def outcome(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
         """The results of one that was kept. Its number is sent with nothing to do: where it was not executed, that is
-        recorded instead, and Done is returned."""
+        recorded instead, and Done is returned; not as often as it has operations, for that is what an unlock gets."""
+        nothing = (api.Release(()),) * (2 if len(mutation.ops) == 1 else 1)
         while True:
             self._check_session(mutation)
-            nothing, lowest = (api.Release(()),), min(self._window.lowest(), mutation.sequence)
+            lowest = min(self._window.lowest(), mutation.sequence)
             request = api.Submit(mutation.session, mutation.sequence, lowest, nothing, fence=self._fence, journal=True)
             try:
                 return cast(api.SubmitReply, (await self._leader.call(request, deadline)).body).results

@@ -87,7 +87,7 @@ class Sea(Troubled):
         if outcome.journal:
             self.counts["batches"] += 1
             body: Any = decode_command(data).body
-            if tuple(body.ops) != (api.Release(()),):  # else it asks what became of a mutation, which may have failed
+            if body.ops[0] != api.Release(()):  # else it asks what became of a mutation, which may have failed
                 self._brought(outcome, body.ops)
             for ino in outcome.touched:
                 for key in (ino, (ino, DATA), (ino, SIZE)):

@@ -105,6 +105,29 @@ async def test_a_crowd_of_waiters_asks_few_at_a_time_and_seldom(autojump_clock: 
     world.check()
 
 
+@pytest.mark.parametrize(("arrived", "told"), [(True, "TIMEOUT"), (False, "MEMBER_FULL")])
+async def test_an_unlock_that_was_made_is_not_told_of_a_full_disk(
+    arrived: bool, told: str, autojump_clock: trio.testing.MockClock
+) -> None:
+    """Who believed that would go on as the holder."""
+    world, tries = World(), list[Any]()
+
+    def full_at_the_second_try(request: Any) -> None:
+        if submits(api.Unlock)(request):
+            tries.append(request)
+            if len(tries) == 1 and arrived:
+                world.serve(request)
+            raise FsError(Code.UNREACHABLE if len(tries) == 1 else Code.MEMBER_FULL, "injected")
+
+    async with world.mount() as first, world.mount() as second:
+        one, two = await both(world, first, second)
+        await lock(first, one)
+        world.member.before.append(full_at_the_second_try)
+        with pytest.raises(FsError, match=f"^{told}"):
+            await unlock(first, one)
+        assert (await second.locking.get(two, 1, flock=False, low=0, high=END, exclusive=True)).taken != arrived
+
+
 async def test_a_message_ends_the_wait_at_once(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with world.mount() as first, world.mount() as second, trio.open_nursery() as nursery:
