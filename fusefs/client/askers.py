@@ -21,7 +21,9 @@ import trio
 
 LOOK_S = 0.2  # a wait that ends sooner than this is never given up, unless another of the same thread was
 
-_asker: ContextVar[Optional[tuple[Askers, trio.lowlevel.Task, int]]] = ContextVar("asker", default=None)
+Signalled = Callable[[], bool]
+
+_asker: ContextVar[Optional[tuple[Askers, trio.lowlevel.Task, int, Signalled]]] = ContextVar("asker", default=None)
 
 
 class Killed(Exception):
@@ -33,20 +35,21 @@ class Askers:
 
     def __init__(self, killed: Callable[[int], bool]) -> None:
         self._killed = killed
-        self._waits: dict[trio.CancelScope, int] = {}
+        self._waits: dict[trio.CancelScope, tuple[int, Signalled]] = {}
         self._dying: set[int] = set()  # as found last: they close their files next, of which there may be many
 
-    def serves(self, thread: int) -> None:
-        """From now on the running task works for this thread; 0: for nobody whose end would matter."""
-        _asker.set((self, trio.lowlevel.current_task(), thread) if thread else None)
+    def serves(self, thread: int, signalled: Signalled = lambda: True) -> None:
+        """From now on the running task works for this thread; 0: for nobody whose end would matter. It is looked at
+        only once it may have been ``signalled``: to look at thousands would take all the time there is."""
+        _asker.set((self, trio.lowlevel.current_task(), thread, signalled) if thread else None)
 
     @contextmanager
-    def waiting(self, thread: int) -> Iterator[None]:
+    def waiting(self, thread: int, signalled: Signalled) -> Iterator[None]:
         """Raises Killed where this thread is, meanwhile."""
         if thread in self._dying and self._killed(thread):
             raise Killed
         with trio.CancelScope() as scope:
-            self._waits[scope] = thread
+            self._waits[scope] = thread, signalled
             try:
                 yield
             finally:
@@ -59,7 +62,7 @@ class Askers:
         while True:
             before = dict(self._waits)
             await trio.sleep(LOOK_S)
-            long = {scope: thread for scope, thread in before.items() if scope in self._waits}
+            long = {scope: thread for scope, (thread, told) in before.items() if scope in self._waits and told()}
             dying = set(filter(self._killed, set(long.values())))
             self._dying = dying or self._dying
             for scope, thread in long.items():
@@ -72,7 +75,7 @@ def killable() -> AbstractContextManager[None]:
     asker = _asker.get()
     if asker is None or asker[1] is not trio.lowlevel.current_task():
         return nullcontext()
-    return asker[0].waiting(asker[2])
+    return asker[0].waiting(asker[2], asker[3])
 
 
 def see_through() -> None:

@@ -27,6 +27,7 @@ from typing import Any, Optional
 import trio
 
 from fusefs.client.adopting import Adopting
+from fusefs.client.askers import see_through
 from fusefs.client.delegating import Delegating
 from fusefs.client.handles import Handle
 from fusefs.client.lockowners import ALL, Key, Owner, Range, outside
@@ -521,6 +522,7 @@ class Locking:
         self, handle: Handle, op: api.Lock, known: Owner, turn: trio.Event, wait: trio.CancelScope
     ) -> None:
         self._counts["waits"] += 1
+        see_through()  # it has to be withdrawn, also where it began here
         with wait:
             while not turn.is_set():
                 with trio.move_on_after(ask_after_s(len(self._turns))):

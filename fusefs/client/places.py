@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import trio
 
+from fusefs.client.askers import killable
 from node.wire.errors import Code, FsError
 
 
@@ -12,7 +13,7 @@ async def take(places: trio.Semaphore, deadline: float, late: str) -> None:
     if places.value:
         places.acquire_nowait()
         return
-    with trio.move_on_at(deadline) as scope:
+    with killable(), trio.move_on_at(deadline) as scope:
         await places.acquire()
     if scope.cancelled_caught:
         raise FsError(Code.TIMEOUT, late)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import trio
 
+from fusefs.client.askers import Askers, Killed
 from fusefs.client.space import KEEP_SIZE
 from fusefs.mount.errors import Complaints
 from fusefs.mount.handles import HandleTable
@@ -42,7 +43,9 @@ LOOK_KILLED_S = 0.1
 
 
 class Kernel(Protocol):
-    """What keeps the kernel's caches true."""
+    """What keeps the kernel's caches true, and knows who asks."""
+
+    askers: Askers
 
     async def bring(self, ino: int, /) -> None:
         """Have it write back what programs have changed in mapped pages."""
@@ -155,6 +158,8 @@ class KernelRequests:
             if error.code >= Code.IO:
                 self._complaints.make(name, error)
             request.finish(error.errno)
+        except Killed:
+            request.finish(errno.EINTR)
         except Exception:
             log.exception("operation failed unexpectedly", operation=name)
             request.finish(errno.EIO)
@@ -180,9 +185,16 @@ class KernelRequests:
             request.finish(0)
         return decided
 
+    def _serve(self, request: Request) -> trio.CancelScope:
+        """The running task gives up where who asks is killed. Returns what any signal to him cancels."""
+        interrupted = _until_interrupted(request)
+        self._kernel.askers.serves(request.pid, lambda: interrupted.cancel_called)
+        return interrupted
+
     async def _getlk(
         self, request: Request, ino: int, fh: int, owner: int, kind: int, start: int, length: int
     ) -> None:
+        self._serve(request)
         state = await self._volume.locking.get(
             self._files[fh], owner, flock=False, low=start, high=_high(start, length), exclusive=kind == fcntl.F_WRLCK
         )
@@ -206,6 +218,7 @@ class KernelRequests:
         sleep: int,
     ) -> None:
         handle, locking, high = self._files[fh], self._volume.locking, _high(start, length)
+        interrupted = self._serve(request)
         if kind == fcntl.F_UNLCK:
             await locking.unlock(handle, owner, flock=False, low=start, high=high)
             return
@@ -217,11 +230,12 @@ class KernelRequests:
             high=high,
             exclusive=kind == fcntl.F_WRLCK,
             pid=pid,
-            wait=_until_interrupted(request) if sleep else None,
+            wait=interrupted if sleep else None,
         )
 
     async def _flock(self, request: Request, ino: int, fh: int, owner: int, operation: int) -> None:
         handle, locking = self._files[fh], self._volume.locking
+        interrupted = self._serve(request)
         if operation & fcntl.LOCK_UN:
             await locking.unlock(handle, owner, flock=True, low=0, high=END)
             return
@@ -233,7 +247,7 @@ class KernelRequests:
             high=END,
             exclusive=bool(operation & fcntl.LOCK_EX),
             pid=request.pid,
-            wait=None if operation & fcntl.LOCK_NB else _until_interrupted(request),
+            wait=None if operation & fcntl.LOCK_NB else interrupted,
         )
 
     # --- ranges ---------------------------------------------------------------------------------------------------

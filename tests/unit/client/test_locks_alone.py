@@ -847,6 +847,28 @@ def test_who_happens_to_find_the_leases_over_can_still_be_killed() -> None:
     scene(play)
 
 
+def test_a_wait_that_began_here_is_not_given_up_without_being_withdrawn() -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await one_file(first, second)
+        await flock(first, one)
+        askers = Askers(killed=lambda thread: True)
+
+        async def waits() -> None:
+            askers.serves(7)
+            await flock(first, one, 2, wait=True)
+
+        truth.nursery.start_soon(waits)
+        await trio.sleep(1)
+        with pytest.raises(FsError, match="^LOCKED"):
+            await flock(second, two)
+        truth.nursery.start_soon(askers.run)
+        truth.links[0].connected = False
+        await trio.sleep(5)
+        assert first.locking.statistics()["waiting"] == 1
+
+    scene(play)
+
+
 def test_who_has_changed_something_here_is_not_given_up() -> None:
     async def play(truth: Locks, first: Volume, second: Volume) -> None:
         directory = await own_directory(first)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import math
 import os
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -14,12 +15,15 @@ import pytest
 import trio
 import trio.testing
 
+from fusefs.client.askers import LOOK_S, Askers
+from fusefs.client.lockqueues import LockQueues
 from fusefs.client.space import KEEP_SIZE
 from fusefs.mount.errors import Complaints
 from fusefs.mount.profile import Profile
 from fusefs.mount.requests import END, KernelRequests
 from metadata.api import LockState
 from node.wire.errors import Code, FsError
+from node.wire.limits import LOCK_REQUESTS_MAX
 
 AT_ONCE = object()
 
@@ -201,6 +205,32 @@ async def test_an_interrupt_cancels_the_wait_only() -> None:
         assert request.answer is None
         request.interrupt()
     assert request.answer == ("finish", errno.EINTR)
+
+
+@pytest.mark.parametrize(
+    "asked", [("flock", 9, 5, 77, fcntl.LOCK_EX | fcntl.LOCK_NB), ("setlk", 9, 5, 77, fcntl.F_WRLCK, 0, 0, 1, 1)]
+)
+async def test_who_waits_for_his_turn_to_ask_can_be_killed(asked: tuple[Any, ...], autojump_clock: object) -> None:
+    """Nobody is looked at before a signal has come: there may be thousands."""
+    queues, told, killed = LockQueues(), kernel(), mock.Mock(return_value=True)
+    told.askers, crowd = Askers(killed), [FakeRequest() for _ in range(LOCK_REQUESTS_MAX + 1)]
+
+    async def unanswered(*_: Any, **__: Any) -> None:
+        async with queues.place(9, math.inf):
+            await trio.sleep_forever()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(told.askers.run)
+        for request in crowd:
+            requests_of(FakeVolume(unanswered), nursery, told).handle(asked[0], request, asked[1:])
+            await trio.sleep(LOOK_S)
+        await trio.sleep(3 * LOOK_S)
+        assert not killed.called
+        for request in crowd:
+            request.interrupt()
+        await trio.sleep(2 * LOOK_S)
+        assert [request.answer for request in crowd] == [None] * LOCK_REQUESTS_MAX + [("finish", errno.EINTR)]
+        nursery.cancel_scope.cancel()
 
 
 async def test_who_waits_when_the_mount_ends_is_answered() -> None:
