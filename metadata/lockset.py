@@ -110,6 +110,12 @@ def covers(held: Sequence[Held], want: Held) -> bool:
 
 def take_out(held: Sequence[Held], want: Held) -> list[Held]:
     """What is held when the owner of ``want`` has nothing in its range any more."""
+    left = list(held)
+    _take_out(left, want)
+    return left
+
+
+def _take_out(held: list[Held], want: Held) -> None:
     own = _own(held, want, want.low, want.high)
     rest: list[Held] = []
     for one in held[own]:
@@ -117,22 +123,27 @@ def take_out(held: Sequence[Held], want: Held) -> list[Held]:
             rest.append(msgspec.structs.replace(one, high=want.low - 1))
         if one.high > want.high:
             rest.append(msgspec.structs.replace(one, low=want.high + 1))
-    return [*held[: own.start], *rest, *held[own.stop :]]
+    held[own] = rest
 
 
 def put(held: Sequence[Held], want: Held) -> list[Held]:
     """What is held when ``want`` is granted: it replaces what its owner had there, and joins its neighbours."""
-    left = take_out(held, want)
+    now = list(held)
+    _put(now, want)
+    return now
+
+
+def _put(held: list[Held], want: Held) -> None:
+    _take_out(held, want)
     low, high = want.low, want.high
-    near = _own(left, want, low - 1, high + 1)
+    near = _own(held, want, low - 1, high + 1)
     kept: list[Held] = []
-    for one in left[near]:
+    for one in held[near]:
         if one.exclusive == want.exclusive:
             low, high = min(low, one.low), max(high, one.high)
         else:
             kept.append(one)
-    left[near] = sorted([*kept, msgspec.structs.replace(want, low=low, high=high)])
-    return left
+    held[near] = sorted([*kept, msgspec.structs.replace(want, low=low, high=high)])
 
 
 class _Reach:
@@ -169,10 +180,13 @@ def admit(held: Sequence[Held], waiting: Sequence[Waiter]) -> tuple[list[Held], 
     behind thousands, and all else waits for this: so not each is compared with each.
     """
     now, left, granted = list(held), list(waiting), []
+    many = len(waiting) > _ARRANGE_FOR
 
-    def arranged() -> tuple[_Reach, list[Held]]:
-        """What is held: arranged, and to be looked through."""
-        return (_Reach(now), []) if len(waiting) > _ARRANGE_FOR else (_Reach(()), list(now))
+    def arranged() -> tuple[_Reach, dict[bool, list[Held]]]:
+        """What is held: arranged; and to be looked through, by whether an exclusive lock is wanted."""
+        if many:
+            return _Reach(now), {True: [], False: []}
+        return _Reach(()), {True: list(now), False: [one for one in now if one.exclusive]}
 
     reach, since = arranged()
     weakened = True
@@ -181,15 +195,19 @@ def admit(held: Sequence[Held], waiting: Sequence[Waiter]) -> tuple[list[Held], 
         still: list[Waiter] = []
         for waiter in left:
             want = waiter.want
-            if reach.blocks(want) or any(conflict(one, want) for one in since):
+            if many and len(since[want.exclusive]) > _ARRANGE_AFTER:
+                reach, since = arranged()
+            if reach.blocks(want) or any(conflict(one, want) for one in since[want.exclusive]):
                 still.append(waiter)
                 continue
             weakens = not want.exclusive and any(one.exclusive for one in now[_own(now, want, want.low, want.high)])
             weakened |= weakens
-            now = put(now, want)
+            _put(now, want)
             granted.append(waiter)
-            since.append(want)
-            if weakens or len(since) > _ARRANGE_AFTER:
+            since[True].append(want)
+            if want.exclusive:
+                since[False].append(want)
+            if weakens:
                 reach, since = arranged()
         left = still
     return now, left, granted

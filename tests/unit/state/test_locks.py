@@ -135,6 +135,13 @@ def test_waiters_are_not_compared_with_each_lock(monkeypatch: pytest.MonkeyPatch
     assert conflict.call_count < 50 * len(waiting)
 
 
+def test_readers_that_are_let_in_together_are_not_compared_with_one_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    waiting = [Waiter(Held(True, 1, owner, 0, END, False, 0), owner) for owner in range(1, 1000)]
+    monkeypatch.setattr(lockset, "conflict", conflict := mock.Mock(wraps=lockset.conflict))
+    assert lockset.admit((), waiting) == ([one.want for one in waiting], [], waiting)
+    assert not conflict.called
+
+
 def test_a_chain_of_owners_that_would_let_in_one_another_is_bounded(world: World) -> None:
     ino = world.make(b"f")
     for owner in range(LOCKS_WEAKENING_MAX + 2):
@@ -157,7 +164,8 @@ def admitted_one_by_one(held: list[Held], waiting: list[Waiter]) -> tuple[list[H
     return held, left, granted
 
 
-def test_who_is_admitted_is_as_if_each_were_compared_with_each() -> None:
+def test_who_is_admitted_is_as_if_each_were_compared_with_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lockset, "_ARRANGE_AFTER", 2)
     rng = random.Random(seed("admit"))
 
     def any_lock() -> Held:
