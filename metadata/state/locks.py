@@ -111,7 +111,7 @@ class Locks:
                 raise FsError(Code.LOCKED, f"inode {op.ino} is locked by others than who decided about its locks")
             else:
                 held = put(held, want)
-        self._save(op.ino, LockRow(tuple(held), tuple(waiting)), turn)
+        self._save(op.ino, LockRow(tuple(held), tuple(waiting)), turn, brought=True)
         return Done()
 
     def get(self, query: GetLock) -> LockState:
@@ -150,7 +150,7 @@ class Locks:
     def forget(self, ino: int) -> None:
         """The inode is gone; nobody had it open, so nobody can have meant to keep it locked."""
         if ino in self._rows:
-            self._drop(ino)
+            self._index(ino, LockRow())
             self._tables.delete(keys.locks(ino))
 
     # --- rows -------------------------------------------------------------------------------------------------
@@ -158,33 +158,28 @@ class Locks:
     def _waiter(self, ino: int, session: int, ticket: int) -> Waiter | None:
         return lockset.waiter(self._rows.get(ino, LockRow()), session, ticket)
 
-    def _save(self, ino: int, row: LockRow, turn: Turn) -> None:
-        """Write a row after whoever can be has been granted what it waits for."""
-        row, granted = lockset.settled(row)
-        turn.granted.extend((waiter.want.session, waiter.ticket) for waiter in granted)
-        if row == self._rows.get(ino, LockRow()):
+    def _save(self, ino: int, row: LockRow, turn: Turn, *, brought: bool = False) -> None:
+        """Write a row after whoever can be has been granted what it waits for. Nobody can while the same is held, as
+        when thousands come to wait one by one; unless he was ``brought``, and not compared with that."""
+        before = self._rows.get(ino, LockRow())
+        if brought or row.held != before.held:
+            row, granted = lockset.settled(row)
+            turn.granted.extend((waiter.want.session, waiter.ticket) for waiter in granted)
+        if row == before:
             return
-        self._drop(ino)
+        self._index(ino, row)
         if row.held or row.waiting:
-            self._index(ino, row)
             self._tables.put(keys.locks(ino), encode(row))
         else:
             self._tables.delete(keys.locks(ino))
 
     def _index(self, ino: int, row: LockRow) -> None:
-        self._rows[ino] = row
-        for session in _sessions(row):
-            self._of_session.setdefault(session, set()).add(ino)
-        for waiter in row.waiting:
-            if not waiter.want.flock:
-                self._waits.setdefault((waiter.want.session, waiter.want.owner), set()).add(ino)
-
-    def _drop(self, ino: int) -> None:
-        row = self._rows.pop(ino, LockRow())
-        for session in _sessions(row):
-            _discard(self._of_session, session, ino)
-        for waiter in row.waiting:
-            _discard(self._waits, (waiter.want.session, waiter.want.owner), ino)
+        """This is the row of an inode from now on."""
+        before = self._rows.pop(ino, LockRow())
+        if row.held or row.waiting:
+            self._rows[ino] = row
+        _move(self._of_session, ino, _sessions(before), _sessions(row))
+        _move(self._waits, ino, _waiting(before), _waiting(row))
 
     def _check_room(self, ino: int, row: LockRow, session: int) -> None:
         inos = self._of_session.get(session, ())
@@ -203,9 +198,16 @@ def _sessions(row: LockRow) -> set[int]:
     return {one.session for one in row.held} | {waiter.want.session for waiter in row.waiting}
 
 
-def _discard(index: dict[K, set[int]], key: K, ino: int) -> None:
-    inos = index.get(key)
-    if inos is not None:
-        inos.discard(ino)
-        if not inos:
+def _waiting(row: LockRow) -> set[Owner]:
+    """Who waits for a range."""
+    return {(one.want.session, one.want.owner) for one in row.waiting if not one.want.flock}
+
+
+def _move(index: dict[K, set[int]], ino: int, before: set[K], now: set[K]) -> None:
+    """An inode was listed under those keys, and is under these."""
+    for key in now - before:
+        index.setdefault(key, set()).add(ino)
+    for key in before - now:
+        index[key].remove(ino)
+        if not index[key]:
             del index[key]

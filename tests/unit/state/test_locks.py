@@ -142,6 +142,19 @@ def test_readers_that_are_let_in_together_are_not_compared_with_one_another(monk
     assert not conflict.called
 
 
+def test_who_comes_to_wait_or_leaves_has_no_other_waiter_looked_at(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ino = world.make(b"f")
+    world.do(lock(ino, 1, 0, 0))
+    monkeypatch.setattr(lockset, "admit", admit := mock.Mock(wraps=lockset.admit))
+    assert not any(world.do(lock(ino, owner, 0, 0, ticket=owner)).granted for owner in range(2, 6))
+    assert not world.do(api.CancelLock(ino, 2)).granted and not admit.called
+    world.do(unlock(ino, 1))
+    assert world.do(api.CancelLock(ino, 3)).granted
+    world.sound()
+
+
 def test_a_chain_of_owners_that_would_let_in_one_another_is_bounded(world: World) -> None:
     ino = world.make(b"f")
     for owner in range(LOCKS_WEAKENING_MAX + 2):
