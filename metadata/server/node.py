@@ -338,12 +338,15 @@ class Node:
     def _tick(self) -> None:
         self._hooks.tick()
         self._flush_held()
-        self.core.may_campaign = not self.stable.store.damaged and self.core.ticks >= self._abstains_until
+        willing = not self.stable.store.damaged and self.core.ticks >= self._abstains_until
+        # With much to apply it would serve nobody before that is done, and another may. A full disk may never let it
+        self.core.may_campaign = willing and (not self.backlog(self.member) or self.full)
         self.core.tick()
         if self._campaign_in:
             self._campaign_in -= 1
             if not self._campaign_in and not self.leader:
                 self.core.campaign()
+        self.core.may_campaign = willing  # a leader that hands over has chosen
 
     def _handle(self, ready: Ready) -> None:
         if ready.soft_state is not None:

@@ -1,4 +1,4 @@
-"""Leadership is not handed to a follower that has the whole log, and is far from having applied it."""
+"""Leadership does not go to a follower that has the whole log, and is far from having applied it."""
 
 from __future__ import annotations
 
@@ -68,3 +68,15 @@ async def test_who_has_much_to_apply_does_not_ask_to_lead_across_a_cut(
         cut_off(made, [apart], leader)
         await keep_asking(made, [apart, between], 15)
         assert made.parts(leader).node.leads(term)
+
+
+async def test_who_has_much_to_apply_leaves_an_election_to_the_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    async with world(tmp_path, 3) as made:
+        leader, quick, slow = await one_behind(made, monkeypatch)
+        cut_off(made, [leader], slow)
+        cut_off(made, [leader], quick)
+        made.parts(quick).node._abstains_until = made.parts(quick).node.core.ticks + 40  # or it may just be the first
+        await made.until(lambda: made.parts(quick).node.leader not in (0, leader))
+        assert made.parts(quick).node.leader == quick
