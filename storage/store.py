@@ -55,6 +55,7 @@ class Operation:
     payload: Buffer = b""
     code: int = 0
     outright: bool = False  # DELETE whatever the touch epoch: the server is no longer in the group's row
+    anew: bool = False  # TOUCH only what lives, and by a record even where that changes nothing: so it is listed again
     checksum: Optional[int] = None  # of the payload, where the caller has it; so the disk need not wait for it
     bad_copy: Optional[Place] = None  # the block does not count as whole while it lies here
 
@@ -247,6 +248,8 @@ class BlockStore:
         if entry is None or not whole:
             return None, Code.MISSING_BLOCK
         assert operation.kind in (Kind.DATA, Kind.TOUCH), operation.kind
+        if operation.anew:
+            return (Kind.TOUCH, 0) if entry.state == State.LIVE else (None, Code.MISSING_BLOCK)
         # Below the floor it may live only because a start believed no deletion, which the next one may do
         durable = entry.epoch >= max(operation.epoch, self._at.epoch_floor) and entry.state == State.LIVE
         return (None if durable else Kind.TOUCH), 0

@@ -92,6 +92,7 @@ class Healing:
         self._nursery: Optional[trio.Nursery] = None
         self._threads = trio.CapacityLimiter(1)
         self._told: dict[Key, Union[api.GroupReport, api.DropReport]] = {}  # as last acknowledged
+        self._renewed: dict[Key, int] = {}  # the epoch of the row for which ``_renew`` was done last
         self._totals = dict.fromkeys(("synced", "dropped", "pulled", "pulled_bytes", "touched", "bad_copies"), 0)
         self._complained: set[tuple[int, int, int]] = set()  # source, group, order: one line each
 
@@ -126,6 +127,7 @@ class Healing:
 
     def forget(self) -> None:
         """Abandon all orders."""
+        self._renewed.clear()
         for key, job in list(self._jobs.items()):
             self._abandon(key)
             if isinstance(job, _Sync):
@@ -218,6 +220,7 @@ class Healing:
     async def _make_complete(self, key: Key, job: _Sync) -> None:
         """Work until the group is complete, the order is replaced, or a pause is due: then others have their turn."""
         await self._commit(())  # deletions of a drop that this order has replaced show only once they are durable
+        await self._renew(key, job)
         async with trio.open_nursery() as nursery:
             while self._jobs.get(key) is job:
                 job.changed = trio.Event()
@@ -244,6 +247,23 @@ class Healing:
         else:
             self._totals["synced"] += 1
             self._finished()
+
+    async def _renew(self, key: Key, job: _Sync) -> None:
+        """Give a new record to all that this server brings along into a row, as pulled blocks get one. What was
+        collected while it was outside would never be listed again; and a start may have taken some out of quarantine
+        without a record, which the next one might take back. Where the disk takes none, the group is still made whole.
+        """
+        order, after = job.order, b""
+        if self._renewed.get(key) == order.pg_epoch or not self._table.fills(order.group, order.groups, order.pg_epoch):
+            return
+        while self._jobs.get(key) is job:
+            look = partial(self._store.group_blocks, order.group, order.groups, after, DROP_BATCH_BLOCKS)
+            found = await self._in_thread(look, limiter=self._threads)
+            if not found:
+                self._renewed[key] = order.pg_epoch
+                return
+            await self._commit([Operation(Kind.TOUCH, block, entry.epoch, anew=True) for block, entry in found])
+            after = found[-1][0]
 
     async def _go_on(self, key: Key, job: Union[_Sync, _Drop], resume_s: float) -> None:
         await trio.sleep_until(resume_s)

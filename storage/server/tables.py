@@ -115,6 +115,13 @@ class KnownTable:
         row = self.table.rows[group]
         return row.changed > pg_epoch and (self.server not in row.servers or self.server in row.leaving)
 
+    def fills(self, group: int, groups: int, pg_epoch: int) -> bool:
+        """Whether this server is filling in a group's row; or may be, as the row of ``pg_epoch`` is yet to come."""
+        if groups != len(self.table):
+            return False
+        row = self.table.rows[group]
+        return row.changed < pg_epoch or self.server in row.filling
+
     def sole_heir(self, source: int, group: int, groups: int, pg_epoch: int) -> bool:
         """Whether ``source`` leaves a group to this server alone; or may, as the row of ``pg_epoch`` is yet to come."""
         if groups != len(self.table):
