@@ -9,14 +9,16 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from node.host.libc import LIBC, checked
 from node.wire.errors import Code, FsError
 
 FLUSH, SYNC = 0xF5F0, 0xF5F1  # they carry no data
 
+_TRIES = 16
 _MEANINGS = {
     errno.EIO: (Code.IO, "something that was written is lost, or cannot be stored; the log of the mount says what"),
     errno.ETIMEDOUT: (Code.TIMEOUT, "not everything is durable yet: servers do not answer"),
@@ -46,9 +48,34 @@ def write_pages_back(path: str) -> None:
         checked(LIBC.syncfs(fd), path)
 
 
+def _open(path: str) -> int:
+    """Open a directory or a file, and never a device or FIFO: a user may have put a link there since root looked."""
+    with suppress(NotADirectoryError):
+        return os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    for _ in range(_TRIES - 1):
+        try:
+            return _open_file(path)
+        except OSError as error:
+            if error.errno != errno.ESTALE:  # else it was replaced between the two steps
+                raise
+    return _open_file(path)
+
+
+def _open_file(path: str) -> int:
+    held = os.open(path, os.O_PATH)
+    try:
+        if not stat.S_ISREG(os.fstat(held).st_mode):
+            raise FsError(Code.INVALID, f"{path} is neither a directory nor a file")
+        return os.open(f"/proc/self/fd/{held}", os.O_RDONLY | os.O_NONBLOCK)
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, path) from None
+    finally:
+        os.close(held)
+
+
 @contextmanager
 def _opened(path: str) -> Iterator[int]:
-    fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+    fd = _open(path)
     try:
         yield fd
     except OSError as error:
