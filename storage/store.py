@@ -16,7 +16,7 @@ from typing import Optional
 from node.host.disk import FULL, PASSING, Disk
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
-    BLOCK_STORED_BYTES_MAX, CATALOG_LAG_BYTES_MAX, CATALOG_PENDING_MAX, QUARANTINE_S,
+    BLOCK_STORED_BYTES_MAX, CAPACITY_BYTES_MAX, CATALOG_LAG_BYTES_MAX, CATALOG_PENDING_MAX, QUARANTINE_S,
     SEGMENT_BYTES_MAX, STORE_RESERVE_BYTES, SUSPECTS_KEPT_MAX,
 )
 from node.wire.types import BLOCK_ID_BYTES, Buffer
@@ -125,7 +125,7 @@ class BlockStore:
     @property
     def capacity_bytes(self) -> int:
         """How much the segments may take: what is configured, but never more than the disk has for them."""
-        disk = self.used_bytes + max(0, self._free_bytes())
+        disk = min(self.used_bytes + max(0, self._free_bytes()), CAPACITY_BYTES_MAX)
         return min(self.options.capacity_bytes, disk) if self.options.capacity_bytes else disk
 
     @property

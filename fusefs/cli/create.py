@@ -15,7 +15,7 @@ from node.host.paths import ipc_address, private_directory
 from node.host.ports import free_ports
 from node.host.units import format_size
 from node.wire.errors import Code, FsError
-from node.wire.limits import REPLICAS_MAX
+from node.wire.limits import CAPACITY_BYTES_MAX, REPLICAS_MAX
 
 CAPACITY_PERCENT = 95  # of the free space, by default, for all servers together
 COUNT_MAX = 99  # of processes of a kind that one directory may hold
@@ -106,7 +106,7 @@ def _check_vacant(layout: Layout) -> None:
 
 def _free_bytes(layout: Layout) -> int:
     status = os.statvfs(layout.directory)
-    return status.f_bavail * status.f_frsize
+    return min(status.f_bavail * status.f_frsize, CAPACITY_BYTES_MAX)
 
 
 def public_key_for(layout: Layout, name: str) -> str:

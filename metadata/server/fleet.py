@@ -18,7 +18,8 @@ from metadata.balance import ideal
 from metadata.placement import WEIGHTED, Candidate, Table, group_count, write_quorum
 from metadata.state.command import SetTable, TableItem
 from node.wire.limits import (
-    FIRST_HEARD_S, HEAL_CRAMPED_SHARE, HEAL_FILL_SHARE, SERVER_SILENT_S, TABLE_ITEMS_MAX, TABLE_SETTLE_S,
+    CAPACITY_BYTES_MAX, FIRST_HEARD_S, HEAL_CRAMPED_SHARE, HEAL_FILL_SHARE, SERVER_SILENT_S, TABLE_ITEMS_MAX,
+    TABLE_SETTLE_S,
 )
 from storage.api import ServerStatus
 
@@ -173,7 +174,7 @@ class Fleet:
             rooms.append(room if beat.status.state == "serving" else 0)
             if beat.alive and record.state in TAKES_NEW:
                 free += rooms[-1]
-        total = min(sum(sizes) // self.replicas, self._storable(sizes))
+        total = min(sum(sizes) // self.replicas, self._storable(sizes), CAPACITY_BYTES_MAX)
         return msgspec.structs.replace(
             stat, total_bytes=total, free_bytes=min(free // self.replicas, total, self._storable(rooms))
         )

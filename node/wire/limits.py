@@ -31,6 +31,7 @@ STORE_GROUP_BYTES_MAX = 16 * MIB  # what one fdatasync of a chunk server covers
 GROUP_OPERATIONS_MAX = 1024  # likewise; each may be a seek in the catalog, and so many must not take STORE_HUNG_S
 STORE_PENDING_BYTES_MAX = 64 * MIB  # puts that a chunk server holds in memory; beyond: OVERLOADED
 STORE_RESERVE_BYTES = 16 * MIB  # of a disk, kept free of data so that touches and deletions work on a full one
+CAPACITY_BYTES_MAX = (1 << 63) - 1  # that a store or volume tells of: some filesystems claim that much, and more
 STORE_HUNG_S = 30.0  # a chunk server whose disk takes longer for one group sends no heartbeats meanwhile
 STORE_OPEN_SEGMENTS_MAX = 128
 STORE_SEGMENTS_MIN = 32  # a store of small capacity has smaller segments, so that compaction needs little room

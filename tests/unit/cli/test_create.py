@@ -6,6 +6,7 @@ import os
 import stat
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -231,3 +232,12 @@ def test_whom_a_cluster_can_do_without(
     layout = layout_of(tmp_path / "d")
     create_cluster(layout, Flags(members=members, servers=servers, replicas=replicas))
     assert can_do_without(load_cluster(layout.config_path), refused) == enough
+
+
+def test_a_disk_that_claims_to_be_endless_gives_a_capacity_that_could_be_asked_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=1 << 58, f_frsize=4096))
+    layout = layout_of(tmp_path / "data")
+    create_cluster(layout, Flags())
+    assert 1 << 62 < load_cluster(layout.config_path).servers[0].capacity_bytes < 1 << 63

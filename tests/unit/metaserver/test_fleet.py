@@ -190,3 +190,10 @@ def test_what_was_written_since_a_heartbeat_counts() -> None:
     made.heard(1, status(1, used=0), 0.0, file_bytes=100)
     assert made.capacity(VolumeStat(0, 0, 1, 100 + GIB // 4), [record(1)]).free_bytes == GIB * 3 // 4
     assert made.capacity(VolumeStat(0, 0, 1, 50), [record(1)]).free_bytes == GIB
+
+
+def test_a_volume_on_disks_that_claim_to_be_endless_has_a_size_that_can_be_told() -> None:
+    """Some network filesystems say that they have 8 EiB."""
+    servers = [msgspec.structs.replace(record(number), capacity_bytes=7 << 60) for number in (1, 2, 3)]
+    told = fleet().capacity(VolumeStat(0, 0, 1, 0), servers)
+    assert msgspec.msgpack.encode(told) and told.total_bytes == told.free_bytes >= 7 << 60

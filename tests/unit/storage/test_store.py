@@ -501,6 +501,12 @@ def test_a_disk_that_fills_up() -> None:
     assert all(read(again, name) == data for name, data in stored.items())
 
 
+def test_a_disk_that_claims_more_than_a_heartbeat_can_tell() -> None:
+    disk = FaultDisk()
+    disk.claimed_free_bytes = 1 << 70
+    assert 1 << 62 < open_store(disk).capacity_bytes < 1 << 63
+
+
 def test_a_disk_that_is_fuller_than_it_said() -> None:
     """The kernel refuses in the middle of a group: what was begun is cut, and touches still get through."""
     disk = FaultDisk()
