@@ -19,6 +19,7 @@ from fusefs.client import delegating
 from fusefs.client.handing import Handing
 from fusefs.client.handles import Handle
 from fusefs.client.learning import heard
+from fusefs.client.leases import OWN_MARGIN_S
 from fusefs.client.locking import END, Locking
 from fusefs.client.lockowners import RANGES_MAX, Owner
 from fusefs.client.locktables import LockTables
@@ -37,9 +38,11 @@ from tests.seeded import play_schedules, run_seeded
 from tests.sim.beliefs import watched
 
 from . import test_locks_alone
+from .test_giving_back import lose, never
 from .test_locks_alone import Locks, Program, byte, flock, one_file, scene
 from .test_patience import DATA, chunk_servers
 from .test_recalls import look_after
+from .world import Gate, submits
 
 SCHEDULES = 600 if LONG else 6
 TROUBLES: list[dict[str, Any]] = [{}, {"elections": 3, "loss": 0.1}, {}, {"cuts": 2}, {}, {"cuts": 2, "elections": 1}]
@@ -511,5 +514,88 @@ def test_an_owner_whose_last_close_crosses_an_adoption_is_forgotten(quick_line: 
                 await trio.sleep(1)
         await first.flush(one, 1)
         assert closed.closed and not session.holds_locks()
+
+    scene(play)
+
+
+def test_nothing_is_granted_by_a_delegation_that_is_about_to_end(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, _ = await readers(truth, first, second)
+        await byte(first, one, 0, False)
+        for left_s, here in ((2 * OWN_MARGIN_S, True), (OWN_MARGIN_S / 2, False)):
+            first._session.leases.until_s = first._session.now_s() + left_s
+            assert first.locking.at_once(one, 2, flock=False, low=5, high=5, exclusive=False, pid=7) is here
+
+    scene(play)
+
+
+def test_a_recall_waits_for_locks_that_are_longer_on_their_way_than_a_request_may_be(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await readers(truth, first, second)
+        await byte(first, one, 5, False)
+        lose(truth.links[0], submits(api.PutLocks), never)
+        for _ in range(2):
+            with pytest.raises(FsError, match="TIMEOUT"):
+                await byte(second, two, 5, True)
+        lose(truth.links[0], never, never)
+        with pytest.raises(FsError, match="LOCKED"):
+            await byte(second, two, 5, True)
+
+    scene(play)
+
+
+async def adoptable(truth: Locks, first: Volume, second: Volume) -> tuple[Handle, Handle]:
+    """The first mount has a lock at the service, and the file to itself again."""
+    one, two = await one_file(first, second)
+    await byte(first, one, 0, False)
+    await second.getattr(two.ino)
+    await trio.sleep(2)
+    await first._session.read(api.GetAttr(one.ino), own=True)
+    assert first.leased.alone(one.ino) and not first.locking.statistics()["files_here"]
+    return one, two
+
+
+def test_no_table_is_adopted_that_lacks_a_lock_which_was_on_its_way(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await adoptable(truth, first, second)
+        late, call = Gate(submits(api.Lock)), truth.links[0].call
+
+        async def held_up(request: Any, *data: Any, **how: Any) -> Any:
+            await late(request)
+            return await call(request, *data, **how)
+
+        async def arrive() -> None:
+            late.opened.set()
+            await trio.sleep(0.1)
+
+        with mock.patch.object(truth.links[0], "call", held_up), mock.patch.object(Locking, "_ask", mock.AsyncMock()):
+            truth.nursery.start_soon(byte, first, one, 5, True)
+            await late.reached.wait()
+        with before_adoption(truth, arrive):
+            await first.locking._adopting.attempt(one.ino)
+        await arrive()
+        first.locking.hand_over()
+        with pytest.raises(FsError, match="LOCKED"):
+            await byte(second, two, 5, True)
+
+    scene(play)
+
+
+def test_nor_one_that_was_told_before_all_leases_ended(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await adoptable(truth, first, second)
+
+        async def meanwhile() -> None:
+            truth.elect()
+            await trio.sleep(5)
+            await byte(second, two, 5, True)
+            await trio.sleep(2)
+            await first._session.read(api.GetAttr(one.ino), own=True)
+            assert first.leased.alone(one.ino)
+
+        with before_adoption(truth, meanwhile):
+            await first.locking._adopting.attempt(one.ino)
+        with pytest.raises(FsError, match="LOCKED"):
+            await byte(first, one, 5, True)
 
     scene(play)
