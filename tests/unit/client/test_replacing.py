@@ -13,7 +13,8 @@ from unittest import mock
 import pytest
 import trio
 
-from fusefs.client.journal import Journal
+from fusefs.client.chunking import extents_max
+from fusefs.client.journal import DELAY_S, Journal
 from fusefs.client.parcels import LINGER_S
 from fusefs.client.volume import Volume
 from metadata import api
@@ -111,6 +112,95 @@ async def test_where_the_log_is_full_too_all_waits_for_room(autojump_clock: obje
             await volume.syncfs()
         assert await contents(volume, (await volume.lookup(directory, b"f")).ino) == b"newer"
     world.check()
+
+
+async def test_one_whose_put_has_failed_already_replaces_nothing(autojump_clock: object) -> None:
+    world = World(alone=True, log_data=True)
+    async with world.mount() as volume:
+        directory = await with_old(volume)
+        world.store.full = True
+        with suppress(FsError):
+            await replace(volume, directory, b"new", pause_s=(LINGER_S + DELAY_S) / 2)
+        with mock.patch.object(logged, "LOG_DATA_STATE_BYTES", 1):
+            await trio.sleep(10)
+        assert stored_size(world, directory)
+        world.store.full = False
+
+
+@pytest.mark.parametrize("extents", ["counted", "unknown", "new"])
+async def test_nor_does_one_whose_chunk_has_to_be_rewritten(extents: str, autojump_clock: object) -> None:
+    """That takes a chunk server."""
+    world, end = World(alone=True, log_data=True), 2 * extents_max(0)
+    async with world.mount() as volume:
+        directory = await with_old(volume)
+        handle, _ = await volume.create(directory, b"new", 0o644, os.O_WRONLY, 0, 0)
+        await volume.syncfs()
+        for offset in range(0, end, 2):
+            await volume.write(handle, offset, b"x")
+        if extents != "new":
+            await volume.fsync(handle)
+        if extents == "unknown":
+            handle.file.forget_bounds()
+        world.store.full = True
+        await volume.write(handle, end, b"x")
+        with suppress(FsError):
+            await volume.rename(directory, b"new", directory, b"f")
+        await trio.sleep(10)
+        assert stored_size(world, directory) in (1, end + 1)
+        world.store.full = False
+
+
+async def test_nor_one_that_is_in_the_journal_twice(autojump_clock: object) -> None:
+    world = World(alone=True, log_data=True)
+    async with world.mount() as volume:
+        directory = await with_old(volume)
+        world.store.full = True
+        handle, _ = await volume.create(directory, b"new", 0o644, os.O_WRONLY, 0, 0)
+        for offset in (0, 1):
+            await volume.write(handle, offset, b"x")
+            await volume.flush(handle)
+        with suppress(FsError):
+            await volume.rename(directory, b"new", directory, b"f")
+        await trio.sleep(10)
+        assert stored_size(world, directory)
+        world.store.full = False
+
+
+async def test_its_bytes_are_not_given_up_where_their_put_is_too_old(autojump_clock: object) -> None:
+    """The log has no room for them, and chunk servers go away after they have taken them once."""
+    world = World(alone=True, log_data=True)
+
+    def go_away(request: object) -> None:
+        world.store.before[:], world.store.after[:] = [always(Put, Code.UNREACHABLE)], []
+        for _ in range(3):
+            world.advance_epoch()
+
+    async with world.mount() as volume:
+        directory = await with_old(volume)
+        world.store.after.append(go_away)
+        with mock.patch.object(logged, "LOG_DATA_STATE_BYTES", 1):
+            await replace(volume, directory, b"new")
+            await trio.sleep(100)
+            assert stored_size(world, directory) == 1
+            world.store.before.clear()
+            await volume.syncfs()
+        assert stored_size(world, directory) == 3
+
+
+async def test_the_next_session_does_not_wait_for_room_for_them(autojump_clock: object) -> None:
+    world = World(alone=True, log_data=True)
+    async with world.mount() as volume:
+        directory = await with_old(volume)
+        world.store.full = True
+        with mock.patch.object(logged, "LOG_DATA_STATE_BYTES", 1):
+            await replace(volume, directory, b"new")
+            await trio.sleep(5)
+            world.expire(volume._session.id)
+            await trio.sleep(10)
+            await volume.getattr(directory)
+            await volume.setattr(directory, mode=0o700)
+            assert volume._session.journal
+            await volume.flush_all()
 
 
 async def test_many_of_them_do_not_overtake_what_was_written_to_an_open_file(autojump_clock: object) -> None:
