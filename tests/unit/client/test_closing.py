@@ -1,0 +1,177 @@
+"""The journal and a file's own task both bring its bytes: neither overtakes the other, nor leaves any behind."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from unittest import mock
+
+import pytest
+import trio
+
+from fusefs.client import pipeline
+from fusefs.client.handles import Handle
+from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
+from fusefs.client.volume import Volume
+from metadata import api
+from node.wire.errors import Code, FsError
+from node.wire.limits import GROUP_BYTES_MAX, MIB
+from node.wire.types import ROOT_INO
+from storage.api import Put
+
+from .test_leases import Truth, with_two_mounts
+from .test_recalls import look_after
+from .test_replacing import after_each_entry
+from .world import Gate, World, always, contents, own_directory, submits
+
+
+async def opened(volume: Volume) -> Handle:
+    """An empty file that the service has, and this mount exclusively."""
+    handle, _ = await volume.create(await own_directory(volume), b"f", 0o644, os.O_RDWR, 0, 0)
+    await volume.syncfs()
+    return handle
+
+
+async def write(volume: Volume, handle: Handle, low: int, high: int) -> None:
+    for offset in range(low, high, MIB):
+        await volume.write(handle, offset, b"x" * MIB)
+
+
+async def test_a_stream_commits_nothing_that_an_earlier_size_would_cut_off(autojump_clock: object) -> None:
+    world, size = World(alone=True), GROUP_BYTES_MAX + 2 * MIB
+    async with world.mount() as volume:
+        handle = await opened(volume)
+
+        async def extend_and_go_on() -> None:
+            await volume.setattr(handle.ino, size=size + 1)
+            await write(volume, handle, size, 3 * size)
+
+        world.store.before.append(put := Gate(lambda _: True))
+        await write(volume, handle, 0, size)
+        await put.reached.wait()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(extend_and_go_on)
+            await trio.sleep(0.01)
+            put.opened.set()
+            await trio.sleep(0.01)
+        await volume.fsync(handle)
+        assert await contents(volume, handle.ino) == b"x" * 3 * size
+
+
+async def test_nor_does_its_end_come_over_what_was_written_later(autojump_clock: object) -> None:
+    world, size = World(alone=True), GROUP_BYTES_MAX + MIB
+    async with world.mount() as volume:
+        handle = await opened(volume)
+        end = Gate(lambda request: submits(api.Commit)(request) and request.ops[0].size == size)
+        world.member.before.append(end)
+        with mock.patch.object(pipeline, "WINDOW_GROUPS", 1):  # so each group has a commit of its own
+            await write(volume, handle, 0, size)
+            await end.reached.wait()
+        world.member.before.clear()
+        assert handle.file.dirty.bytes == MIB
+        await volume.write(handle, size - 1, b"!")
+        await volume.flush(handle)
+        await trio.sleep(0.5)
+        end.opened.set()
+        await trio.sleep(0.1)
+        await volume.fsync(handle)
+        assert bytes(await volume.read(handle, size - 1, 1)) == b"!"
+
+
+async def test_a_cut_behind_a_stream_does_not_overtake_what_was_done_to_others(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle = await opened(volume)
+        directory = (await volume.lookup(ROOT_INO, b"d")).ino
+        world.store.before.append(lambda _: trio.sleep(0.01))
+        await write(volume, handle, 0, GROUP_BYTES_MAX + 2 * MIB)
+        await volume.mkdir(directory, b"before", 0o755, 0, 0)
+        await volume.setattr(handle.ino, size=0)
+        await volume.syncfs()
+    assert isinstance(world.ops(object)[-1], api.SetAttr)
+
+
+@pytest.mark.parametrize(("waits", "meanwhile"), [("flush", "cut"), ("flush", "close"), ("syncfs", "cut")])
+async def test_a_wish_that_waits_for_the_journal_comes_after_all_that_goes_in_meanwhile(
+    waits: str, meanwhile: str, autojump_clock: object
+) -> None:
+    world = World(alone=True)
+    new = b"n" * (GROUP_BYTES_MAX + 1 if meanwhile == "cut" else 3)  # so many go into no journal unasked
+    async with world.mount() as volume:
+        handle = await opened(volume)
+
+        async def write_anew() -> None:
+            if meanwhile == "cut":
+                await volume.setattr(handle.ino, size=0)
+            await volume.write(handle, 0, new)
+            if meanwhile == "close":
+                await volume.flush(handle)
+
+        wish = volume.syncfs if waits == "syncfs" else partial(volume._writeback.flush, handle.file)
+        await volume.write(handle, 0, b"old")
+        world.member.after.append(batch := Gate(submits(api.Commit)))
+        world.member.before.append(lambda request: trio.sleep(0.05 * submits(api.SetAttr)(request)))
+        with trio.fail_after(5):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(wish)
+                await batch.reached.wait()
+                nursery.start_soon(write_anew)
+                await trio.sleep(0.01)
+                batch.opened.set()
+        await volume.fsync(handle)
+        assert await contents(volume, handle.ino) == new
+
+
+async def test_a_hole_does_not_arrive_before_what_was_done_before_it(autojump_clock: object) -> None:
+    """The bytes around it are too many for a batch: the journal takes them only when their turn has come."""
+    world, size = World(alone=True), GROUP_BYTES_MAX + 2 * MIB
+    async with world.mount() as volume:
+        handle = await opened(volume)
+
+        def stored() -> tuple[int, int]:
+            (found,) = world.machine.query((api.GetAttr(handle.ino),))
+            assert isinstance(found, api.AttrResult)
+            return found.attr.size - found.attr.stored, found.attr.mode & 0o777
+
+        handle.file.retry_at = trio.current_time() + 5.0  # so it does not stream
+        await write(volume, handle, 0, size)
+        moments = after_each_entry(world, stored)
+        await volume.setattr(handle.ino, mode=0o600)
+        await volume.allocate(handle, PUNCH_HOLE | KEEP_SIZE, MIB, MIB)
+        await volume.fsync(handle)
+    assert {mode for holes, mode in moments if holes} == {0o600}
+
+
+async def test_an_error_that_a_batch_has_made_good_is_not_told(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle = await opened(volume)
+        world.store.before.append(always(Put, Code.UNREACHABLE))
+        await volume.write(handle, 0, b"late")
+        await volume.flush(handle)
+        await trio.sleep(100)
+        assert handle.file.ledger.last is not None and not handle.file.running
+        world.store.before.clear()
+        await volume.fsync(handle)
+        assert await contents(volume, handle.ino) == b"late"
+
+
+def test_bytes_that_were_in_no_journal_yet_end_with_who_is_fenced() -> None:
+    """They would come over what another mount has written since."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.nursery.start_soon(look_after, truth)
+        one = await opened(first)
+        await first.write(one, 0, b"old")
+        one.file.retry_at = trio.current_time() + 100.0  # as after a put that has failed
+        truth.links[0].connected = False
+        two = await second.open(one.ino, os.O_RDWR)
+        await second.write(two, 0, b"new")
+        await second.fsync(two)
+        truth.links[0].connected = True
+        await trio.sleep(5)
+        with pytest.raises(FsError):
+            await first.fsync(one)
+        assert await contents(second, one.ino) == b"new"
+
+    with_two_mounts(scene)
