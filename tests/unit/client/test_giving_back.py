@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -17,7 +18,7 @@ from node.wire.errors import Code, FsError
 from .test_leases import Call, Link, Truth, with_two_mounts
 from .test_patience import DATA, LONGER_THAN_A_LEASE_S, chunk_servers
 from .test_recalls import look_after
-from .world import Reply, contents, own_directory
+from .world import Gate, Reply, contents, own_directory
 
 
 async def made(truth: Truth, volume: Volume, *names: bytes) -> list[Handle]:
@@ -205,5 +206,66 @@ def test_who_comes_back_with_such_a_batch_just_before_his_leases_end_is_not_fenc
         lose(truth.links[0], lambda request: not giving(request), never)
         await trio.sleep(2)
         assert table.counts["given"] == 1 and not table.counts["fenced"]
+
+    with_two_mounts(play)
+
+
+def test_a_file_that_is_written_to_while_its_batch_waits_for_a_put_is_not_given_back() -> None:
+    async def play(truth: Truth, first: Volume, second: Volume) -> None:
+        (one,) = await made(truth, first, b"f")
+        truth.world.store.before.append(put := Gate(lambda _: True))
+        await first.write(one, 0, DATA)
+        await first.flush(one)
+        await put.reached.wait()
+        await first.write(one, len(DATA), b"more")
+        one.file.retry_at = trio.current_time() + 100.0  # so only a recall brings that
+        put.opened.set()
+        await trio.sleep(1)
+        assert await contents(second, one.ino) == DATA + b"more"
+
+    with_two_mounts(play)
+
+
+def test_who_has_not_heard_that_it_was_executed_does_not_answer_from_memory() -> None:
+    async def play(truth: Truth, first: Volume, second: Volume) -> None:
+        (one,) = await made(truth, first, b"f")
+        link = truth.links[0]
+
+        async def slow(request: Any, *data: Any, **how: Any) -> Reply:
+            reply = await Link.call(link, request, *data, **how)
+            await trio.sleep(3 * giving(request))
+            return reply
+
+        link.call = slow
+        await first.write(one, 0, b"old")
+        await first.flush(one)
+        await trio.sleep(1)
+        await second.setattr(one.ino, mode=0o600)
+        assert (await first.getattr(one.ino)).mode & 0o777 == 0o600
+
+    with_two_mounts(play)
+
+
+def test_a_recall_that_crosses_such_a_batch_does_not_wait_for_a_cut_that_waits_for_it() -> None:
+    async def play(truth: Truth, first: Volume, second: Volume) -> None:
+        (one,) = await made(truth, first, b"f")
+        link, batch = truth.links[0], Gate(giving)
+
+        async def held_up(request: Any, *data: Any, **how: Any) -> Reply:
+            await batch(request)
+            return await Link.call(link, request, *data, **how)
+
+        link.call = held_up
+        await first.write(one, 0, b"old")
+        await first.flush(one)
+        await batch.reached.wait()
+        with trio.fail_after(5):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(partial(first.setattr, one.ino, size=1))
+                nursery.start_soon(second.getattr, one.ino)
+                await trio.sleep(1)
+                assert one.file.recalls and one.file.changing
+                batch.opened.set()
+        assert await contents(second, one.ino) == b"o"
 
     with_two_mounts(play)

@@ -20,6 +20,7 @@ from fusefs.client.recalls import Recalls
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import FsError
+from node.wire.limits import MIB
 from node.wire.types import ROOT_INO
 
 from .test_leases import Link, Truth, change_here, with_two_mounts
@@ -82,7 +83,8 @@ def test_an_error_of_pages_is_told_by_fsync() -> None:
     with_two_mounts(scene)
 
 
-def test_what_is_brought_for_a_recall_is_shown_before_fsync_returns() -> None:
+@pytest.mark.parametrize("closes", [False, True])
+def test_what_is_brought_for_a_recall_is_shown_before_fsync_returns(closes: bool) -> None:
     """The service has answered that at once, and who had the file recalled still shows what was before."""
 
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
@@ -90,9 +92,27 @@ def test_what_is_brought_for_a_recall_is_shown_before_fsync_returns() -> None:
         async with recalled(first, second, handle.ino):
             await first.write(handle, 0, b"new", paged=True)
             assert first._session.recalls.giving(handle.ino) and handle.file.exclusive
-            await first.fsync(handle)
+            await (first.flush if closes else first.fsync)(handle)
             assert kernel.forgot and not kernel.at_work, "others are still shown what was there before"
         assert bytes(await second.read(theirs, 0, 5)) == b"new"
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("why", ["recall", "election"])
+def test_a_mount_that_has_changed_nothing_else_brings_its_pages_before_others_go_on(why: str) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, theirs, _ = await read_by_both(truth, first, second)
+        truth.world.store.before.append(lambda request: trio.sleep(3))
+        recalls = second._session.recalls
+        async with trio.open_nursery() as nursery:
+            if why == "election":
+                truth.elect()
+            nursery.start_soon(partial(first.setattr, handle.ino, mode=0o640))
+            while not (recalls.giving_all if why == "election" else recalls.giving(handle.ino)):  # noqa: ASYNC110
+                await trio.sleep(0.001)
+            await second.write(theirs, 0, b"new page", paged=True)
+        assert (await first.getattr(handle.ino)).size == len(b"new page")
 
     with_two_mounts(scene)
 
@@ -174,6 +194,22 @@ def test_who_reads_a_page_does_not_wait_for_its_recall() -> None:
             assert first._session.recalls.giving(handle.ino)
             kernel.forgotten.set()
         assert kernel.asked == 2
+
+    with_two_mounts(scene)
+
+
+def test_nor_where_its_bytes_are_still_in_the_log() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.world.log_data = True
+        handle, theirs = await looked_at(truth, first, second)
+        truth.world.store.full = True  # so they are not moved
+        await second.write(theirs, MIB, b"new")
+        await first.getattr(handle.ino)
+        first._session.on_data = lambda block, plain: None  # as where they do not come with the extents
+        first.caches(Slow())
+        async with recalled(first, second, handle.ino):
+            with trio.fail_after(0.9):
+                assert bytes(await first.read(handle, MIB, 5, held=True)) == b"new"
 
     with_two_mounts(scene)
 
