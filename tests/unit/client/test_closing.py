@@ -21,7 +21,7 @@ from storage.api import Put
 
 from .test_leases import Truth, with_two_mounts
 from .test_recalls import look_after
-from .test_replacing import after_each_entry
+from .test_replacing import after_each_entry, stored_sizes
 from .world import Gate, World, always, contents, own_directory, submits
 
 
@@ -154,6 +154,58 @@ async def test_an_error_that_a_batch_has_made_good_is_not_told(autojump_clock: o
         world.store.before.clear()
         await volume.fsync(handle)
         assert await contents(volume, handle.ino) == b"late"
+
+
+async def test_what_a_full_disk_has_refused_is_tried_again_while_the_file_is_open(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount(flush_after_s=1.0) as volume:
+        handle = await opened(volume)
+        world.store.full = True
+        await volume.write(handle, 0, b"late")
+        await trio.sleep(3)
+        world.store.full = False
+        await trio.sleep(10)
+        assert stored_sizes(world, [handle.ino]) == [4]
+
+
+async def test_bytes_that_go_in_as_the_leases_end_show_while_the_journal_has_more(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        handle = await opened(volume)
+        await volume.write(handle, 0, b"new")
+        world.member.after.append(batch := Gate(submits(api.Commit)))
+        with mock.patch.object(volume._session.leases, "lasting", return_value=False):  # then a renewal is answered
+            assert volume._closing.seal(handle.file)
+        await batch.reached.wait()
+        nursery.start_soon(partial(volume.setattr, handle.ino, mode=0o600))
+        await trio.sleep(0.01)
+        batch.opened.set()
+        await trio.sleep(0.01)
+        assert (await volume.getattr(handle.ino)).size == 3
+
+
+async def test_a_cut_shows_although_the_file_was_written_and_closed_meanwhile(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        handle = await opened(volume)
+        await volume.write(handle, 0, b"too long")
+        await volume.fsync(handle)
+        volume._session.leases.facts.put_layout(handle.ino, None)  # so the service has to cut
+        await volume.write(handle, 0, b"T")
+        world.member.after.append(cut := Gate(submits(api.SetAttr)))
+
+        async def write_and_close() -> None:
+            await cut.reached.wait()
+            world.store.before.append(lambda _: trio.sleep(1))
+            for _ in range(3):  # what is foretold of so many commits would pass for newer than the cut
+                await volume.write(handle, 1, b"O")
+                nursery.start_soon(volume.flush, handle)
+                await trio.sleep(0.01)
+            cut.opened.set()
+
+        nursery.start_soon(write_and_close)
+        await volume.setattr(handle.ino, size=3)
+        assert (await volume.getattr(handle.ino)).size == 3
 
 
 def test_bytes_that_were_in_no_journal_yet_end_with_who_is_fenced() -> None:
