@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -16,9 +16,10 @@ from metadata import api
 from node.wire.errors import Code, FsError
 
 from .test_leases import Call, Link, Truth, with_two_mounts
+from .test_pages import Counting
 from .test_patience import DATA, LONGER_THAN_A_LEASE_S, chunk_servers
 from .test_recalls import look_after
-from .world import Gate, Reply, contents, own_directory
+from .world import Gate, Reply, contents, own_directory, submits
 
 
 async def made(truth: Truth, volume: Volume, *names: bytes) -> list[Handle]:
@@ -40,6 +41,16 @@ def lose(link: Link, requests: Callable[[Any], bool], answers: Callable[[Any], b
             await trio.sleep(0.05)
             raise FsError(Code.UNREACHABLE, "lost")
         return reply
+
+    link.call = call
+
+
+def hold(link: Link, rule: Callable[[Any], Awaitable[None]]) -> None:
+    """From now on each request sets out when the rule lets it."""
+
+    async def call(request: Any, *data: Any, **how: Any) -> Reply:
+        await rule(request)
+        return await Link.call(link, request, *data, **how)
 
     link.call = call
 
@@ -249,13 +260,7 @@ def test_who_has_not_heard_that_it_was_executed_does_not_answer_from_memory() ->
 def test_a_recall_that_crosses_such_a_batch_does_not_wait_for_a_cut_that_waits_for_it() -> None:
     async def play(truth: Truth, first: Volume, second: Volume) -> None:
         (one,) = await made(truth, first, b"f")
-        link, batch = truth.links[0], Gate(giving)
-
-        async def held_up(request: Any, *data: Any, **how: Any) -> Reply:
-            await batch(request)
-            return await Link.call(link, request, *data, **how)
-
-        link.call = held_up
+        hold(truth.links[0], batch := Gate(giving))
         await first.write(one, 0, b"old")
         await first.flush(one)
         await batch.reached.wait()
@@ -267,5 +272,31 @@ def test_a_recall_that_crosses_such_a_batch_does_not_wait_for_a_cut_that_waits_f
                 assert one.file.recalls and one.file.changing
                 batch.opened.set()
         assert await contents(second, one.ino) == b"o"
+
+    with_two_mounts(play)
+
+
+def test_nor_does_it_take_a_later_page_into_the_journal() -> None:
+    """Who is shown the file after the batch would not be waited for."""
+
+    async def play(truth: Truth, first: Volume, second: Volume) -> None:
+        (one,) = await made(truth, first, b"f")
+        hold(truth.links[0], batch := Gate(giving))
+        await first.write(one, 0, b"old")
+        await first.flush(one)
+        await batch.reached.wait()
+        hold(truth.links[0], page := Gate(submits(api.Commit)))
+        await first.write(one, 0, b"new page", paged=True)
+        truth.nursery.start_soon(second.getattr, one.ino)
+        await trio.sleep(1)
+        assert one.file.recalls
+        batch.opened.set()
+        await trio.sleep(1)
+        assert await contents(second, one.ino) == b"old"
+        second.caches(kernel := Counting())
+        page.opened.set()
+        await first.flush(one)
+        assert kernel.forgot, "others are still shown what was there before"
+        assert await contents(second, one.ino) == b"new page"
 
     with_two_mounts(play)

@@ -38,7 +38,7 @@ from tests.seeded import play_schedules, run_seeded
 from tests.sim.beliefs import watched
 
 from . import test_locks_alone
-from .test_giving_back import lose, never
+from .test_giving_back import hold, lose, never
 from .test_locks_alone import Locks, Program, byte, flock, one_file, scene
 from .test_patience import DATA, chunk_servers
 from .test_recalls import look_after
@@ -558,17 +558,13 @@ async def adoptable(truth: Locks, first: Volume, second: Volume) -> tuple[Handle
 def test_no_table_is_adopted_that_lacks_a_lock_which_was_on_its_way(quick_line: None) -> None:
     async def play(truth: Locks, first: Volume, second: Volume) -> None:
         one, two = await adoptable(truth, first, second)
-        late, call = Gate(submits(api.Lock)), truth.links[0].call
-
-        async def held_up(request: Any, *data: Any, **how: Any) -> Any:
-            await late(request)
-            return await call(request, *data, **how)
+        hold(truth.links[0], late := Gate(submits(api.Lock)))
 
         async def arrive() -> None:
             late.opened.set()
             await trio.sleep(0.1)
 
-        with mock.patch.object(truth.links[0], "call", held_up), mock.patch.object(Locking, "_ask", mock.AsyncMock()):
+        with mock.patch.object(Locking, "_ask", mock.AsyncMock()):  # so it makes no attempt itself
             truth.nursery.start_soon(byte, first, one, 5, True)
             await late.reached.wait()
         with before_adoption(truth, arrive):
