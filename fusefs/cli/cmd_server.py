@@ -14,7 +14,7 @@ import trio
 from fusefs.cli.create import public_key_for
 from fusefs.cli.layout import SERVER_PREFIX, Layout, layout_of
 from fusefs.cli.leading import ask_leader
-from fusefs.cli.options import as_size, client_keys, key_option, with_json
+from fusefs.cli.options import as_size, as_text, client_keys, key_option, with_json
 from fusefs.cli.output import Failure, Output, missing_copies
 from fusefs.cli.query import ask_all
 from fusefs.cli.rewriting import about_process, check_address, check_name, listeners, open_cluster, stop
@@ -43,8 +43,8 @@ def server() -> None:
 @server.command("add")
 @click.option("--address", metavar="HOST:PORT", help="Where it serves (tcp).")
 @click.option("--capacity", callback=as_size, metavar="SIZE", help="What it may store. Default: as the last one.")
-@click.option("--host", help="Failure domain: copies go to different hosts. Default: by address.")
-@click.option("--rack", help="Failure domain: and to different racks.")
+@click.option("--host", callback=as_text, help="Failure domain: copies go to different hosts. Default: by address.")
+@click.option("--rack", callback=as_text, help="Failure domain: and to different racks.")
 @click.option("--weight", type=click.FloatRange(min=0, min_open=True),
               help="Its share beside others of its size. Default: 1.")
 @about_process

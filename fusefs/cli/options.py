@@ -28,6 +28,13 @@ def as_size(_context: click.Context, parameter: click.Parameter, value: str | No
         raise UsageError(f"--{parameter.name}: {error}") from None
 
 
+def as_text(_context: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
+    """Refuse what is not UTF-8, or has control characters; a click callback."""
+    if value is not None and not value.isprintable():
+        raise UsageError(f"{parameter.name} {value!r}: not printable text")
+    return value
+
+
 def as_addresses(
     _context: click.Context, _parameter: click.Parameter, values: tuple[str, ...]
 ) -> Mapping[str, str]:

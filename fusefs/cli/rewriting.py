@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from fusefs.cli.layout import Layout, config_path_of
-from fusefs.cli.options import key_option, output_of, with_json
+from fusefs.cli.options import as_text, key_option, output_of, with_json
 from fusefs.cli.output import Failure, Output
 from fusefs.cli.processes import Ending
 from node.host.cluster import ChunkServer, ClusterConfig, Member, load_cluster, split_address
@@ -26,7 +26,7 @@ NAME_LENGTH_MAX = 60
 
 def about_process(command: Callable[..., Any]) -> Callable[..., Any]:
     """Give a command CLUSTER, NAME, --key and --json."""
-    argued = click.argument("cluster")(click.argument("name")(command))
+    argued = click.argument("cluster")(click.argument("name", callback=as_text)(command))
     return key_option(with_json(click.pass_context(argued)))
 
 

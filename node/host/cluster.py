@@ -160,7 +160,7 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
 def split_address(address: str) -> tuple[str, int]:
     """Cut HOST:PORT; the host may be [IPV6], but not ``*``, because others connect to it. Raises ValueError."""
     host, _, port = address.rpartition(":")
-    if not host or host == "*" or not port.isdecimal() or not 0 < int(port) < 65536:
+    if not host or host == "*" or not host.isprintable() or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ValueError(f"{address!r} is not HOST:PORT")
     if ":" in host and not (host.startswith("[") and host.endswith("]")):  # else fd00::1 alone would have port 1
         raise ValueError(f"{address!r} is not [IPV6]:PORT")

@@ -121,6 +121,14 @@ def test_an_empty_path_is_not_the_directory_here(
     assert "is empty" in capsys.readouterr().err and not list(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize(
+    "words", ["server drain c \udcff", "server add c storage-2 --rack \udcff", "up c --address storage-1=\udcff:70"]
+)
+def test_a_word_that_is_not_utf_8_is_wrong_usage(words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert main(words.split()) == Exit.USAGE and not list(tmp_path.iterdir())
+
+
 def test_help_and_version_are_no_failure(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--version"]) == 0
     assert main(["up", "--help"]) == 0
