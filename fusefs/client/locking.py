@@ -408,6 +408,7 @@ class Locking:
         """Sync. Unlock what is decided here. False: the service has to be asked, too."""
         decides = self._decides(ino)
         if self._tables.refuses(ino, want):
+            self._delegating.end(ino)  # only the service knows whether the file has room for another table
             self.hand_over((ino,))
             return False
         if ino in self._tables:

@@ -9,8 +9,13 @@ import trio.testing
 from fusefs.client.handing import Handing
 from fusefs.client.leases import Leases
 from fusefs.client.locktables import LockTables
+from fusefs.client.volume import Volume
 from metadata.api import Held, PutLocks
+from node.wire.errors import FsError
 from node.wire.limits import LOCAL_LOCKS_MAX
+
+from .test_locks_alone import Locks, byte, scene
+from .test_locks_delegated import readers
 
 INO = 5
 
@@ -90,3 +95,22 @@ def test_nor_of_one_whose_last_lock_has_ended() -> None:
     tables.share(INO, held(1, 0, 0))
     tables.unlock(INO, held(1, 0, 0))
     assert vars(tables) == vars(LockTables())
+
+
+def test_who_fills_table_after_table_is_refused_a_lock_and_keeps_his_session(
+    quick_line: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each is found full by an unlock."""
+    monkeypatch.setattr("metadata.state.locks.LOCKS_PER_INODE_MAX", LOCAL_LOCKS_MAX)
+    monkeypatch.setattr("metadata.state.locks.LOCKS_DELEGATED_MAX", 2 * LOCAL_LOCKS_MAX)
+
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, two = await readers(truth, first, second)
+        with pytest.raises(FsError, match="^NO_LOCKS"):
+            for at in range(2, 10 * LOCAL_LOCKS_MAX, 2):
+                await byte(first, one, at, False)
+                await byte(first, one, 0, False)
+                await byte(first, one, 0, None)
+        assert (await second.locking.get(two, 1, flock=False, low=2, high=2, exclusive=True)).taken
+
+    scene(play)
