@@ -35,7 +35,9 @@ from fusefs.client.batching import BATCH_OPS, SAME, Data, Entry, Growth, Unit, g
 from fusefs.client.ledger import PASSING
 from metadata import api
 from node.wire.errors import NO_ROOM, Code, FsError
-from node.wire.limits import INO_RANGE_MAX, JOURNAL_LAG_S, JOURNAL_STILL_S, KIB, SUBMIT_BASES_MAX, SUBMIT_OPS_MAX
+from node.wire.limits import (
+    BATCH_ORPHANS_MAX, INO_RANGE_MAX, JOURNAL_LAG_S, JOURNAL_STILL_S, KIB, SUBMIT_BASES_MAX, SUBMIT_OPS_MAX,
+)
 
 if TYPE_CHECKING:
     from fusefs.client.files import File
@@ -93,6 +95,7 @@ class Journal:
         self._units: deque[Unit] = deque()
         self._unit_end = 0  # the last entry of the newest of them
         self._unit_bytes = 0  # of vital and watched files, in the one that is being made
+        self._unit_orphans = 0  # its removals times the sessions: the service would cut one with too many
         self._ending = False  # a unit is being ended
         self._tight = False  # the one that is being made must not be cut
         self._advanced_s = -math.inf  # when something was answered last
@@ -203,7 +206,10 @@ class Journal:
             self._concerned[ino] = number
         if len(self._entries) >= HURRY_OPS:
             self._hurry.set()
-        if (number - self._unit_end >= UNIT_OPS or self._unit_bytes >= UNIT_BYTES) and not self._ending:
+        if isinstance(entry.op, (api.Remove, api.Rename)):
+            self._unit_orphans += self.sessions
+        heavy = self._unit_bytes >= UNIT_BYTES or self._unit_orphans >= BATCH_ORPHANS_MAX
+        if (number - self._unit_end >= UNIT_OPS or heavy) and not self._ending:
             self._end_unit()
 
     def _end_unit(self, but: Optional[File] = None, *, hurried: bool = False) -> None:
@@ -219,7 +225,7 @@ class Journal:
         if self._number > self._unit_end:
             self._units.append(Unit(self._number, self._tight, trio.current_time()))
             self._unit_end = self._number
-        self._tight, self._unit_bytes = False, 0
+        self._tight, self._unit_bytes, self._unit_orphans = False, 0, 0
 
     def complete(self) -> None:
         """Something is about to be changed that is not in here: what was written to open files comes first. Also

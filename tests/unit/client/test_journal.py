@@ -25,7 +25,7 @@ from node.wire.limits import BATCH_ORPHANS_MAX, MIB
 from node.wire.types import ROOT_INO
 
 from .test_leases import Truth, with_two_mounts
-from .world import World, once, own_directory
+from .world import World, once, own_directory, submits
 
 
 class Channel:
@@ -296,6 +296,38 @@ async def test_removals_go_in_smaller_batches_where_mounts_are_many(
     with trio.move_on_after(60):
         await journal.run()
     assert (max(channel.batches), sum(channel.batches)) == (largest, 2 * BATCH_OPS)
+
+
+@pytest.mark.parametrize("replaces", [False, True])
+async def test_no_removal_overtakes_bytes_where_mounts_are_very_many(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch, replaces: bool
+) -> None:
+    """The service executes only so much of a batch. Each session here stands for many."""
+    world, sessions, many, names = World(alone=True), 8, 256, [b"%d" % number for number in range(64)]
+    monkeypatch.setattr(shard, "SUBMIT_WORK_MAX", shard.SUBMIT_WORK_MAX // many)
+    for number in range(sessions):
+        world.serve(api.OpenSession(bytes([number + 100]) * 16, "host", "mount", "1"))
+    async with world.mount() as volume:
+        directory = await own_directory(volume)
+        for name in names:
+            await volume.mknod(directory, name, 0o100644, 0, 0, 0)
+        handle, _ = await volume.create(directory, b"log", 0o644, os.O_RDWR, 0, 0)
+        await volume.fsync(handle)
+        volume._session.journal.sessions = sessions * many
+        serve, sizes = world.serve, list[int]()
+
+        def noting_size(request: object) -> object:
+            reply = serve(request)
+            if submits(api.Rename if replaces else api.Remove)(request):
+                sizes.append(world.machine.query((api.GetAttr(handle.ino),))[0].attr.size)
+            return reply
+
+        monkeypatch.setattr(world, "serve", noting_size)
+        await volume.write(handle, 0, b"these go")
+        for name, following in zip(names, names[1:]):
+            await (volume.rename(directory, name, directory, following) if replaces else volume.unlink(directory, name))
+        await volume.fsync(handle)
+        assert set(sizes) == {8}
 
 
 async def test_a_sync_waits_for_the_new_name_of_a_directory_and_for_no_other_file(autojump_clock: object) -> None:
