@@ -138,11 +138,16 @@ class Sea(Troubled):
 
     def _left(self, session: int, op: api.Op) -> bool:
         """Whether this is what a close could not write back, of a file that was there and has been removed since. The
-        timer tries such bytes again, and a recall puts them into the journal, while the removal awaits its answer."""
-        if not isinstance(op, api.Commit) or op.ino not in self.known:
+        timer tries such bytes again, and a recall puts them into the journal, while the removal awaits its answer.
+        Or a change of such a file that was not foretold: its program waits, and is told."""
+        if not isinstance(op, (api.Commit, api.SetAttr)) or op.ino not in self.known:
             return False
-        files = [one.volume._files.get(op.ino) for one in self.mounts if one.volume._session.id == session]
-        return any(file and not file.handles and (not file.journaled or file.ledger.last) for file in files)
+        volumes = [one.volume for one in self.mounts if one.volume._session.id == session]
+        closed = [file for volume in volumes if (file := volume._files.get(op.ino)) and not file.handles]
+        if isinstance(op, api.SetAttr):
+            foretold = [entry.op for volume in volumes for entry in volume._session.journal._entries]
+            return op not in foretold and any(file.changing for file in closed)
+        return any(not file.journaled or file.ledger.last for file in closed)
 
     def _touched(self, ino: int, session: int) -> None:
         """A session had the leader change this. What it has written there and not brought yet is newer all the same."""
