@@ -310,10 +310,12 @@ class Committer:
             return
         mutation, groups = self._doubtful[file]
         try:
-            results = await self._session.finish(mutation, deadline)
+            results = await self._session.finish_again(mutation, deadline)
         except FsError as error:
             if error.code not in UNDECIDED:
                 self.forget(file)
+            if file not in self._doubtful:  # also if it was forgotten before it got its new number
+                self._session.abandon(mutation)
             raise
         self._doubtful.pop(file, None)
         if isinstance(results[0], Committed):

@@ -94,9 +94,13 @@ class Session(Questions):
         """Of one that is refused now. A try that was not answered may have been executed by another leader, or be the
         very entry that waits for room."""
         try:
-            return mutation.doubtful and len(await self.outcome(mutation, deadline)) == len(mutation.ops)
+            return mutation.doubtful and await self._was_made(mutation, deadline)
         except FsError:
             return True
+
+    async def _was_made(self, mutation: Mutation, deadline: float) -> bool:
+        """If not, it never will be under this number."""
+        return len(await self.outcome(mutation, deadline)) == len(mutation.ops)
 
     async def change(self, op: api.Op, kind: type[R], incarnation: Optional[int] = None, under: int = 0) -> R:
         """Execute one mutation; raises what it failed with."""
@@ -117,7 +121,7 @@ class Session(Questions):
         """Have a mutation executed and return its results. After TIMEOUT it may be tried again."""
         if mutation.journal:
             return await self._insist(mutation, deadline)
-        first = not mutation.sequence  # else it has had its turn behind the journal
+        first = not (mutation.sequence or mutation.doubtful)  # else it has had its turn behind the journal
         if first and not self.journal.open:  # as while a recall is served
             await self.recalls.quiet(deadline, _written(mutation.ops))
         self._check_session(mutation)
@@ -133,7 +137,7 @@ class Session(Questions):
         with self.journal.suspended() if unnames else nullcontext():
             if ordered and self.journal:
                 deadline = await self.behind_journal(deadline)
-            if first:
+            if not mutation.sequence:
                 await self._number(mutation, deadline)
             lowest = self._window.lowest()
             reply = await self._send(mutation, lowest, deadline, tickets)
@@ -157,6 +161,15 @@ class Session(Questions):
         self._window.answered(mutation.sequence)
         self.abandon(mutation)
         return results
+
+    async def finish_again(self, mutation: Mutation, deadline: float) -> tuple[api.Result, ...]:
+        """``finish`` one that is in doubt; under a new number where it was not executed. It may wait for another mount
+        for half an hour, and no numbers are given beyond the window of the oldest."""
+        if mutation.sequence and not mutation.journal and not await self._was_made(mutation, deadline):
+            self._check_session(mutation)  # else the number is another's
+            self._window.leave(mutation.sequence)
+            mutation.sequence = 0
+        return await self.finish(mutation, deadline)
 
     def last_commit(self, ino: int) -> Optional[api.Settled]:
         """The last commit past the journal, where that was of this file and is not settled yet."""

@@ -16,12 +16,13 @@ from fusefs.client.volume import Volume
 from fusefs.client.window import Window
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import APPLICATIONS_MAX
+from node.wire.limits import APPLICATIONS_MAX, LOG_DATA_COMMIT_BYTES
 from node.wire.types import ROOT_INO
+from storage.api import Put
 
-from .test_leases import Call
+from .test_leases import Call, Truth, with_two_mounts
 from .test_locks_alone import Locks, flock, scene
-from .world import Gate, World, submits
+from .world import Gate, World, contents, submits
 
 TOUCH = api.SetAttr(ROOT_INO, mode=0o700)
 
@@ -175,3 +176,46 @@ async def test_a_crowd_has_each_that_was_given_up_shut_out_once(older_is_open: b
                 nursery.start_soon(session.shut_out, session.deadline())
         assert not session._window.given_up and len(world.ops(api.Release)) <= 10
         session._window.leave(older)
+
+
+def test_an_append_that_waits_long_for_another_mount_does_not_use_up_the_numbers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """None is given beyond the window of the oldest, and this one is in doubt for as long as that mount takes."""
+    monkeypatch.setattr("fusefs.client.window.RESULT_WINDOW", 8)
+
+    async def play(truth: Truth, first: Volume, second: Volume) -> None:
+        log, attr = await second.create(ROOT_INO, b"log", 0o644, os.O_WRONLY | os.O_APPEND, 0, 0)
+        other, _ = await second.create(ROOT_INO, b"other", 0o644, os.O_WRONLY, 0, 0)
+        theirs, old = await first.open(attr.ino, os.O_WRONLY), b"x" * (LOG_DATA_COMMIT_BYTES + 1)
+        while not theirs.file.exclusive:
+            await trio.sleep(3)
+            await first.write(theirs, 0, old)
+        slow = Gate(lambda request: isinstance(request, Put) and request.blocks[0].length == len(old))
+        truth.world.store.before.append(slow)
+        with pytest.raises(FsError, match="^TIMEOUT"):
+            await second.write(log, 0, b"line")
+        for _ in range(12):
+            await second.write(other, 0, b"unrelated")
+            await second.fsync(other)
+            await trio.sleep(5)
+        slow.opened.set()
+        await trio.sleep(10)
+        assert await contents(first, attr.ino) == old + b"line"
+
+    with_two_mounts(play)
+
+
+async def test_an_append_in_doubt_keeps_no_number_when_its_file_goes_meanwhile(autojump_clock: object) -> None:
+    world, asking = World(), Gate(lambda request: isinstance(request, api.Submit) and request.journal)
+    async with world.mount(flush_after_s=1.0) as volume:
+        log, _ = await volume.create(ROOT_INO, b"log", 0o600, os.O_WRONLY | os.O_APPEND, 0, 0)
+        await volume.write(log, 0, b"line")
+        world.member.before += [Gate(submits(api.Commit)), asking]
+        with pytest.raises(FsError, match="^TIMEOUT"):
+            await volume.fsync(log)
+        await asking.reached.wait()
+        volume._writeback._unwritten.drop(log.file)  # as at the last close of one that is removed
+        asking.opened.set()
+        await trio.sleep(60)
+        assert volume.statistics()["session"]["in_flight"] == 0
