@@ -18,6 +18,7 @@ from tests.fault.suffix_worker import File, Step, Work
 from tests.harness import LONG, cluster, need_fuse, seed, wait_for
 
 ROUNDS = 100 if LONG else 2
+SPARE_ROUNDS = 6  # until something was lost: a kill may come when all has arrived
 STEPS_MIN = 100  # before a kill, however busy the machine is
 
 State = dict[str, bytes | str | None]  # path -> digest of a file, target of a symbolic link, None for a directory
@@ -112,7 +113,9 @@ def test_what_a_killed_mount_loses_is_a_suffix(tmp_path: Path) -> None:
     rng = random.Random(seed("suffix"))
     lost = 0
     with cluster(tmp_path / "data") as made:
-        for number in range(ROUNDS):
+        for number in range(ROUNDS + SPARE_ROUNDS):
+            if number >= ROUNDS and lost:
+                break
             mount = made.mount(tmp_path / "mnt")
             top, done = mount / str(number), tmp_path / f"done-{number}"
             top.mkdir()
