@@ -143,7 +143,7 @@ def _find(path: str, mount: table.Mount) -> _Source:
 def _status(path: str, mount: table.Mount, *, follow: bool = True) -> os.stat_result:
     """Of a path that was on this mount. A user may have put a link on its way since, to numbers of his choice."""
     found = os.stat(path, follow_symlinks=follow)
-    if f"{os.major(found.st_dev)}:{os.minor(found.st_dev)}" != mount.device:
+    if not mount.has(found.st_dev):
         raise Failure(f"{path} leads to another filesystem now")
     return found
 

@@ -21,8 +21,7 @@ def mount_of(path: str, named: str) -> table.Mount:
         device = os.lstat(path).st_dev
     except FileNotFoundError:
         raise Failure(f"{path}: no such file or directory", Exit.NOT_FOUND) from None
-    wanted = f"{os.major(device)}:{os.minor(device)}"
-    found = [mount for mount in table.read_table() if mount.device == wanted and mount.type == table.FUSE_TYPE]
+    found = [mount for mount in table.read_table() if mount.has(device) and mount.type == table.FUSE_TYPE]
     if not found:
         raise Failure(f"{named} is not on a fusefs mount")
     return found[-1]

@@ -55,6 +55,10 @@ class Mount:
     layers: tuple[str, ...] = field(default=(), compare=False)  # directories that an overlayfs shows, as it was told
     owner: int = field(default=0, compare=False)  # the user who has mounted it, where it is of FUSE
 
+    def has(self, st_dev: int) -> bool:
+        """Whether a file of which stat(2) tells this device is on its filesystem."""
+        return self.device == f"{os.major(st_dev)}:{os.minor(st_dev)}"
+
 
 def source_of(cluster_path: Path) -> str:
     """Return the source that a mount of this cluster.toml shows in the mount table: its path in ASCII."""
