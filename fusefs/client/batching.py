@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 BATCH_OPS = 256  # more only where a unit has more that must not be cut
 
+UNNAMING = (api.Remove, api.Rename)  # each may cost the service a row for every session
 _OF_DATA = frozenset({api.Make, api.Commit, api.PunchHole, api.CloneRange})
 
 
@@ -158,7 +159,7 @@ async def gather(
                 break
         elif isinstance(entry.op, api.Make):
             made.add(entry.op.ino)
-        elif isinstance(entry.op, (api.Remove, api.Rename)):
+        elif isinstance(entry.op, UNNAMING):
             orphans += sessions
         batch.append(entry)
         if entry.number > unit.last:

@@ -31,7 +31,7 @@ import trio
 
 from fusefs.client import purges
 from fusefs.client.askers import killable
-from fusefs.client.batching import BATCH_OPS, SAME, Data, Entry, Growth, Unit, gather
+from fusefs.client.batching import BATCH_OPS, SAME, UNNAMING, Data, Entry, Growth, Unit, gather
 from fusefs.client.ledger import PASSING
 from metadata import api
 from node.wire.errors import NO_ROOM, Code, FsError
@@ -206,7 +206,7 @@ class Journal:
             self._concerned[ino] = number
         if len(self._entries) >= HURRY_OPS:
             self._hurry.set()
-        if isinstance(entry.op, (api.Remove, api.Rename)):
+        if isinstance(entry.op, UNNAMING):
             self._unit_orphans += self.sessions
         heavy = self._unit_bytes >= UNIT_BYTES or self._unit_orphans >= BATCH_ORPHANS_MAX
         if (number - self._unit_end >= UNIT_OPS or heavy) and not self._ending:
