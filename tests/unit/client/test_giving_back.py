@@ -257,13 +257,19 @@ def test_who_has_not_heard_that_it_was_executed_does_not_answer_from_memory() ->
     with_two_mounts(play)
 
 
+async def being_given_back(truth: Truth, first: Volume) -> tuple[Handle, Gate]:
+    """A file with "old" in it, and what holds up the batch that gives it back."""
+    (one,) = await made(truth, first, b"f")
+    hold(truth.links[0], batch := Gate(giving))
+    await first.write(one, 0, b"old")
+    await first.flush(one)
+    await batch.reached.wait()
+    return one, batch
+
+
 def test_a_recall_that_crosses_such_a_batch_does_not_wait_for_a_cut_that_waits_for_it() -> None:
     async def play(truth: Truth, first: Volume, second: Volume) -> None:
-        (one,) = await made(truth, first, b"f")
-        hold(truth.links[0], batch := Gate(giving))
-        await first.write(one, 0, b"old")
-        await first.flush(one)
-        await batch.reached.wait()
+        one, batch = await being_given_back(truth, first)
         with trio.fail_after(5):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(partial(first.setattr, one.ino, size=1))
@@ -280,11 +286,7 @@ def test_nor_does_it_take_a_later_page_into_the_journal() -> None:
     """Who is shown the file after the batch would not be waited for."""
 
     async def play(truth: Truth, first: Volume, second: Volume) -> None:
-        (one,) = await made(truth, first, b"f")
-        hold(truth.links[0], batch := Gate(giving))
-        await first.write(one, 0, b"old")
-        await first.flush(one)
-        await batch.reached.wait()
+        one, batch = await being_given_back(truth, first)
         hold(truth.links[0], page := Gate(submits(api.Commit)))
         await first.write(one, 0, b"new page", paged=True)
         truth.nursery.start_soon(second.getattr, one.ino)
