@@ -304,10 +304,10 @@ class KernelCache:
     def told_plainly(self, parent: int, entries: Mapping[bytes, Attr], attr_s: float, name_s: float) -> None:
         """Record those of ``plain_entries`` that went into the reply. ``entries`` must not be empty."""
         now_s, attrs = self._clock_s(), self._attrs
-        told = _Told(now_s, now_s + attr_s + MARGIN_S)  # when the leases end, and so all that was told before
+        told = _Told(now_s, now_s + attr_s + MARGIN_S)
         for attr in entries.values():
-            attrs[attr.ino] = told
-            attrs.move_to_end(attr.ino)
+            older = attrs.pop(attr.ino, told)
+            attrs[attr.ino] = told if older.until_s <= told.until_s else _Told(now_s, older.until_s)
         self._tidy(now_s, len(entries))
         self._view.plainly(entries.values(), now_s + name_s)
         self.names.listed(parent, entries, name_s)
