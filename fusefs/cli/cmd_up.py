@@ -16,9 +16,10 @@ import trio
 
 from fusefs.cli.cmd_down import bring_down, end_mount
 from fusefs.cli.create import Flags, check_flags, check_same, create_cluster
-from fusefs.cli.layout import Layout, can_do_without, layout_of, names_of
+from fusefs.cli.layout import MEMBER_PREFIX, SERVER_PREFIX, Layout, can_do_without, layout_of, names_of
 from fusefs.cli.options import as_addresses, as_size, client_keys, output_of, with_json
 from fusefs.cli.output import Failure, Output, Progress, count
+from fusefs.cli.rewriting import check_name
 from fusefs.cli.starting import Cluster, asked_to_stop, check_not_running, check_ports, listening, wait_gone
 from fusefs.cli.unmounting import mounts_here, warn_of_dead_servers
 from fusefs.mount import table
@@ -130,6 +131,11 @@ def _introduce(layout: Layout, config: ClusterConfig, output: Output) -> None:
 
 
 def _names(config: ClusterConfig, wish: Wish) -> list[str]:
+    """Those to start. By its name a process is started as what it is, and ``down`` finds it."""
+    for member in config.members:
+        check_name(member.name, MEMBER_PREFIX, "member")
+    for server in config.servers:
+        check_name(server.name, SERVER_PREFIX, "chunk server")
     names = names_of(config)
     if wish.only is None:
         return names

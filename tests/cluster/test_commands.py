@@ -931,6 +931,9 @@ def test_configurations_that_cannot_be_read(cluster: Cluster, tmp_path: Path) ->
     line = refused("up", cluster.directory, "--detach", code=2)
     assert line == "cluster.toml: client.dirty_bites: unknown key"
     assert refused("status", cluster.config, code=2) == line
+    for name, kind in (("metadata-1", "member"), ("storage-1", "chunk server")):
+        cluster.config.write_text(good.replace(f'"{name}"', '"alpha"'))
+        assert refused("up", cluster.directory, "--detach", code=2).startswith(f"alpha: the name of a {kind} is ")
     cluster.config.write_text(good.replace("format = 1", "format = 2"))
     assert "newer" in refused("up", cluster.directory, "--detach", code=7)
     assert "no such cluster" in refused("status", tmp_path / "none.toml", code=6)
