@@ -388,6 +388,7 @@ static PyMethodDef module_methods[] = {
     {"hide_all", hide_all, METH_NOARGS, "End show() for all inodes."},
     {"keep_listing", keep_listing, METH_O, "The kernel keeps the listing of what is opened next; True: as it has it."},
     {"listing_room", listing_room, METH_NOARGS, "How many entries fit at most into the listing that begins now."},
+    {"pass_end", pass_end, METH_VARARGS, "The handler is asked for the end of a directory's listing; False: no more."},
     {"none_incapable", none_incapable, METH_NOARGS, "Undo set_incapable() for all inodes."},
     {NULL, NULL, 0, NULL},
 };

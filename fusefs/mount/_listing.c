@@ -4,7 +4,8 @@
  * all to see, this library's fuse_reply_open is the one that pyfuse3 calls.
  *
  * Who lists a directory asks until he is told that nothing follows. Where that was known with the last entry, its
- * position says so, and nobody is woken to say it again.
+ * position says so, and nobody is woken to say it again. But by that answer the kernel takes the listing that it keeps
+ * for whole, so for a directory that was recalled while it is open the question is passed on.
  *
  * An entry whose node is 0 tells the kernel name, number and type, and is no look-up. pyfuse3 makes the node equal to
  * the number, so its entries pass through here too.
@@ -54,16 +55,18 @@ __attribute__((visibility("default"))) size_t fuse_add_direntry_plus(fuse_req_t 
 /* --- ends --------------------------------------------------------------------------------------------------------- */
 
 #define ENDS (1 << 30) /* in a position: fusefs.mount.handlers.directories.END */
+#define PLACES 1024    /* directories that share one only have their ends passed on for nothing */
 
 static void (*readdirplus)(fuse_req_t, fuse_ino_t, size_t, off_t, struct fuse_file_info *);
 static uint64_t ended;
+static unsigned passing[PLACES]; /* how many directories in each */
 static size_t room_bytes; /* of the reply that is begun now */
 
 static void op_readdirplus(fuse_req_t req, fuse_ino_t ino, size_t size, off_t offset, struct fuse_file_info *fi)
 {
     room_bytes = size;
     origin_thread(req);
-    if (offset & ENDS) {
+    if (offset & ENDS && !passing[ino % PLACES]) {
         ended++;
         fuse_reply_buf(req, NULL, 0);
     } else
@@ -91,6 +94,17 @@ PyObject *listing_room(PyObject *module, PyObject *nothing)
     (void)module;
     (void)nothing;
     return PyLong_FromSize_t(room_bytes / fuse_add_direntry_plus(NULL, NULL, 0, "x", &any, 0));
+}
+
+PyObject *pass_end(PyObject *module, PyObject *arguments)
+{
+    unsigned long long ino;
+    int passed;
+    (void)module;
+    if (!PyArg_ParseTuple(arguments, "Kp", &ino, &passed))
+        return NULL;
+    passing[ino % PLACES] += passed ? 1 : -1;
+    Py_RETURN_NONE;
 }
 
 PyObject *keep_listing(PyObject *module, PyObject *kept)

@@ -20,6 +20,9 @@ __attribute__((visibility("hidden"))) PyObject *keep_listing(PyObject *module, P
 
 __attribute__((visibility("hidden"))) PyObject *listing_room(PyObject *module, PyObject *nothing);
 
+/* pass_end(ino, passed): each call with True is undone by one with False. */
+__attribute__((visibility("hidden"))) PyObject *pass_end(PyObject *module, PyObject *arguments);
+
 /* Put ourselves before these operations. */
 __attribute__((visibility("hidden"))) void listing_before(struct fuse_lowlevel_ops *ops);
 

@@ -38,7 +38,8 @@ where all names are known, that the one which is about to be made is not there. 
 
 Listings are kept as pages of the directory. Each opening asks us, and after a recall the kernel is not allowed to go on
 with what it has; it also compares mtime, which somebody may have set back, when it begins. What is open at that moment
-may be read again from its beginning: there the pages go with the recall.
+may be read again from its beginning: there the pages go with the recall. And once more before the reader is told the
+end: the kernel fills them in his time, maybe from a reply that the recall has overtaken.
 """
 
 from __future__ import annotations
@@ -108,6 +109,8 @@ class Shown(Protocol):
 
     def hide_all(self) -> None: ...
 
+    def pass_end(self, ino: int, passed: bool, /) -> None: ...
+
 
 class _Told(Struct, frozen=True, gc=False):
     """When the kernel was sent attributes, and until when it may believe them. ``thread``: the only one that was
@@ -152,6 +155,7 @@ class KernelCache:
         self._shown = shown
         self._listings: dict[int, float] = {}  # directories whose listing the kernel keeps, and until when
         self._open: set[int] = set()  # those that somebody has open
+        self._overtaken: set[int] = set()  # those of them that were recalled, until the reader comes to an end
         self._counts = {"again": 0}
 
     # --- time-outs ----------------------------------------------------------------------------------------------
@@ -348,11 +352,23 @@ class KernelCache:
         return self.lists(ino) and self._clock_s() < self._listings.get(ino, 0.0)
 
     def recalls_listing(self, ino: int) -> bool:
-        """Whether a recall comes before names change that are listed now."""
-        return self._leased.listing(ino)[0] > 0
+        """Whether a recall comes before names change that are listed now, or have been since it was dropped."""
+        return self._leased.listing(ino)[0] > 0 and ino not in self._overtaken
+
+    def listing_overtaken(self, ino: int) -> bool:
+        """Whether the listing that is kept may have been filled after a recall with what was sent before."""
+        return ino in self._overtaken
+
+    def _mark_overtaken(self, inos: Iterable[int], overtaken: bool) -> None:
+        for ino in inos:
+            if (ino in self._overtaken) != overtaken:
+                self._overtaken ^= {ino}
+                if self._shown is not None:
+                    self._shown.pass_end(ino, overtaken)
 
     async def drop_listing(self, ino: int) -> None:
         """Return when the kernel has to begin anew with the listing that it keeps."""
+        self._mark_overtaken((ino,), False)
         await self.pages.drop((ino,), READ)
 
     def opened_listing(self, ino: int) -> None:
@@ -362,6 +378,7 @@ class KernelCache:
     def closed_listing(self, ino: int) -> None:
         """The handle for which the kernel keeps this listing is closed."""
         self._open.discard(ino)
+        self._mark_overtaken((ino,), False)
 
     # --- forgetting ---------------------------------------------------------------------------------------------
 
@@ -444,7 +461,9 @@ class KernelCache:
         await self._forget_attrs(told)
         await self._drop(self._readers(inos), READ)
         if self._open:
-            await self.pages.drop([ino for ino in inos if ino in self._open], READ)
+            listed = [ino for ino in inos if ino in self._open]
+            self._mark_overtaken(listed, True)
+            await self.pages.drop(listed, READ)
 
     async def _drop(self, inos: Collection[int], patience: Patience) -> None:
         """Drop pages of open files; what is left stays in doubt. Others keep theirs until somebody opens them."""
@@ -468,6 +487,7 @@ class KernelCache:
         told = self._believed(self._take(list(self._attrs)))
         self._view.doubt(told)  # and no others: what nobody tells of them is compared
         await self._forget_attrs(told)
+        self._mark_overtaken(self._open, True)
         await self._drop([*self._mapped.filled(self._mapped.changeable()), *self._open], CHANGED)
         await self._drop(self._readers(), READ)
 

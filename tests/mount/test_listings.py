@@ -106,6 +106,24 @@ def test_so_it_is_where_nobody_has_a_lease(work: Path, other: Path) -> None:
             assert sorted(os.listdir(fd)) == expected
 
 
+def test_who_is_overtaken_by_a_recall_asks_the_handler_for_the_end(volume: Cluster, work: Path, other: Path) -> None:
+    """Which drops what the kernel has kept: on a busy machine it does so after the recall. In some round."""
+
+    def asked(fd: int) -> int:
+        before = readdirs(volume)
+        assert not entries(fd, 1 << 16)
+        return readdirs(volume) - before
+
+    def only_then(name: str) -> bool:
+        (work / name / "old").mkdir(parents=True)
+        with opened(work / name) as fd:
+            assert some(fd) == ["old"]
+            (other / name / "new").mkdir()
+            return (asked(fd), asked(fd)) == (1, 0)
+
+    assert any(only_then(f"{attempt}") for attempt in range(5))
+
+
 def test_own_changes_are_seen(work: Path) -> None:
     expected: list[str] = []
     with opened(work) as fd:

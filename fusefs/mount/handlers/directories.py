@@ -66,6 +66,8 @@ class DirectoryHandlers(Handlers):
         self.askers.serves(self.thread())
         directory = self._directories[fh]
         if start_id & END:
+            if directory.kept and self.cache is not None and self.cache.listing_overtaken(directory.ino):
+                await self.cache.drop_listing(directory.ino)
             return
         for position, name in ((DOT, b"."), (DOTDOT, b"..")):
             if start_id < position and not pyfuse3.readdir_reply(token, name, bare_entry(directory.ino), position):

@@ -42,6 +42,7 @@ class Table:
         self.names: dict[int, dict[bytes, int] | None] = {}
         self.answered: dict[int, float] = {}
         self.threads: dict[int, int] = {}
+        self.ends: list[int] = []
 
     def show(self, attr: Attr, unit_bytes: int, left_s: float, names: dict[bytes, int] | None) -> None:
         self.shown[attr.ino] = left_s
@@ -57,9 +58,30 @@ class Table:
     def hide_all(self) -> None:
         self.shown.clear()
 
+    def pass_end(self, ino: int, passed: bool) -> None:
+        (self.ends.append if passed else self.ends.remove)(ino)
+
 
 def made(leased: Leased, table: Table) -> KernelCache:
     return KernelCache(leased, KernelView(), Notifier(None), lambda: leased.now_s, Busy(), shown=table)
+
+
+async def test_a_listing_that_a_recall_has_met_is_doubted_until_it_is_dropped_again(
+    leased: Leased, kernel: Kernel
+) -> None:
+    """The kernel may have filled it since, with what was sent before. A new lease says nothing of that."""
+    table = Table()
+    cache = made(leased, table)
+    cache.keeps_listing(1)
+    await cache.forget([1, 2])
+    await cache.forget([1])
+    assert table.ends == [1] and cache.listing_overtaken(1) and not cache.recalls_listing(1)
+    await cache.drop_listing(1)
+    assert not table.ends and cache.recalls_listing(1)
+    await cache.forget_all()
+    assert table.ends == [1]
+    cache.closed_listing(1)
+    assert not table.ends and not cache.listing_overtaken(1)
 
 
 def test_no_longer_than_they_are_leased(leased: Leased, kernel: Kernel) -> None:
