@@ -11,7 +11,7 @@ import fcntl
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 from node.host.libc import LIBC, checked
 from node.wire.errors import Code, FsError
@@ -58,7 +58,22 @@ def _open(path: str) -> int:
         except OSError as error:
             if error.errno != errno.ESTALE:  # else it was replaced between the two steps
                 raise
+        if (fd := _open_parent(path)) is not None:
+            return fd
     return _open_file(path)
+
+
+def _open_parent(path: str) -> int | None:
+    """Instead of a file that is replaced, which may be so at each try: a mount takes requests in turns. None: it cannot
+    be read, or the file is mounted there from elsewhere."""
+    with suppress(OSError), ExitStack() as closing:
+        device = os.stat(path).st_dev
+        fd = os.open(os.path.dirname(os.path.realpath(path)), os.O_RDONLY | os.O_DIRECTORY)
+        closing.callback(os.close, fd)
+        if os.fstat(fd).st_dev == device:
+            closing.pop_all()
+            return fd
+    return None
 
 
 def _open_file(path: str) -> int:

@@ -42,3 +42,13 @@ def test_a_file_that_is_replaced_just_then_is_looked_up_again(tmp_path: Path) ->
         libc.syncfs.return_value = 0
         syncing.write_pages_back(str(file))
     libc.syncfs.assert_called_once()
+
+
+def test_the_directory_stands_in_for_a_file_that_is_replaced_each_time(tmp_path: Path) -> None:
+    """Not for one that is mounted there from elsewhere: another filesystem would be synced."""
+    (file := tmp_path / "file").touch()
+    with mock.patch.object(syncing, "_open_file", side_effect=OSError(errno.ESTALE, "Stale file handle")):
+        with syncing._opened(str(file)) as fd:
+            assert os.path.samestat(os.fstat(fd), tmp_path.stat())
+        with mock.patch("os.stat", return_value=os.stat("/proc")), pytest.raises(OSError, match="Stale"):
+            syncing.write_pages_back(str(file))
