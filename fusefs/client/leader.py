@@ -8,6 +8,7 @@ from typing import Any, Optional
 import msgspec
 import trio
 
+from fusefs.client.askers import see_through
 from fusefs.client.caller import Answer, Caller
 from fusefs.client.places import take
 from metadata import api
@@ -57,6 +58,8 @@ class Leader:
         if not isinstance(request, (api.Read, api.Submit)) or request.journal:
             return await self._call(request, deadline, misses_seen, size_bytes)
         await take(self._places, deadline, "too many requests to the metadata service are not answered")
+        if isinstance(request, api.Submit):
+            see_through()  # it is sent now
         try:
             return await self._call(request, deadline, misses_seen, size_bytes)
         finally:

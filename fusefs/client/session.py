@@ -289,7 +289,6 @@ class Session(Questions):
             self._window.leave(mutation.sequence)
 
     def _submission(self, mutation: Mutation, lowest: int) -> api.Submit:
-        see_through()  # it is sent now
         return api.Submit(
             mutation.session,
             mutation.sequence,

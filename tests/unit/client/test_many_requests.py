@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
+from contextlib import suppress
 from typing import Any
 from unittest import mock
 
@@ -11,6 +12,7 @@ import pytest
 import trio
 
 from fusefs.client import closing, recalls
+from fusefs.client.askers import LOOK_S, Askers, Killed
 from fusefs.client.handles import Handle
 from fusefs.client.volume import Volume
 from fusefs.client.window import Window
@@ -85,6 +87,33 @@ async def test_few_apply_for_leases_at_a_time_however_much_else_is_under_way(aut
         await trio.sleep(0.1)
         waits.opened.set()
     assert sum(type(request) is api.Read for request in asked) == APPLICATIONS_MAX
+
+
+async def test_a_change_is_given_up_with_its_program_until_it_has_a_place(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """Nothing of it was sent. One that was is seen through."""
+    monkeypatch.setattr("fusefs.client.leader.LEADER_REQUESTS_MAX", 1)
+    world, waits, askers, ended = World(), Gate(submits(api.SetAttr)), Askers(lambda thread: True), list[int]()
+
+    async def chown(uid: int) -> None:
+        askers.serves(uid)
+        with suppress(Killed):
+            await volume.setattr(ROOT_INO, uid=uid)
+        ended.append(uid)
+
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        nursery.start_soon(askers.run)
+        world.member.before.append(waits)
+        nursery.start_soon(chown, 1)
+        await waits.reached.wait()
+        nursery.start_soon(chown, 2)
+        await trio.sleep(5 * LOOK_S)
+        assert ended == [2]
+        waits.opened.set()
+        await trio.sleep(60)
+        assert (await volume.getattr(ROOT_INO)).uid == 1 and not volume.statistics()["session"]["in_flight"]
+        nursery.cancel_scope.cancel()
 
 
 async def locked_alone(holder: Volume, other: Volume, prefix: bytes, count: int) -> list[Handle]:
