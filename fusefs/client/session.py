@@ -39,7 +39,6 @@ class Session(Questions):
     """A ``Registration`` that asks and changes. Its methods may be called from any task."""
 
     _committed: Optional[api.Settled] = None  # what ``settle`` may say of the last commit past the journal
-    _shutting = False  # a task shuts out what was given up
 
     @cached_property
     def _sparing(self) -> Sparing:
@@ -252,8 +251,7 @@ class Session(Questions):
                 self.leases.certain(min([lowest, *window.given_up]), number)
 
     def _renewed(self) -> None:
-        if self._window.given_up and not self._shutting:
-            self._shutting = True
+        if self._window.given_up and self._shutter.value:  # else somebody is at it
             self._nursery.start_soon(self._shut_out_soon)
 
     async def _shut_out_soon(self) -> None:
@@ -262,8 +260,6 @@ class Session(Questions):
             await self.shut_out(self.deadline())
         except FsError as error:
             log.info("changes that were given up are still in doubt: %s", error)
-        finally:
-            self._shutting = False
 
     def abandon(self, mutation: Mutation, *, keep: bool = False) -> None:
         """Nobody sends this one again. Where it was not executed yet a later one shuts it out. With ``keep`` the
