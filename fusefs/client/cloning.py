@@ -99,21 +99,21 @@ class Cloner:
         if entry.gone:
             raise FsError(Code.STALE, "it was removed while it was cloned")
         place = (await self._session.query(api.GetAttr(parent), api.AttrResult)).attr
-        self._cloned.ino = await self._make(parent, entry, closed=True)
+        closed = not stat.S_ISLNK(entry.attr.mode)  # a link has no rights
+        self._cloned.ino = await self._make(parent, entry, closed=closed)
         await self._submit()  # whether the name is free shows now
         if stat.S_ISDIR(attr.mode):
             await self._tree(source, self._cloned.ino)
         for op in reversed(self._finishing):
             await self._add(op)
         await self._submit()
-        await self._open(entry, place)
+        if closed:
+            await self._open(entry, place)
         return self._cloned
 
     async def _open(self, top: _Entry, place: api.Attr) -> None:
         """Give the clone, which was made ``closed``, its rights. In one batch."""
         attr, ino = top.attr, self._cloned.ino
-        if stat.S_ISLNK(attr.mode):
-            return
         for name, value in top.xattrs:
             if name == api.acl.ACCESS:
                 await self._add(api.SetXattr(ino, name, value))
@@ -127,6 +127,15 @@ class Cloner:
     def _keeps(self, attr: api.Attr) -> bool:
         """Whether the clone of this has its owner and group."""
         return self._user is None or self._user.may_be(attr)
+
+    def _first_rights(self, attr: api.Attr, *, closed: bool) -> tuple[int, int, int]:
+        """Mode, owner and group with which the clone of this is made."""
+        user, mode, uid, gid = self._user, attr.mode, attr.uid, attr.gid
+        if user is not None and not user.may_be(attr):
+            mode, uid, gid = mode & ~_SETID, user.uid, user.gid
+        if closed:
+            mode, uid = mode & ~(stat.S_ISUID | stat.S_IRWXG | stat.S_IRWXO), user.uid if user else 0
+        return mode, uid, gid
 
     async def _tree(self, source: int, target: int) -> None:
         waiting = deque([(source, target)])
@@ -218,13 +227,8 @@ class Cloner:
         user = self._user
         if user is not None and (stat.S_ISBLK(attr.mode) or stat.S_ISCHR(attr.mode)):
             raise FsError(Code.PERMISSION, f"{entry.name.decode(errors='replace')} is a device")
-        kept = self._keeps(attr)
-        if user is None or kept:
-            mode, uid, gid = attr.mode, attr.uid, attr.gid
-        else:
-            mode, uid, gid = attr.mode & ~_SETID, user.uid, user.gid
-        if closed := closed and not stat.S_ISLNK(mode):
-            mode, uid, kept = mode & ~(stat.S_ISUID | stat.S_IRWXG | stat.S_IRWXO), user.uid if user else 0, False
+        kept = self._keeps(attr) and not closed
+        mode, uid, gid = self._first_rights(attr, closed=closed)
         await self._add(api.Make(parent, entry.name, mode, uid, gid, attr.rdev, target=entry.target, ino=ino))
         if closed:  # its place may be another user's, and have got a list just now
             await self._disinherit(ino, mode)
