@@ -231,6 +231,13 @@ class Closing:
         if self._journal.takes_data or any(other is not file and self._sealable(other) for other in self._unwritten):
             self._journal.complete()
 
+    @staticmethod
+    def brings(file: File) -> Callable[[], bool]:
+        """The result tells whether the journal has brought all that was written to a file until now. Then nothing is
+        left for the file's own task, which would commit later bytes ahead of what was done before them."""
+        sealed, whole = file.sealed, file.private and not file.unsealed
+        return lambda: whole and file.brought >= sealed and file.ledger.last is None
+
     async def settle(self, file: File, deadline: float) -> None:
         """Return when the service knows all that the journal has of this file now, or that has to go before."""
         if file.private or self._journal.concerns((file.ino,)):
@@ -312,12 +319,14 @@ class Closing:
                 file.exclusive = file.late = False
         return [file.ino for file in self._files if file.exclusive]
 
-    async def sync(self, deadline: float, *, patient: bool) -> None:
-        """Return when everything that was changed here has arrived, as far as it was leased exclusively. ``patient``
-        as in ``Journal.drain``."""
+    async def sync(self, deadline: float, *, patient: bool) -> list[File]:
+        """Wait until everything that was changed here has arrived, as far as it was leased exclusively. Return the
+        files in which bytes of before may still be dirty. ``patient`` as in ``Journal.drain``."""
         for file in self._files:
             self.seal(file)
+        written = [(file, self.brings(file)) for file in self._unwritten]
         await self._journal.drain(deadline, patient=patient, while_moving=True)
+        return [file for file, brought in written if file.dirty and not brought()]
 
 
 def _owed(file: File) -> bool:

@@ -78,6 +78,7 @@ class File(Struct, eq=False):
     since: int = 0  # the journal's newest entry when the first of them was written
     journaled: int = 0  # entries in the journal that are about the data
     sealed: int = 0  # the generation of the newest that there has been
+    brought: int = 0  # and of the newest that is committed, with all that was written before
     foretold: int = 0  # the version of attributes that have the last write; 0: not known
     reserved: int = 0  # of these, those whose bytes are taken already: up to generation ``taken``
     taken: int = 0

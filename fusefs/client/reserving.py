@@ -78,6 +78,7 @@ class Reserving:
         self._committer.commits += 1
         self._committer.landed(file, [put], committed)
         self._flushing.committed(file, ())
+        file.brought = put.generation
         if not file.dirty:
             file.ledger.resolve()
 
@@ -110,6 +111,7 @@ class Reserving:
             await self._flushing.flush(file, carry=carry, upto=generation)
         elif self._closing.erasing(file):  # nothing is left of it, but it was foretold to change the file
             await self._flushing.flush(file, (Commit(file.ino, (), 0, file.mtime_ns, 0),), upto=generation)
+        file.brought = generation
 
 
 def _as_old(refused: Group, behind: Iterable[Group]) -> list[Group]:

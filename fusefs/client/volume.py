@@ -520,8 +520,8 @@ class Volume:
     async def flush_all(self, *, patient: bool = False) -> None:
         """``syncfs``, except that losses are left in ``losses`` instead of raised. MEMBER_FULL where the service has
         no room, unless ``patient``: then it waits for room. Write-back goes on if this is cancelled."""
-        await self._closing.sync(self._session.deadline(), patient=patient)
-        await self._writeback.flush_all()
+        left = await self._closing.sync(self._session.deadline(), patient=patient)
+        await self._writeback.flush_all(left)
 
     def moves(self) -> bool:
         """Whether data are on their way to chunk servers, and get further."""

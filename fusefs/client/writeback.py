@@ -401,8 +401,11 @@ class WriteBack:
         own = all(isinstance(op, OWN_OPS) for op in ops)
         with self._wishing(file):
             self._closing.complete(file)
+            brought = self._closing.brings(file)
             with self._turns.changing(file) if own and ops else nullcontext():
                 await self._closing.settle(file, self._flushing.deadline())
+                if not ops and file.dirty and brought():
+                    return ()
                 results = await self._flushing.flush(file, ops if own else (), cut, carry, written=written)
             if own:
                 return results
@@ -431,11 +434,11 @@ class WriteBack:
                 raise
             self._unwritten.lose(file, error)
 
-    async def flush_all(self) -> None:
-        """Commit everything written before, of all files; tries all and raises the first error."""
+    async def flush_all(self, files: Collection[File]) -> None:
+        """Commit everything written before to these files; tries all and raises the first error."""
         failed: list[FsError] = []
-        behind = {file for file in self._unwritten if self._closing.behind(file)}
-        requests = [self._flushing.request(file) for file in self._unwritten if file not in behind]
+        behind = {file for file in files if self._closing.behind(file)}
+        requests = [self._flushing.request(file) for file in files if file not in behind]
         if behind:  # the journal, which may have emptied them before they were written to
             failed += await self._flush_together(behind)
         for request in requests:

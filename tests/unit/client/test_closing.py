@@ -95,6 +95,7 @@ async def test_a_cut_behind_a_stream_does_not_overtake_what_was_done_to_others(a
 async def test_a_wish_that_waits_for_the_journal_comes_after_all_that_goes_in_meanwhile(
     waits: str, meanwhile: str, autojump_clock: object
 ) -> None:
+    """As where the journal has not brought all that the wish is for."""
     world = World(alone=True)
     new = b"n" * (GROUP_BYTES_MAX + 1 if meanwhile == "cut" else 3)  # so many go into no journal unasked
     async with world.mount() as volume:
@@ -111,7 +112,7 @@ async def test_a_wish_that_waits_for_the_journal_comes_after_all_that_goes_in_me
         await volume.write(handle, 0, b"old")
         world.member.after.append(batch := Gate(submits(api.Commit)))
         world.member.before.append(lambda request: trio.sleep(0.05 * submits(api.SetAttr)(request)))
-        with trio.fail_after(5):
+        with trio.fail_after(5), mock.patch.object(volume._closing, "brings", return_value=lambda: False):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wish)
                 await batch.reached.wait()
@@ -120,6 +121,29 @@ async def test_a_wish_that_waits_for_the_journal_comes_after_all_that_goes_in_me
                 batch.opened.set()
         await volume.fsync(handle)
         assert await contents(volume, handle.ino) == new
+
+
+@pytest.mark.parametrize("log_data", [False, True])
+@pytest.mark.parametrize("step", [0, 1], ids=["overwritten", "extended"])
+@pytest.mark.parametrize("how", ["fsync", "syncfs"])
+async def test_a_sync_takes_no_later_write_past_what_was_done_before_that(
+    how: str, step: int, log_data: bool, autojump_clock: object
+) -> None:
+    """Another program makes a directory and notes that in the file, again and again."""
+    world = World(alone=True, log_data=log_data)
+    async with world.mount() as volume:
+        handle = await opened(volume)
+        directory = (await volume.lookup(ROOT_INO, b"d")).ino
+        world.member.before.append(lambda _: trio.sleep(0.005))
+        moments = after_each_entry(world, lambda: tuple(stored_sizes(world, [directory, handle.ino])))
+        async with trio.open_nursery() as nursery:
+            for number in range(20):
+                await volume.mkdir(directory, b"%d" % number, 0o755, 0, 0)
+                await volume.write(handle, step * number, b"x" * (1 if step else number + 1))
+                if number == 5:
+                    nursery.start_soon(volume.syncfs if how == "syncfs" else partial(volume.fsync, handle))
+                await trio.sleep(0.003)
+    assert {names - noted for names, noted in moments} == {2}
 
 
 async def test_a_hole_does_not_arrive_before_what_was_done_before_it(autojump_clock: object) -> None:
