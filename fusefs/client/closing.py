@@ -220,8 +220,14 @@ class Closing:
 
     def take(self, file: File) -> bool:
         """Have dirty bytes written back by the journal where that is possible, or has begun."""
-        sealed = self.seal(file)
+        sealed = self._seal_in_order(file)
         return self.behind(file) or sealed
+
+    def _seal_in_order(self, file: File) -> bool:
+        """``seal``, also while the journal is suspended: the file's own task would overtake it, and other files."""
+        if file.private and not self._journal.takes_data and self._sealable(file):
+            self._journal.complete()
+        return self.seal(file)
 
     def complete(self, file: File) -> None:
         """What the file's own task is to commit is seen by nobody else: all that was done before has to go before.
@@ -323,7 +329,7 @@ class Closing:
         """Wait until everything that was changed here has arrived, as far as it was leased exclusively. Return the
         files in which bytes of before may still be dirty. ``patient`` as in ``Journal.drain``."""
         for file in self._files:
-            self.seal(file)
+            self._seal_in_order(file)
         written = [(file, self.brings(file)) for file in self._unwritten]
         await self._journal.drain(deadline, patient=patient, while_moving=True)
         return [file for file, brought in written if file.dirty and not brought()]

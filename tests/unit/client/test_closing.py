@@ -32,6 +32,25 @@ async def opened(volume: Volume) -> Handle:
     return handle
 
 
+async def several(volume: Volume, count: int) -> list[Handle]:
+    """The same for so many."""
+    directory = await own_directory(volume)
+    handles = [(await volume.create(directory, b"%d" % at, 0o644, os.O_RDWR, 0, 0))[0] for at in range(count)]
+    for handle in handles:
+        await volume.write(handle, 0, b"x")
+        await volume.setattr(handle.ino, size=0)
+    await volume.syncfs()
+    return handles
+
+
+async def written_in_turns(world: World, volume: Volume, handles: list[Handle], size: int) -> set[int]:
+    """Write to files so that none was ever whole while another was empty. Return how much a crash may leave in all."""
+    for offset, data in ((0, b"x"), (1, bytes(size - 1))):
+        for handle in handles:
+            await volume.write(handle, offset, data)
+    return after_each_entry(world, lambda: sum(stored_sizes(world, [handle.ino for handle in handles])))
+
+
 async def write(volume: Volume, handle: Handle, low: int, high: int) -> None:
     for offset in range(low, high, MIB):
         await volume.write(handle, offset, b"x" * MIB)
@@ -144,6 +163,22 @@ async def test_a_sync_takes_no_later_write_past_what_was_done_before_that(
                     nursery.start_soon(volume.syncfs if how == "syncfs" else partial(volume.fsync, handle))
                 await trio.sleep(0.003)
     assert {names - noted for names, noted in moments} == {2}
+
+
+@pytest.mark.parametrize("how", ["timer", "syncfs"])
+async def test_open_files_arrive_together_also_while_the_journal_is_suspended(how: str, autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount(flush_after_s=1.0) as volume, trio.open_nursery() as nursery:
+        handles = await several(volume, 2)
+        await volume.mkdir(ROOT_INO, b"other", 0o755, 0, 0)
+        await volume.syncfs()
+        world.member.before.append(slow := Gate(submits(api.Rename)))
+        nursery.start_soon(volume.rename, ROOT_INO, b"d", ROOT_INO, b"other", api.RENAME_EXCHANGE)
+        await slow.reached.wait()
+        moments = await written_in_turns(world, volume, handles, 2)
+        await (trio.sleep(2) if how == "timer" else volume.syncfs())
+        assert moments == {2 * len(handles)}
+        slow.opened.set()
 
 
 async def test_a_hole_does_not_arrive_before_what_was_done_before_it(autojump_clock: object) -> None:
