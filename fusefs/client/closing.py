@@ -194,14 +194,14 @@ class Closing:
         """When a file was changed last, as stat(2) has said, where that is known."""
         return self._session.leases.facts.written_ns(file.ino, file.mtime_ns) or self._now_ns()
 
-    def seal_open(self, carry: bool, but: Optional[File]) -> None:
+    def seal_open(self, carry: bool) -> None:
         """Put into the journal what was written to files that are still open and is little.
 
         Not what streams, or what could not be written back a moment ago: the journal does not wait for that.
         """
         sealed_bytes = 0
         for file in self._unwritten:
-            if file is not but and self._sealable(file):
+            if self._sealable(file):
                 sealed_bytes += file.unsealed
                 self.seal(file, carry=carry and sealed_bytes <= CARRIED_BYTES_MAX)
 
@@ -286,7 +286,7 @@ class Closing:
 
     def _brought(self, inos: Collection[int], files: Collection[File]) -> bool:
         """Whether the service has all that was done to these inodes, of which ``files`` are open or were written."""
-        return not self._journal.concerns(inos) and all([file.idle_data and not file.changing for file in files])
+        return not self._journal.concerns(inos) and all([file.idle_data for file in files])
 
     def give(self, files: Collection[File]) -> tuple[int, ...]:
         """Of these the journal brings all there is with what it sends next. Give the leases back on those that others

@@ -82,7 +82,7 @@ class Journal:
         self.sessions = 1  # of the volume, as last told
         self.moves: Callable[[], bool] = lambda: False  # whether data that wait here are on their way, and get further
         self.on_settled: Callable[[int], None] = lambda ino: None  # nothing of this inode is left in here
-        self.seal_open: Callable[[bool, Optional[File]], None] = lambda carry, but: None  # adds what open files have
+        self.seal_open: Callable[[bool], None] = lambda carry: None  # adds what open files have
         self.give: Callable[[Collection[File]], tuple[int, ...]] = lambda files: ()  # which leases end with a batch
         self.on_failed: Callable[[Collection[int], FsError], None] = lambda inos, error: None
         self.on_cleared: Callable[[Collection[int], str], None] = lambda inos, why: None
@@ -178,7 +178,7 @@ class Journal:
             self._unit_bytes += entry.group.carried_bytes
         alone = entry.group is None and not self._ending
         if alone:  # it may have to be brought outside of a batch
-            self._end_unit(file)
+            self._end_unit()
         elif file.since < self._number:  # what was done since the first of these bytes must not arrive without them
             self._tight = True
         self._append(entry)
@@ -212,11 +212,11 @@ class Journal:
         if (number - self._unit_end >= UNIT_OPS or heavy) and not self._ending:
             self._end_unit()
 
-    def _end_unit(self, but: Optional[File] = None, *, hurried: bool = False) -> None:
-        """What was written to open files so far belongs to what was done so far; of ``but`` that is known already."""
+    def _end_unit(self, *, hurried: bool = False) -> None:
+        """What was written to open files so far belongs to what was done so far."""
         self._ending = True
         try:
-            self.seal_open(hurried or self._hurry.is_set(), but)
+            self.seal_open(hurried or self._hurry.is_set())
         finally:
             self._ending = False
         self._mark()

@@ -99,7 +99,7 @@ async def test_each_number_is_given_once_and_more_come_before_the_last(
 async def test_a_backlog_does_not_have_all_that_comes_later_go_out_in_handfuls(autojump_clock: object) -> None:
     channel = Channel()
     journal = journal_of(channel)
-    journal.seal_open = lambda hurried, but: None
+    journal.seal_open = lambda hurried: None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(journal.run)
         for number in range(20 * HURRY_OPS):
