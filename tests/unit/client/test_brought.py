@@ -52,3 +52,30 @@ def test_nothing_stays_that_was_foretold_of_a_commit_which_has_failed() -> None:
     brought.settled(INO)
     record = leases.facts.take(INO)
     assert record.attr is None and record.layout is None
+
+
+def test_nothing_that_was_said_to_a_session_counts_in_the_next() -> None:
+    """A service that has lost entries gives versions again."""
+    leases, brought, _ = foretelling()
+    ops, told = (api.Commit(INO, (), 9, 1, 0),), replace(FORETOLD, version=9)
+    brought.take(ops, (api.Committed(told, 0),), brought.sending(ops, foretold=True), foretold=True)
+    brought.clear()
+    brought.settled(INO)
+    assert leases.facts.take(INO).attr == brought.committed(FORETOLD) == FORETOLD
+
+
+@pytest.mark.parametrize("then", ["locks", "a change", "a crossing"])
+def test_what_is_said_is_the_newest_word_only_where_no_other_has_come_between(then: str) -> None:
+    leases, brought, _ = foretelling()
+    told, locks = replace(FORETOLD, version=4), (api.PutLocks(INO, (), False),)
+    brought.sending(CHMOD, foretold=False)
+    sent = brought.sending(CHMOD, foretold=True)
+    if then == "a crossing":
+        brought.crossed((INO,))
+    brought.take(CHMOD, (api.AttrResult(told),), sent, foretold=True)
+    if then == "locks":
+        brought.take(locks, (api.Done(),), brought.sending(locks, foretold=True), foretold=True)
+    elif then == "a change":
+        leases.disown(leases.begin((INO,), (), 0.0))
+    brought.settled(INO)
+    assert leases.facts.take(INO).attr == (told if then == "locks" else None)

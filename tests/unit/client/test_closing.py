@@ -9,17 +9,18 @@ from unittest import mock
 import pytest
 import trio
 
-from fusefs.client import pipeline
+from fusefs.client import journal, logdata, pipeline
 from fusefs.client.handles import Handle
 from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import GROUP_BYTES_MAX, MIB
+from node.wire.limits import GROUP_BYTES_MAX, LOG_DATA_COMMIT_BYTES, LOG_DATA_ENTRY_BYTES, MIB
 from node.wire.types import ROOT_INO
 from storage.api import Put
 
 from .test_leases import Truth, with_two_mounts
+from .test_patience import DATA, chunk_servers
 from .test_recalls import look_after
 from .test_replacing import after_each_entry, stored_sizes
 from .world import Gate, World, always, contents, own_directory, submits
@@ -49,6 +50,17 @@ async def written_in_turns(world: World, volume: Volume, handles: list[Handle], 
         for handle in handles:
             await volume.write(handle, offset, data)
     return after_each_entry(world, lambda: sum(stored_sizes(world, [handle.ino for handle in handles])))
+
+
+async def refused(world: World, volume: Volume, offset: int = 0) -> Handle:
+    """An open file whose one byte a full disk has just refused."""
+    handle = await opened(volume)
+    world.store.full = True
+    await volume.write(handle, offset, b"r")
+    with pytest.raises(FsError, match="NO_SPACE"):
+        await volume.fsync(handle)
+    world.store.full = False
+    return handle
 
 
 async def write(volume: Volume, handle: Handle, low: int, high: int) -> None:
@@ -181,6 +193,141 @@ async def test_open_files_arrive_together_also_while_the_journal_is_suspended(ho
         slow.opened.set()
 
 
+async def test_and_where_they_are_too_many_for_the_log(autojump_clock: object) -> None:
+    world, count = World(alone=True, log_data=True), LOG_DATA_ENTRY_BYTES // LOG_DATA_COMMIT_BYTES + 1
+    with mock.patch.object(logdata, "LOG_DATA_FLYING_BYTES", 2 * LOG_DATA_ENTRY_BYTES):  # as on a line that is quick
+        async with world.mount() as volume:
+            handles = await several(volume, count)
+            moments = await written_in_turns(world, volume, handles, LOG_DATA_COMMIT_BYTES)
+            await volume.fsync(handles[0])
+            assert moments == {count * LOG_DATA_COMMIT_BYTES}
+
+
+@pytest.mark.parametrize("then", ["cut", "nothing"])
+async def test_a_name_does_not_arrive_without_what_was_written_before(then: str, autojump_clock: object) -> None:
+    """To a file that has had an error a moment ago. The service has to make the cut, for it is appended to."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle = await refused(world, volume)
+        await volume.write(handle, 0, b"x")
+        await volume.fsync(handle)
+        directory = (await volume.lookup(ROOT_INO, b"d")).ino
+        moments = after_each_entry(world, lambda: tuple(stored_sizes(world, [directory, handle.ino])))
+        await volume.write(handle, 1, b"appended", flags=os.O_APPEND)
+        await volume.mkdir(directory, b"later", 0o755, 0, 0)
+        await (volume.setattr(handle.ino, size=5) if then == "cut" else trio.sleep(1))
+    assert (3, 1) not in moments
+
+
+async def test_but_it_does_not_wait_for_bytes_that_have_just_been_refused(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle = await refused(world, volume)
+        world.store.before.append(always(Put, Code.UNREACHABLE))
+        await volume.write(handle, 1, b"more")
+        directory = (await volume.lookup(ROOT_INO, b"d")).ino
+        await volume.mkdir(directory, b"later", 0o755, 0, 0)
+        await trio.sleep(1)
+        assert stored_sizes(world, [directory]) == [3]
+        world.store.before.clear()
+
+
+async def test_those_go_with_the_next_that_are_written_around_them(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle = await refused(world, volume, 1)
+        for offset in (0, 2):
+            await volume.write(handle, offset, b"x")
+        await volume.fsync(handle)
+        assert await contents(volume, handle.ino) == b"xrx"
+
+
+async def test_a_cut_that_fails_takes_no_bytes(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle = await opened(volume)
+        volume._session.leases.facts.put_layout(handle.ino, None)  # so the service has to cut
+        world.store.full = True
+        await volume.write(handle, 0, b"all of it")
+        with pytest.raises(FsError, match="NO_SPACE"):
+            await volume.setattr(handle.ino, size=3)
+        world.store.full = False
+        await volume.fsync(handle)
+        assert await contents(volume, handle.ino) == b"all of it"
+
+
+async def test_no_version_is_given_twice_where_refused_bytes_were_cut_off(autojump_clock: object) -> None:
+    """The kernel keeps pages by it."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle = await opened(volume)
+        world.store.full = True
+        await volume.write(handle, 0, b"refused")
+        told = await volume.setattr(handle.ino, size=0)
+        await volume.fsync(handle)
+        assert (await volume.getattr(handle.ino)).data_version == told.data_version
+
+
+async def test_names_go_on_behind_a_put_that_is_too_old_each_time(autojump_clock: object) -> None:
+    world = World(alone=True)
+
+    async def collect(request: object) -> None:
+        if submits(api.Commit)(request):
+            await trio.sleep(5)
+            for _ in range(3):
+                world.advance_epoch()
+
+    async with world.mount() as volume:
+        handle = await opened(volume)
+        directory = (await volume.lookup(ROOT_INO, b"d")).ino
+        world.member.before.append(collect)
+        await volume.write(handle, 0, b"old")
+        await volume.flush(handle)
+        await volume.mkdir(directory, b"later", 0o755, 0, 0)
+        await trio.sleep(100)
+        assert stored_sizes(world, [directory]) == [3]
+        world.member.before.clear()
+
+
+async def test_a_close_waits_while_the_journal_is_full_and_leaves_nothing_behind(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handles = await several(volume, 3)
+        with mock.patch.object(journal, "ENTRIES_MAX", 1):
+            for handle in handles:
+                await volume.write(handle, 0, b"x")
+                await volume.flush(handle)
+                await volume.release(handle)
+                assert volume._session.journal.statistics()["entries"] <= 1
+        await trio.sleep(1)
+        assert not volume._files
+
+
+async def test_who_waits_for_room_has_the_rest_of_a_file_follow_its_batch(autojump_clock: object) -> None:
+    async with World(alone=True).mount(dirty_bytes_max=MIB) as volume:
+        handle = await opened(volume)
+        await volume.write(handle, 0, b"first")
+        await volume.flush(handle)
+        handle.file.retry_at = trio.current_time() + 5.0  # so the same batch does not take the rest
+        with trio.fail_after(1):
+            await write(volume, handle, MIB, 3 * MIB)
+
+
+async def test_a_file_that_is_closed_without_a_pause_lets_its_own_task_have_a_turn(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle = await opened(volume)
+        world.member.before.append(lambda _: trio.sleep(0.05))
+        await volume.write(handle, 0, b"x")
+        await volume.flush(handle)
+        wish = volume._writeback._flushing.request(handle.file)
+        for _ in range(50):
+            await volume.write(handle, 0, b"x")
+            await volume.flush(handle)
+            await trio.sleep(0.02)
+        assert wish.done.is_set()
+
+
 async def test_a_hole_does_not_arrive_before_what_was_done_before_it(autojump_clock: object) -> None:
     """The bytes around it are too many for a batch: the journal takes them only when their turn has come."""
     world, size = World(alone=True), GROUP_BYTES_MAX + 2 * MIB
@@ -282,6 +429,31 @@ def test_bytes_that_were_in_no_journal_yet_end_with_who_is_fenced() -> None:
         truth.links[0].connected = True
         await trio.sleep(5)
         with pytest.raises(FsError):
+            await first.fsync(one)
+        assert await contents(second, one.ino) == b"new"
+
+    with_two_mounts(scene)
+
+
+def test_nor_do_those_that_a_full_disk_has_refused_come_later_under_a_new_leader() -> None:
+    """The mount cannot bring another file in time, and tells the leader which ones it keeps."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.nursery.start_soon(look_after, truth)
+        truth.world.log_data = False
+        await first._session.renew()
+        one = await refused(truth.world, first)
+        one.file.retry_at = trio.current_time() + 100.0
+        other, _ = await first.create((await first.lookup(ROOT_INO, b"d")).ino, b"g", 0o644, os.O_RDWR, 0, 0)
+        chunk_servers(truth, away=True)
+        await first.write(other, 0, DATA)
+        truth.elect()
+        await trio.sleep(10)
+        chunk_servers(truth, away=False)
+        two = await second.open(one.ino, os.O_RDWR)
+        await second.write(two, 0, b"new")
+        await second.fsync(two)
+        with pytest.raises(FsError, match="NO_SPACE"):
             await first.fsync(one)
         assert await contents(second, one.ino) == b"new"
 

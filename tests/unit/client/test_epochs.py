@@ -13,6 +13,7 @@ import trio.testing
 
 from fusefs.client.groups import Group, Run
 from fusefs.client.placement import Placement
+from fusefs.client.reserving import _as_old
 from fusefs.client.writer import TRY_TIMEOUT_S
 from metadata import api
 from metadata.state.command import CommandKind, SetTable, TableItem
@@ -340,6 +341,19 @@ async def test_a_commit_of_several_groups_is_as_old_as_the_oldest_put(autojump_c
         await volume._session.learn_epochs(deadline)
         await committer.put_together([late], deadline)
         assert committer.message(handle.file, [late, early]).touch_epoch == early.touched.epoch < late.touched.epoch
+
+
+async def test_only_groups_that_were_put_and_have_their_bytes_are_put_again() -> None:
+    refused, put, under_way, failed, carried, crowded, merged = groups = [
+        Group([Run(0, 1, [b"x"])], 1) for _ in range(7)
+    ]
+    for group in set(groups) - {under_way}:
+        group.done.set()
+    failed.error, carried.data, crowded.crowded, merged.runs = FsError(Code.IO, ""), [b"x"], {0}, [Run(0, 1, [])]
+    assert _as_old(refused, groups[1:]) == [put]
+    async with World().mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+        assert not await volume._session.journal.data.put_again(handle.file, merged, Code.STALE_EPOCH, ())
 
 
 async def test_a_commit_that_is_refused_for_its_epoch_is_not_made_again_without_end(autojump_clock: object) -> None:

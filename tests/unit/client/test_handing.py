@@ -12,7 +12,7 @@ from fusefs.client.locktables import LockTables
 from fusefs.client.volume import Volume
 from metadata.api import Held, PutLocks
 from node.wire.errors import FsError
-from node.wire.limits import LOCAL_LOCKS_MAX
+from node.wire.limits import LOCAL_LOCKED_FILES_MAX, LOCAL_LOCKS_MAX
 
 from .test_locks_alone import Locks, byte, scene
 from .test_locks_delegated import readers
@@ -56,6 +56,13 @@ def test_the_last_lock_that_a_table_takes_may_split_another() -> None:
             tables.request(INO, held(0, at, at, exclusive=True), 0)
             at += 2
         assert len(tables.take(INO).locks) <= LOCAL_LOCKS_MAX
+
+
+def test_no_more_tables_are_begun_than_can_be_handed_over() -> None:
+    tables = LockTables()
+    for ino in range(LOCAL_LOCKED_FILES_MAX + 1):
+        tables.adopt(ino, [held(1, 0, 0)])
+    assert len(tables) == LOCAL_LOCKED_FILES_MAX and tables.full(ino) and not tables.full(0)
 
 
 def test_who_weakens_his_lock_tells_whose_turn_has_come() -> None:

@@ -6,6 +6,7 @@ import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
+from functools import partial
 from itertools import product
 from typing import Any
 from unittest import mock
@@ -577,20 +578,35 @@ def test_no_table_is_adopted_that_lacks_a_lock_which_was_on_its_way(quick_line: 
     scene(play)
 
 
-def test_nor_one_that_was_told_before_all_leases_ended(quick_line: None) -> None:
+@pytest.mark.parametrize("end", ["election", "recall", "second attempt"])
+def test_nor_one_that_was_told_before_the_lease_ended(end: str, quick_line: None) -> None:
+    """A "recall" comes while the attempt still waits for quiet. A "second attempt" begins under the next lease."""
+
     async def play(truth: Locks, first: Volume, second: Volume) -> None:
         one, two = await adoptable(truth, first, second)
+        attempt, asked = partial(first.locking._adopting.attempt, one.ino), trio.Event()
 
         async def meanwhile() -> None:
-            truth.elect()
+            if asked.is_set():
+                return await trio.sleep(1)
+            asked.set()
+            if end == "election":
+                truth.elect()
             await trio.sleep(5)
             await byte(second, two, 5, True)
             await trio.sleep(2)
             await first._session.read(api.GetAttr(one.ino), own=True)
             assert first.leased.alone(one.ino)
+            if end == "second attempt":
+                truth.nursery.start_soon(attempt)
+                await trio.sleep(0.1)
 
+        if end == "recall":
+            truth.nursery.start_soon(second.getattr, one.ino)
         with before_adoption(truth, meanwhile):
-            await first.locking._adopting.attempt(one.ino)
+            await attempt()
+        if not asked.is_set():
+            await meanwhile()
         with pytest.raises(FsError, match="LOCKED"):
             await byte(first, one, 5, True)
 
