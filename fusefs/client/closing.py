@@ -153,6 +153,12 @@ class Closing:
         self._journal.add_data(file, time_ns, carry=carry, growth=growth)
         return True
 
+    def place(self, file: File) -> None:
+        """``seal`` what was just appended at an end that is not known. No batch can take that along, so it needs a
+        place of its own now, also while the journal is suspended."""
+        with self._journal.resumed():
+            self.seal(file)
+
     def erase(
         self, file: File, low: int, high: Optional[int], change: Callable[[Sequence[Run]], Optional[AttrResult]]
     ) -> Optional[AttrResult]:

@@ -230,11 +230,16 @@ class Journal:
     def complete(self) -> None:
         """Something is about to be changed that is not in here: what was written to open files comes first. Also
         while it is ``suspended``, for programs go on writing then."""
-        if not self.enabled:
-            return
+        if self.enabled:
+            with self.resumed():
+                self._end_unit(hurried=True)
+
+    @contextmanager
+    def resumed(self) -> Iterator[None]:
+        """Sync: bytes may come in, also while it is ``suspended``."""
         suspended, self._suspended = self._suspended, 0
         try:
-            self._end_unit(hurried=True)
+            yield
         finally:
             self._suspended = suspended
 
@@ -348,7 +353,7 @@ class Journal:
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
-        """Nothing is changed here meanwhile; bytes of open files come in only by ``complete``."""
+        """Nothing is changed here meanwhile; bytes of open files come in only where it is ``resumed``."""
         self._suspended += 1
         try:
             yield

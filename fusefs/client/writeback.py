@@ -101,8 +101,8 @@ class WriteBack:
             else:
                 await self._through(handle, written if paged is False else 0)
             return
-        if append and file.private and not file.placed:  # no batch can take it along, so it needs a place of its own
-            self._closing.seal(file)
+        if append and file.private and not file.placed:
+            self._closing.place(file)
         self._stream(file, offset, offset + len(data))
 
     def _find_end(self, file: File) -> bool:

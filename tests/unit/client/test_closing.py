@@ -193,7 +193,22 @@ async def test_open_files_arrive_together_also_while_the_journal_is_suspended(ho
         slow.opened.set()
 
 
-async def test_and_where_they_are_too_many_for_the_log(autojump_clock: object) -> None:
+async def test_an_append_of_that_time_keeps_its_place(autojump_clock: object) -> None:
+    """Nothing tells where the file ends then, so no batch can take it along."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        log, before = await several(volume, 2)
+        directory = (await volume.lookup(ROOT_INO, b"d")).ino
+        moments = after_each_entry(world, lambda: tuple(stored_sizes(world, [before.ino, log.ino, directory])))
+        with volume._session.journal.suspended():
+            await volume.write(before, 0, b"x")
+            await volume.write(log, 0, b"x", flags=os.O_APPEND)
+        await volume.mkdir(directory, b"later", 0o755, 0, 0)
+        await trio.sleep(1)
+    assert moments == {(1, 0, 3), (1, 1, 3), (1, 1, 4)}
+
+
+async def test_open_files_arrive_together_also_where_they_are_too_many_for_the_log(autojump_clock: object) -> None:
     world, count = World(alone=True, log_data=True), LOG_DATA_ENTRY_BYTES // LOG_DATA_COMMIT_BYTES + 1
     with mock.patch.object(logdata, "LOG_DATA_FLYING_BYTES", 2 * LOG_DATA_ENTRY_BYTES):  # as on a line that is quick
         async with world.mount() as volume:
