@@ -236,11 +236,8 @@ class Closing:
         return self.seal(file)
 
     def complete(self, file: File) -> None:
-        """What the file's own task is to commit is seen by nobody else: all that was done before has to go before.
-        A journal that is suspended is left alone where no other file has anything."""
-        if not file.private:
-            return
-        if self._journal.takes_data or any(other is not file and self._sealable(other) for other in self._unwritten):
+        """What the file's own task is to commit is seen by nobody else: all that was done before has to go before."""
+        if file.private:
             self._journal.complete()
 
     @staticmethod

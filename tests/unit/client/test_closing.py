@@ -208,6 +208,21 @@ async def test_an_append_of_that_time_keeps_its_place(autojump_clock: object) ->
     assert moments == {(1, 0, 3), (1, 1, 3), (1, 1, 4)}
 
 
+async def test_so_do_the_bytes_of_the_only_file_that_is_synced_then(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        (handle,) = await several(volume, 1)
+        directory = (await volume.lookup(ROOT_INO, b"d")).ino
+        moments = after_each_entry(world, lambda: tuple(stored_sizes(world, [handle.ino, directory])))
+        world.store.before.append(lambda _: trio.sleep(1))
+        with volume._session.journal.suspended():
+            await volume.write(handle, 0, b"x")
+            nursery.start_soon(volume.fsync, handle)
+            await trio.sleep(0.1)
+        await volume.mkdir(directory, b"later", 0o755, 0, 0)
+    assert moments == {(1, 2), (1, 3)}
+
+
 async def test_open_files_arrive_together_also_where_they_are_too_many_for_the_log(autojump_clock: object) -> None:
     world, count = World(alone=True, log_data=True), LOG_DATA_ENTRY_BYTES // LOG_DATA_COMMIT_BYTES + 1
     with mock.patch.object(logdata, "LOG_DATA_FLYING_BYTES", 2 * LOG_DATA_ENTRY_BYTES):  # as on a line that is quick

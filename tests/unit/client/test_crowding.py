@@ -171,6 +171,7 @@ async def test_a_cut_comes_in_one_step_with_the_chunk_that_is_rewritten_before_i
         for offset in (3000, *range(0, 2000, 10)):
             work.files[ino][offset] = ord("x")
             await volume.write(handle, offset, b"x")
+        handle.file.retry_at = trio.current_time() + 5.0  # as after a put that has failed
         with volume._session.journal.suspended():  # as during a recall: the file's own task does it
             await work.cut(ino, 2000)
         await volume.release(handle)
@@ -186,6 +187,7 @@ async def test_a_chunk_in_many_pieces_comes_in_one_step_with_those_beside_it(aut
         for offset in (MIB, *range(0, 3000, 10)):
             work.files[ino][offset] = ord("x")
             await volume.write(handle, offset, b"x")
+        handle.file.retry_at = trio.current_time() + 5.0  # as after a put that has failed
         with volume._session.journal.suspended():  # as during a recall: the file's own task does it
             await volume.fsync(handle)
         await volume.release(handle)
