@@ -43,6 +43,11 @@ class Task:
         """The sources that the order names."""
         return self.sources - self.without
 
+    @property
+    def held_up(self) -> bool:
+        """Whether it is stuck, or none of its sources answers. Either may last for good."""
+        return self.stuck or (bool(self.failed) and self.failed == self.asked and not self.done)
+
 
 Key = tuple[int, int]  # server, group
 
@@ -68,8 +73,8 @@ class OrderBook:
     def want(self, wanted: Iterable[tuple[int, int, int, frozenset[int]]]) -> None:
         """Set what is to be read now: (server, group, the group's epoch, sources), the most urgent first.
 
-        So many are given at once as the bounds allow; who was given stays so until it is done. But those that are stuck
-        keep no other one waiting: they come last, each time anew, and in turns."""
+        So many are given at once as the bounds allow; who was given stays so until it is done. But those that are held
+        up keep no other one waiting: they come last, each time anew, and in turns."""
         self._turns += 1
         tasks: dict[Key, Task] = {}
         busy: dict[int, int] = {}
@@ -84,13 +89,13 @@ class OrderBook:
                 if without != task.without:
                     task = Task(self._number(), epoch, sources, given=task.given, without=without, before=task.before)
             tasks[server, group] = task
-            task.given = task.given and not task.stuck
+            task.given = task.given and not task.held_up
             if task.given and not task.done:
                 under_way += 1
                 busy[server] = busy.get(server, 0) + 1
             elif not task.given:
                 waiting.append((server, task))
-        for server, task in sorted(waiting, key=lambda item: item[1].turn if item[1].stuck else -1):
+        for server, task in sorted(waiting, key=lambda item: item[1].turn if item[1].held_up else -1):
             if under_way < HEAL_GROUPS_MAX and busy.get(server, 0) < HEAL_GROUPS_PER_SERVER_MAX:
                 task.given, task.turn = True, self._turns
                 under_way += 1

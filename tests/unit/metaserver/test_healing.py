@@ -44,6 +44,7 @@ class FakeServer:
     blocks: set[Block] = field(default_factory=set)
     up: bool = True
     tells: bool = True  # the leader reaches it
+    gives: bool = True  # the other servers do
     room: int = 1 << 20
     unreadable: set[Block] = field(default_factory=set)
     damaged: set[Block] = field(default_factory=set)  # and known to be, unless they are among ``blocks`` again
@@ -209,7 +210,8 @@ class World:
                 server.blocks = {block for block in server.blocks if block[0] != order.group}
             elif isinstance(order, SyncGroup) and self.random.random() < 0.8:
                 running = [one for one in order.sources if one in self.servers and self.servers[one].up]
-                failed = tuple([one for one in order.sources if one not in running or {one, number} <= self.apart])
+                giving = [one for one in running if self.servers[one].gives]
+                failed = tuple([one for one in order.sources if one not in giving or {one, number} <= self.apart])
                 living = [self.servers[one] for one in order.sources if one not in failed]
                 listed = [{block for block in source.blocks if block[0] == order.group} for source in living]
                 for source, blocks in zip(living, listed):
@@ -373,6 +375,18 @@ def test_a_server_that_sends_heartbeats_and_cannot_be_asked_is_not_taken_for_who
         world.step()
     assert world.healing.under_replicated(world.volume, world.view) > 0
     assert world.committed <= world.servers[3].blocks
+
+
+def test_a_server_that_sends_heartbeats_and_cannot_be_read_keeps_no_other_copies_from_being_made() -> None:
+    world = World(3, 2)
+    world.write(400)
+    world.servers[1].tells = world.servers[1].gives = False
+    world.elect()
+    world.rest()
+    others = {block for block in world.committed if 1 not in world.table[block[0]]}
+    world.wipe(2)
+    world.rest()
+    assert all(sum(block in server.blocks for server in world.servers.values()) >= 2 for block in others)
 
 
 def test_what_a_group_lacks_that_never_rests_is_known_and_comes() -> None:
