@@ -495,7 +495,7 @@ class HealingReply(msgspec.Struct, frozen=True, array_like=True):
     """``changing``: groups where somebody is filling or leaving; ``waiting``: moves that will follow;
     ``lacking_bytes``: what filling members still lack. ``scrub_order``: the number of the last StartScrub. ``stuck``:
     of those that change, so many have blocks that no server can read at present, or that find no room; or they
-    wait for a server that is away."""
+    wait for a server that is away, or cannot be read."""
 
     servers: tuple[ServerHealing, ...]
     under_replicated_blocks: int

@@ -218,13 +218,15 @@ class Healing:
                 draws += len(shares.candidates)
 
     def _held_up(self, volume: Volume, view: View) -> set[int]:
-        """The rows that do not get on: they are stuck, or all has been read and they wait for somebody who is away.
-        That may last for good, so nothing else waits for them."""
-        found = self.orders.stuck()
+        """The rows that do not get on: their orders do not, or all has been read and they wait for somebody who is
+        away, or does not answer. That may last for good, so nothing else waits for them."""
+        found = self.orders.held_up()
         for number, group in enumerate(volume.groups):
-            if not all(map(view.living, group.servers)):
+            away = not all(map(view.living, group.servers))
+            if away or group.changing:
                 read = self.orders.read_by(number, group.changed, group.servers)
-                if readings(group, view, reconcile=False).keys() <= read.keys():
+                planned = readings(group, view, reconcile=False)
+                if planned.keys() <= read.keys() and (away or any(set(planned[one]) - read[one] for one in planned)):
                     found.add(number)
         return found
 

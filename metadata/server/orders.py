@@ -168,12 +168,12 @@ class OrderBook:
                 found[server] = task.read
         return found
 
-    def stuck(self) -> set[int]:
+    def held_up(self) -> set[int]:
         """The groups of which somebody cannot get, or cannot keep, all that he is to read."""
-        return {group for (_, group), task in self.tasks.items() if task.stuck}
+        return {group for (_, group), task in self.tasks.items() if task.held_up}
 
     def is_stuck(self, server: int, group: int) -> bool:
-        """Whether this server has said so of this group."""
+        """Whether this server has said so of this group, although its sources answer."""
         task = self.tasks.get((server, group))
         return task is not None and task.stuck
 

@@ -389,6 +389,22 @@ def test_a_server_that_sends_heartbeats_and_cannot_be_read_keeps_no_other_copies
     assert all(sum(block in server.blocks for server in world.servers.values()) >= 2 for block in others)
 
 
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_rows_that_wait_for_a_server_that_cannot_be_read_keep_no_others_from_moving(replicas: int) -> None:
+    world = World(replicas + 2, replicas)
+    world.write(400)
+    world.settle()
+    world.servers[1].gives = False
+    _ask_for(world, "drain", 1)
+    world.rest()
+    _ask_for(world, "drain", 2)
+    world.rest()
+    assert not [row for row in world.table if 2 in row and 1 not in row]
+    world.servers[1].gives = True
+    world.settle()
+    world.check()
+
+
 def test_what_a_group_lacks_that_never_rests_is_known_and_comes() -> None:
     world = World(3, 3)
     world.write(200)
