@@ -288,7 +288,8 @@ class Healing:
             if number in unread and not group.changing:
                 planned |= self._consult(number, group, view, read, unread[number])
             wanted += [(copies, number, one, group.changed, frozenset(sources)) for one, sources in planned.items()]
-        wanted.sort(key=lambda item: item[:3])
+        # In turns among those that lack as many copies: groups that keep differing come again and again
+        wanted.sort(key=lambda item: (min(item[0], volume.replicas), self.orders.seniority(item[2], item[1])))
         self.orders.want([(server, number, epoch, sources) for _, number, server, epoch, sources in wanted])
         drops = {}
         for server, number in sorted(strangers) if view.pg_epoch <= volume.pg_epoch else ():

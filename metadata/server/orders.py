@@ -168,6 +168,11 @@ class OrderBook:
                 found[server] = task.read
         return found
 
+    def seniority(self, server: int, group: int) -> int:
+        """Lower for an order to read that was made earlier; the highest where there is none yet."""
+        task = self.tasks.get((server, group))
+        return task.order if task is not None else self._last + 1
+
     def held_up(self) -> set[int]:
         """The groups of which somebody cannot get, or cannot keep, all that he is to read."""
         return {group for (_, group), task in self.tasks.items() if task.held_up}

@@ -405,6 +405,19 @@ def test_rows_that_wait_for_a_server_that_cannot_be_read_keep_no_others_from_mov
     world.check()
 
 
+def test_groups_that_differ_for_good_do_not_take_every_turn() -> None:
+    """They are read again and again, and there are more of them than a server is given at a time."""
+    world = World(4, 3)
+    world.write(1500)
+    world.servers[1].tells = world.servers[1].gives = False
+    world.elect()
+    world.rest()
+    _ask_for(world, "drain", 2)
+    for _ in range(100):
+        world.step()
+    assert world.state(2) == "out"
+
+
 def test_what_a_group_lacks_that_never_rests_is_known_and_comes() -> None:
     world = World(3, 3)
     world.write(200)
