@@ -31,6 +31,7 @@ _RECORD_BYTES = 700
 _NAME_BYTES = 130
 _EXTENT_BYTES = 220
 _LISTED_BYTES = _RECORD_BYTES + _NAME_BYTES + 32
+FILLED_SHARE = 0.75  # of all, by one directory that nobody has asked to list
 RECALLED_MAX = 1024  # inodes
 TYPES_MAX = 16_384  # inodes
 SKETCHES_MAX = 32  # in a page of a listing: should the files be looked at after all, each may cost a question
@@ -125,6 +126,17 @@ class Facts:
         """How many names a directory has, where that is known."""
         record = self._records.get(ino)
         return None if record is None or record.attr is None else record.attr.size
+
+    def fit(self, names: int, length: int, *, plus: bool) -> bool:
+        """Whether so many names of this length, ``plus`` their attributes, leave room for other things."""
+        if plus and names > FILLED_SHARE * LEASES_USED_MAX:
+            return False
+        return names * (_NAME_BYTES + length + plus * _RECORD_BYTES) <= FILLED_SHARE * self.bytes_max
+
+    def listed_until(self, ino: int) -> bytes:
+        """Up to which name all of a directory are known, if not to its end; empty: none."""
+        record = self._records.get(ino)
+        return (record and record.listed) or b""
 
     def attrs(self, inos: Iterable[int]) -> list[Attr]:
         """The attributes that are known of these, without using them."""

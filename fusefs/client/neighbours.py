@@ -298,7 +298,9 @@ class Neighbours:
                 attrs = self._order.sort([attr for _, attr in page[0]])
                 begin = bisect_right(attrs, course.ino, key=lambda attr: attr.ino)
                 return (attrs[begin:] + attrs[:begin])[:limit]
-        return [attr for _, attr in beginnings.around(self._session, parent, course.place or b"", limit)]
+        name = course.place or b""
+        listed = [attr for _, attr in beginnings.around(self._session, parent, name, limit)]
+        return listed or leases.facts.attrs(self._trails.behind(parent, name, limit))
 
     def _onward(self, directory: int) -> Iterator[int]:
         """Where somebody comes after this directory who goes through a tree, as far as listings are known: what is in

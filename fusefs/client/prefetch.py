@@ -2,6 +2,9 @@
 names are looked up in order. Who has only looked for names that are not there, as who adds files does, gets the names
 alone: attributes would have to be taken from whoever has made the other files.
 
+A large one is read whole too, where it fits, once the questions in it have cost as much as that will. So it takes at
+most twice what the better choice would have (Karlin et al., "Competitive snoopy caching", 1988).
+
 Where that is of use in directory after directory, as for who looks at a whole tree by names, the listing of a small one
 comes with the answer to the first question in it, or along with that of the one before it.
 """
@@ -22,7 +25,7 @@ from fusefs.client.repeats import Repeats
 from fusefs.client.session import Session
 from fusefs.client.tasks import dispensable
 from fusefs.client.trails import Trails
-from metadata.api import Attr, Entries, GetAttr, Lookup, Query, ReadDir
+from metadata.api import Attr, DirEntry, Entries, GetAttr, Lookup, Query, ReadDir
 from node.wire.errors import FsError
 from node.wire.limits import READ_QUERIES_MAX, READDIR_PAGE_MAX
 
@@ -31,6 +34,7 @@ MISSES_MAX = 96  # where what was read was not looked at, or could not be rememb
 WITHIN_S = 1.0
 PAGES_MAX = 16  # of a directory that is read whole
 AHEAD_PAGES_MAX = 4  # of a larger one that are read at once
+NAMES_PAGE_COST, ATTRS_PAGE_COST = 4, 32  # questions take as long as a page without attributes, and one with them
 WATCHED_MAX = 1024
 EAGER_ENTRIES_MAX = 128  # of a directory whose listing comes with the first answer
 SIBLINGS_MAX = 1024  # of a directory that are looked at for others in it
@@ -50,7 +54,10 @@ class _Watch:
     needed: int = MISSES
     pages: int = 1  # to read ahead next
     ahead: bytes = b""  # up to where was read ahead
-    large: bool = False  # too large to be read whole
+    large: bool = False  # too large to be read whole at once
+    absent: int = 0  # names that were asked for in a large one without a pause, and are not there
+    present: int = 0  # and that are
+    asked_s: float = 0.0  # the last of either
 
 
 class Prefetch:
@@ -148,14 +155,21 @@ class Prefetch:
         if not self._session.leases.on or ino in self._fetching or self._trails.rising(ino):
             return
         leases = self._session.leases
-        if absent and (self._large(ino) or leases.names(ino, self._session.now_s()) is not None):
-            return  # what is around it is not looked up next
+        if absent and leases.names(ino, self._session.now_s()) is not None:
+            return
         watch = self._missed.get(ino) or _Watch()
         keep_newest(self._missed, ino, watch, WATCHED_MAX)
         now_s = trio.current_time()
         if self._repeats.meet(ino, name, now_s) or leases.facts.shelved(ino):
             return  # others change it, or the directory, all the time
-        watch.large = watch.large or self._large(ino)
+        large = self._large(ino)
+        if large and self._has_paid(ino, watch, len(name), absent=absent):
+            self._fetching.add(ino)
+            self._nursery.start_soon(dispensable, self._fetch_large, ino, not absent)
+            return
+        if large and absent:
+            return  # what is around it is not looked up next
+        watch.large = watch.large or large
         if now_s - watch.since_s > WITHIN_S or (watch.large and name <= watch.name):
             watch.since_s, watch.count = now_s, 0
         watch.count += 1
@@ -169,6 +183,37 @@ class Prefetch:
     def _large(self, ino: int) -> bool:
         attr = self._session.leases.attr(ino, self._session.now_s())
         return attr is not None and attr.size > PAGES_MAX * READDIR_PAGE_MAX
+
+    def _has_paid(self, ino: int, watch: _Watch, length: int, *, absent: bool) -> bool:
+        """Count a question in a large directory, for a name of this length. Return whether to read what would have
+        spared it, and count anew then."""
+        facts, now_s = self._session.leases.facts, trio.current_time()
+        if now_s - watch.asked_s > WITHIN_S:
+            watch.absent = watch.present = 0
+        watch.asked_s = now_s
+        watch.absent += absent
+        watch.present += not absent
+        names = facts.size(ino) or 0
+        paid = watch.absent / NAMES_PAGE_COST if absent else watch.present / ATTRS_PAGE_COST
+        if paid * READDIR_PAGE_MAX < names or not facts.fit(names, length, plus=not absent):
+            return False
+        watch.absent, watch.present = 0, watch.present if absent else 0
+        return True
+
+    async def _fetch_large(self, ino: int, plus: bool) -> None:
+        """For as long as the pages are remembered. Names alone from where they are not known."""
+        facts = self._session.leases.facts
+        after = b"" if plus else facts.listed_until(ino)
+        try:
+            while True:
+                entries, end = await self._pages(ino, after, 1, plus=plus)
+                if end or (after := entries[-1].name) != facts.listed_until(ino):
+                    break
+            self._fetched += 1
+        except FsError:
+            pass
+        finally:
+            self._fetching.discard(ino)
 
     async def _fetch(self, ino: int, watch: _Watch) -> None:
         try:
@@ -204,21 +249,25 @@ class Prefetch:
             watch.pages = min(2 * watch.pages, AHEAD_PAGES_MAX) if used else 1
             watch.needed = MISSES if used else min(2 * watch.needed, MISSES_MAX)
         try:
-            watch.ahead, _ = await self._pages(ino, watch.name, watch.pages, plus=watch.found)
+            entries, _ = await self._pages(ino, watch.name, watch.pages, plus=watch.found)
+            watch.ahead = entries[-1].name if entries else watch.name
+            self._trails.read_ahead(ino, [(entry.name, entry.ino) for entry in entries])
             self._fetched += 1
         except FsError:
             pass
         finally:
             self._fetching.discard(ino)
 
-    async def _pages(self, ino: int, after: bytes, count: int, *, plus: bool) -> tuple[bytes, bool]:
-        """Read the names after one, ``plus`` attributes; return the last, and whether nothing follows."""
+    async def _pages(self, ino: int, after: bytes, count: int, *, plus: bool) -> tuple[list[DirEntry], bool]:
+        """Read the names after one, ``plus`` attributes; return them, and whether nothing follows."""
+        entries: list[DirEntry] = []
         for _ in range(count):
             page = await self._session.query(ReadDir(ino, after, READDIR_PAGE_MAX, plus), Entries, teach=True)
-            after = page.entries[-1].name if page.entries else after
+            entries += page.entries
             if page.end or not page.entries:
-                return after, True
-        return after, False
+                return entries, True
+            after = entries[-1].name
+        return entries, False
 
     def statistics(self) -> dict[str, Any]:
         return {"fetched": self._fetched, "fetching": len(self._fetching)}

@@ -4,15 +4,21 @@ du, find, rm and chmod read 100,000 names at a time and sort them by inode (gnul
 then the attributes of a listing are forgotten, and only who has seen it knows which name has the next inode. Who keeps
 no order gets some more with each name, as many as can be remembered. All are looked up like any others: no answer
 depends on what is kept here.
+
+Who goes by the order of names without listing them, as through the frames of a film, has stretches read ahead. The last
+one tells which files he comes to next.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import count
+from operator import itemgetter
 
+from fusefs.client.newest import keep_newest
 from metadata.api import Attr
 
 NAMES_MIN = 4096  # the attributes of fewer are still there when somebody comes back to them
@@ -23,6 +29,7 @@ STRAY_WINDOW = 64  # so many: they cost as much as two questions
 IDLE_S = 1.0  # without a look-up, until a trail counts as left
 PAUSE_S = 2.0
 TRAILS_MAX = 16
+STRETCHES_MAX = 8  # of up to 4,096 names
 
 _INO_BYTES = 8
 _ENTRY_BYTES = 56  # of memory, beside number and name
@@ -56,6 +63,7 @@ class Trails:
         self._remembered_max = remembered_max
         self._now_s = now_s
         self._trails: dict[int, _Trail] = {}  # by directory, the oldest first
+        self._stretches: OrderedDict[int, list[tuple[bytes, int]]] = OrderedDict()  # by directory
         self._listings = count(1)
         self._bytes = 0
 
@@ -146,6 +154,18 @@ class Trails:
             trail.entries.sort()
             trail.ordered = True
         return trail.some(bisect_left(trail.entries, (ino + 1).to_bytes(_INO_BYTES)), limit)
+
+    # --- stretches ----------------------------------------------------------------------------------------------
+
+    def read_ahead(self, parent: int, entries: list[tuple[bytes, int]]) -> None:
+        """These names and numbers, in the order of the names, were read for who looks up those before them."""
+        keep_newest(self._stretches, parent, entries, STRETCHES_MAX)
+
+    def behind(self, parent: int, name: bytes, limit: int) -> list[int]:
+        """The inodes of the next names, where this one is among those that were read ahead last."""
+        entries = self._stretches.get(parent, [])
+        at = bisect_right(entries, name, key=itemgetter(0))
+        return [ino for _, ino in entries[at : at + limit]] if at else []
 
     def statistics(self) -> dict[str, int]:
         return {"directories": len(self._trails), "bytes": self._bytes, "bytes_max": self._max}

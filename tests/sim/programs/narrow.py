@@ -26,6 +26,7 @@ LIMITS: dict[str, dict[str, float]] = {
     "fusefs.client.journal": {"UNIT_OPS": 4, "HURRY_OPS": 6},
     "fusefs.client.leases": {"BARRED_MAX": 4, "HERE_MAX": 4, "INSPECTED": 0},
     "fusefs.client.local": {"ERASED_MAX": 12, "CLONED_MAX": 12, "COUNTED_MAX": 16},
+    "fusefs.client.prefetch": {"NAMES_PAGE_COST": 0.25, "ATTRS_PAGE_COST": 0.5},
     "fusefs.client.streaming": {"EAGER_BYTES": 2 * MIB},
     "fusefs.client.trails": {"NAMES_MIN": 2, "RUN_MIN": 2, "STRAYS_MIN": 1},
 }  # fmt: skip

@@ -12,7 +12,9 @@ from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.types import ROOT_INO
 
-from .test_neighbours import LeasingWorld, fill, name_of
+from .test_merging import made
+from .test_neighbours import LeasingWorld, fill, list_all, name_of, read
+from .world import World
 
 FILES = 10
 DIRECTORIES = 20
@@ -31,7 +33,13 @@ async def look_up(volume: Volume, directory: int, *numbers: int) -> None:
         await trio.testing.wait_all_tasks_blocked()
 
 
-def asked(world: LeasingWorld, directory: int) -> list[list[str]]:
+async def add(volume: Volume, directory: int, *numbers: int) -> None:
+    for number in numbers:
+        await made(volume, directory, number)
+        await trio.testing.wait_all_tasks_blocked()
+
+
+def asked(world: World, directory: int) -> list[list[str]]:
     """The kinds of questions about a directory, by request."""
     reads = [request for request in world.member.requests if isinstance(request, api.Read)]
     kinds = [[type(one).__name__ for one in request.queries if directory in _about(one)] for request in reads]
@@ -110,3 +118,61 @@ async def test_who_looks_up_names_of_a_large_directory_in_any_order_soon_gets_fe
     async with world.mount() as volume:
         await look_up(volume, directory, *numbers[:200])
         assert sum("ReadDir" in kinds for kinds in asked(world, directory)) < 12
+
+
+@pytest.mark.parametrize("room", [True, False])
+async def test_who_adds_files_to_a_large_directory_gets_its_names_once_he_has_paid_for_them(
+    autojump_clock: object, small_pages: None, room: bool
+) -> None:
+    world = World(alone=True)
+    directory, paid = await fill(world, 80), 80 // 8 * prefetch.NAMES_PAGE_COST
+    async with world.mount(**({} if room else {"lease_bytes_max": 14_000})) as volume:
+        await volume.getattr(directory)
+        await add(volume, directory, *range(100, 300))
+        questions = sum(asked(world, directory), [])
+        if room:
+            assert paid <= questions.index("ReadDir") and questions.count("Lookup") < 3 * paid
+        else:
+            assert "ReadDir" not in questions
+        assert list(await list_all(volume, directory)) == list(map(name_of, [*range(80), *range(100, 300)]))
+    world.check()
+
+
+async def test_who_pauses_between_names_of_a_large_directory_pays_for_nothing(
+    autojump_clock: object, small_pages: None
+) -> None:
+    world = World(alone=True)
+    directory = await fill(world, 20)
+    async with world.mount() as volume:
+        for number in range(100, 200):
+            await volume.getattr(directory)
+            await made(volume, directory, number)
+            await trio.sleep(2 * prefetch.WITHIN_S)
+        assert "ReadDir" not in sum(asked(world, directory), [])
+
+
+async def test_who_looks_at_much_of_a_large_directory_in_no_order_gets_all_of_it(
+    autojump_clock: object, small_pages: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefetch, "ATTRS_PAGE_COST", 1)
+    world = LeasingWorld()
+    directory = await fill(world, 200)
+    async with world.mount() as volume:
+        await volume.getattr(directory)
+        await look_up(volume, directory, *reversed(range(200)))
+        assert sum(asked(world, directory), []).count("Lookup") == 200 // 8
+
+
+async def test_files_of_a_large_directory_that_are_read_by_their_names_come_ahead(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefetch, "PAGES_MAX", 0)
+    monkeypatch.setattr(prefetch, "ATTRS_PAGE_COST", 1 << 20)
+    world = LeasingWorld()
+    directory = await fill(world, 200)
+    async with world.mount() as volume:
+        await volume.getattr(directory)
+        gets = len(world.store.gets)
+        for number in range(200):
+            await read(volume, directory, number)
+        assert len(world.store.gets) - gets < 200 // 6
