@@ -80,7 +80,20 @@ class Namespace:
             with trio.move_on_after(ALONG_S):
                 return expect((await self._session.read(query, *along, deadline=deadline))[0], api.AttrResult)
             self._prefetch.held_up(parent)
+        elif known := await self._ask_by_number(parent, name, deadline):
+            return known
         return await self._session.query(query, api.AttrResult, deadline)
+
+    async def _ask_by_number(self, parent: int, name: bytes, deadline: float) -> Optional[api.AttrResult]:
+        """A question about a name that is known here waits until the journal has brought all changes of the directory;
+        one about its inode does not. None: nothing would be gained, or leases do not vouch for both now."""
+        leases, now_s = self._session.leases, self._session.now_s
+        ino = leases.name(parent, name, now_s())
+        if not ino or not self._session.journal.concerns((parent,)):
+            return None
+        await self._session.read(api.GetAttr(ino), deadline=deadline)
+        attr = leases.attr(ino, now_s()) if leases.name(parent, name, now_s()) == ino else None
+        return None if attr is None else api.AttrResult(attr)
 
     def _remembered(self, parent: int, name: bytes) -> Optional[Attr]:
         """Answer from memory. Raises NOT_FOUND for a name that is known not to exist."""

@@ -10,11 +10,12 @@ import trio.testing
 from fusefs.client import prefetch
 from fusefs.client.volume import Volume
 from metadata import api
+from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 
 from .test_merging import made
 from .test_neighbours import LeasingWorld, fill, list_all, name_of, read
-from .world import World
+from .world import Gate, World
 
 FILES = 10
 DIRECTORIES = 20
@@ -176,3 +177,41 @@ async def test_files_of_a_large_directory_that_are_read_by_their_names_come_ahea
         for number in range(200):
             await read(volume, directory, number)
         assert len(world.store.gets) - gets < 200 // 6
+
+
+async def learn_names(volume: Volume, directory: int) -> None:
+    """All of them and no attributes, and leave changes of the directory in the journal."""
+    await volume.getattr(directory)
+    await add(volume, directory, *range(100, 110))
+
+
+async def test_the_file_of_a_known_name_is_asked_for_without_waiting_for_the_journal(autojump_clock: object) -> None:
+    world = World(alone=True)
+    directory = await fill(world, 20)
+    async with world.mount() as volume:
+        await learn_names(volume, directory)
+        world.member.requests.clear()
+        attr = await volume.lookup(directory, name_of(7))
+        assert [request.queries for request in world.member.requests] == [(api.GetAttr(attr.ino),)]
+        assert attr.ino == (await list_all(volume, directory))[name_of(7)]
+    world.check()
+
+
+async def test_what_it_becomes_under_another_name_meanwhile_is_not_shown_under_this_one() -> None:
+    world = World(alone=True)
+    directory = await fill(world, 20)
+    gate = Gate(lambda request: isinstance(request, api.Read) and not gate.reached.is_set())
+
+    async def move_and_change() -> None:
+        await gate.reached.wait()
+        await volume.rename(directory, name_of(7), directory, b"moved")
+        await volume.setattr((await volume.lookup(directory, b"moved")).ino, mode=0o600)
+        gate.opened.set()
+
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        await learn_names(volume, directory)
+        world.member.before.append(gate)
+        nursery.start_soon(move_and_change)
+        with pytest.raises(FsError) as error:
+            await volume.lookup(directory, name_of(7))
+        assert error.value.code is Code.NOT_FOUND
