@@ -22,6 +22,7 @@ ARRIVAL_S = 0.002  # for a reply to reach who asked, at least
 LOOK_S = 0.001
 LOOKS_MAX = 50
 THREADS_MAX = 64  # that are looked at in case they wait for something; each takes some 30 us
+ANSWERED_MIN = 256  # threads that are remembered without a look at them
 
 
 class Replies:
@@ -49,6 +50,49 @@ def run_ns(thread: int) -> Optional[int]:
         return int(Path(f"/proc/{thread}/schedstat").read_text().split()[0]) if state == "R" else None
     except (OSError, ValueError, IndexError):
         return None
+
+
+class Answered:
+    """The directory of which each thread was told names last, until it is known to have run since. No time proves that:
+    a thread of low priority may get no CPU for as long as others want it."""
+
+    def __init__(self) -> None:
+        self._sent: dict[int, tuple[int, int | None]] = {}  # thread -> (directory, ``run_ns`` at the first look since)
+        self._most = ANSWERED_MIN
+
+    def sent(self, thread: int, parent: int) -> None:
+        """A reply leaves now. Of ``thread`` 0 nothing can be found out."""
+        if len(self._sent) >= self._most:
+            self._most = ANSWERED_MIN + len(self._waiting(None))
+        if thread:
+            self._sent[thread] = parent, None
+
+    def proven(self, thread: int) -> None:
+        """This thread has looked at all that it was answered."""
+        self._sent.pop(thread, None)
+
+    def late(self, parents: Collection[int] | None = None) -> set[int]:
+        """Those of these directories, or of all, about which a reply may not have been looked at."""
+        return {self._sent[thread][0] for thread in self._waiting(parents)}
+
+    async def have_run(self, parents: Collection[int], within_s: float) -> bool:
+        """Wait for the threads that have such replies now; return whether all of them have run in that time."""
+        waiting, end = self._waiting(parents), trio.current_time() + within_s
+        while waiting and trio.current_time() < end:
+            await trio.sleep(LOOK_S)
+            waiting = dict(waiting.items() & self._waiting(parents).items())
+        return not waiting
+
+    def _waiting(self, parents: Collection[int] | None) -> dict[int, int]:
+        """The threads that want to run and are not seen to have, with their ``run_ns``. The others are let go of."""
+        waiting = {}
+        for thread, (parent, before) in list(self._sent.items()):
+            if parents is None or parent in parents:
+                if (ran := run_ns(thread)) is None or before not in (None, ran):
+                    del self._sent[thread]
+                else:
+                    self._sent[thread], waiting[thread] = (parent, ran), ran
+        return waiting
 
 
 def blocked(thread: int) -> bool:

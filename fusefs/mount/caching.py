@@ -7,8 +7,8 @@ Replies that the kernel has not looked at yet: it compares attributes from look-
 invalidated after it *asked*, so a recall that overtakes them makes them void. Names arrive under the directory's lock,
 for which the thread waits. Two things need care here: attributes in replies to changes are not compared, and get no
 time unless the inode is new to the kernel; and a look-up that only revalidates a name holds no lock: such replies are
-given time to arrive (``Arriving``). An inode that the kernel does not know yet it cannot forget: it is told again until
-it can.
+given time to arrive (``Arriving``, ``Answered``). An inode that the kernel does not know yet it cannot forget: it is
+told again until it can.
 
 Pages that programs have mapped for writing may hold bytes that we know nothing of (rule 8). So of files that are open
 for reading and writing, which mapping takes, the pages go too when their lease is recalled: the kernel writes back what

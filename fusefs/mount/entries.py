@@ -28,6 +28,7 @@ from typing import Any, Protocol
 
 import trio
 
+from fusefs.mount.arrival import Answered
 from fusefs.mount.kernel import MARGIN_S
 from fusefs.mount.names import Arriving, Busy, Cooling, Names, ToldNames, Voided
 from fusefs.mount.notify import Notifier
@@ -40,11 +41,11 @@ from node.wire.limits import SESSION_LEASE_S
 NEGATIVE_AFTER = 3  # a missing name that was asked for so often is believed to be missing by the kernel too
 ASKED_MAX = 4096
 LISTED_MAX = 256
-PROOF_S = 0.05  # until a reply that no lock orders has arrived for certain
+PROOF_S = 0.05  # until a reply that no lock orders has arrived, if its thread gets a CPU
 BRIEF_S = 0.2
 SHORT_S = 1.0  # and they are remembered for twice as long
 NAMES_MAX = 1024  # taken back one by one in one recall; more of them would cost others more than the epoch costs us
-LOCK_S = 0.1  # a lock that we know nothing of is waited for so long
+LOCK_S = 0.1  # a lock that we know nothing of is waited for so long, and so is a thread that gets no CPU
 INSIDE_S = 1.0  # and a look at what is mounted inside
 
 
@@ -81,6 +82,7 @@ class KernelNames:
         self._asked: OrderedDict[tuple[int, bytes], int] = OrderedDict()  # missing names -> how often
         self._cooling = Cooling()
         self._arriving = Arriving(PROOF_S, rests)
+        self._lookers, self._listers = Answered(), Answered()  # for who takes longer than that
         self._listed: dict[int, float] = {}  # directories of which a page was told, when last
         self._renamed: Names = {}  # names carried over without a lease
         self._forgetting: dict[trio.Event, set[int]] = {}  # who takes names back that may be believed, and where
@@ -131,6 +133,7 @@ class KernelNames:
             self._told.tell(parent, ((name, ino),), now_s, _life_s(left_s))
             if thread is not None:
                 self._arriving.sent(thread, parent, now_s)
+                self._lookers.sent(thread, parent)
         return left_s
 
     def listed(self, parent: int, entries: Mapping[bytes, Attr], granted_s: float) -> None:
@@ -140,6 +143,10 @@ class KernelNames:
         self._listed[parent] = now_s
         if len(self._listed) > LISTED_MAX:
             self._listed = {parent: at_s for parent, at_s in self._listed.items() if at_s > now_s - PROOF_S}
+
+    def page_sent(self, parent: int, thread: int) -> None:
+        """A page of a directory goes to this thread now."""
+        self._listers.sent(thread, parent)
 
     def missing_s(self, parent: int, name: bytes) -> float:
         """How long it may believe that there is no such name. Not before it was asked for some times: one that is
@@ -154,6 +161,8 @@ class KernelNames:
     def proven(self, thread: int) -> None:
         """This thread asks for something: what it was told before has arrived."""
         self._arriving.proven(thread)
+        self._lookers.proven(thread)
+        self._listers.proven(thread)
 
     def told(self, parent: int, name: bytes, now_s: float) -> bool:
         """Whether the kernel may believe something of this name."""
@@ -235,6 +244,7 @@ class KernelNames:
             while names:
                 parents.update(names)
                 at_once = self._busy.any_of(names) or sum(map(len, names.values())) > most
+                at_once = at_once and not self._listers.late(names)  # only the lock comes after such a page for certain
                 if (at_once and await self._void(names)) or await self._forget_one_by_one(names):
                     self.voided.add(names)
                     return
@@ -244,8 +254,10 @@ class KernelNames:
             done.set()
 
     async def _forget_one_by_one(self, names: Names) -> bool:
-        """Returns True when the thread met a lock, and they are void instead."""
+        """Returns True when the thread met a lock, or a reply does not arrive, and they are void instead."""
         await self._arrived(names)
+        if not await self._lookers.have_run(names, LOCK_S) and await self._void(names):
+            return True
         void = False
         async with trio.open_nursery() as nursery:
             done = trio.Event()
@@ -282,9 +294,11 @@ class KernelNames:
             return await self._outlive(parents)
         # A page on its way takes the epoch in which it arrives: those of other directories are still to be recalled
         late = {parent: at_s for parent, at_s in self._listed.items() if at_s + PROOF_S > now_s}
+        late = dict.fromkeys(self._listers.late(), now_s - PROOF_S) | late
         self.voided.add(self._told.take_all(now_s, but=late.keys() - parents))
         if listed := [late[parent] for parent in parents if parent in late]:
-            await trio.sleep(max(listed) + PROOF_S - now_s)
+            await trio.sleep(max(0.0, max(listed) + PROOF_S - now_s))
+            await self._listers.have_run(parents, MARGIN_S)
             return await self._raise_epoch()
         return True
 

@@ -79,7 +79,7 @@ class DirectoryHandlers(Handlers):
     async def _list(self, directory: DirHandle, start: int, token: pyfuse3.ReaddirToken) -> None:
         """Reply with what is left of one page. From its first entry on nothing is awaited until the kernel has it: what
         it may believe of these entries could be recalled meanwhile."""
-        room = self.listing_room()  # before anything is awaited
+        room, thread = self.listing_room(), self.thread()  # before anything is awaited
         page = (await self.volume.readdir(directory, start, plus=not self.name_only))[:room]
         if self.mappable.has_pages:
             await self._drop_stale([attr for _, attr, _ in page if attr.version and self.mappable.shows(attr.ino)])
@@ -93,6 +93,8 @@ class DirectoryHandlers(Handlers):
                 directory.unleased = not start  # the dots may be in this very reply
         if page:
             self._reply(directory, page[:left], token)
+            if self.cache is not None:
+                self.cache.names.page_sent(directory.ino, thread)
 
     def _reply(self, directory: DirHandle, page: Page, token: pyfuse3.ReaddirToken) -> None:
         """With as many entries as there is room for."""

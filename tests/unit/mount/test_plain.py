@@ -113,7 +113,7 @@ class Twin:
             "known": {ino: asdict(known) | {"listed": 0, "listed_s": 0} for ino, known in one.kernel._inodes.items()},
             "attrs": dict(self.cache._attrs),
             "names": [(told.names, set(told.places), told.ends_s) for told in names._told._generations],
-            "arriving": (names._arriving._sent, names._listed, names._asked),
+            "arriving": (names._arriving._sent, names._lookers._sent, names._listed, names._asked),
             "notified": (self.notified, self.dropper.now, self.dropper.soon, self.lengthening.extend.call_count),
             "others": (one.whereabouts._inos, one.kernel.acls_told),
             "profile": {name: (row.count, row.errors) for name, row in one.profile.operations.items()},

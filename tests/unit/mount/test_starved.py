@@ -1,0 +1,116 @@
+"""Names that were sent to a thread which gets no CPU: the kernel takes them only when it runs."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from fusefs.mount.arrival import ANSWERED_MIN, Answered
+from fusefs.mount.caching import KernelCache
+from fusefs.mount.entries import PROOF_S
+
+from .attrs import attr as attr_of
+from .attrs import until
+from .test_caching import Kernel, Leased, kernel, leased, made
+
+__all__ = ["kernel", "leased"]
+
+THREAD = 7
+
+
+@pytest.fixture
+def ran(monkeypatch: pytest.MonkeyPatch) -> dict[int, int]:
+    """How long each thread has run that wants to."""
+    threads = {THREAD: 500}
+    monkeypatch.setattr("fusefs.mount.arrival.run_ns", threads.get)
+    return threads
+
+
+def revalidated(leased: Leased) -> KernelCache:
+    cache, _ = made(leased, 3)
+    cache.names.name_s(1, b"n", 5, THREAD)
+    leased.now_s += 2 * PROOF_S
+    return cache
+
+
+def listed(leased: Leased) -> KernelCache:
+    cache, _ = made(leased, 3)
+    cache.names.listed(1, {b"n": attr_of(5)}, 9.0)
+    cache.names.page_sent(1, THREAD)
+    leased.now_s += 2 * PROOF_S
+    return cache
+
+
+async def test_a_name_is_expired_when_who_has_revalidated_it_has_run(
+    leased: Leased, kernel: Kernel, ran: dict[int, int]
+) -> None:
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(revalidated(leased).forget, [1])
+        await trio.sleep(0.02)
+        assert not kernel.names
+        ran[THREAD] += 1
+    assert kernel.names == [b"n"] and kernel.epochs == 1
+
+
+async def test_or_it_is_made_void(
+    leased: Leased, kernel: Kernel, ran: dict[int, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fusefs.mount.entries.LOCK_S", 0.01)
+    await revalidated(leased).forget([1])
+    assert kernel.epochs == 2 and not kernel.names
+
+
+@pytest.mark.parametrize("runs", [False, True])
+async def test_a_late_page_outlives_the_epoch_of_another_directory(
+    leased: Leased, kernel: Kernel, ran: dict[int, int], runs: bool
+) -> None:
+    cache = listed(leased)
+    if runs:
+        ran.clear()
+    cache.names.name_s(2, b"other", 6)
+    with cache.names._busy.during(2):
+        await cache.forget([2])
+    await cache.forget([1])
+    assert kernel.epochs == 2 and kernel.names == ([] if runs else [b"n"])
+
+
+@pytest.mark.parametrize("runs", [False, True])
+async def test_its_own_directory_raises_the_epoch_again_and_leaves_a_thread_at_the_lock(
+    leased: Leased, kernel: Kernel, ran: dict[int, int], runs: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fusefs.mount.entries.MARGIN_S", 30.0 if runs else 0.01)
+    cache = listed(leased)
+    with kernel.lock, cache.names._busy.during(1):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cache.forget, [1])
+            await until(lambda: kernel.epochs > 1 and cache._notifier.counts["names"] > 0)
+            if runs:
+                await trio.sleep(0.02)
+                assert kernel.epochs == 2
+                ran[THREAD] += 1
+    assert kernel.epochs == 3
+    await until(lambda: kernel.names == [b"n"])
+
+
+async def test_who_is_answered_again_and_again_is_not_waited_for(ran: dict[int, int]) -> None:
+    answered = Answered()
+    answered.sent(THREAD, 1)
+
+    async def again() -> None:
+        ran[THREAD] += 1
+        answered.sent(THREAD, 1)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(again)
+        assert await answered.have_run([1], 5.0)
+    assert answered.late() == {1}, "the new reply is still to be looked at"
+
+
+def test_only_threads_that_wait_are_remembered_for_long(ran: dict[int, int]) -> None:
+    answered = Answered()
+    for thread in range(4 * ANSWERED_MIN):
+        answered.sent(thread, thread)
+        assert len(answered._sent) <= ANSWERED_MIN + 1
+    assert answered.late() == {THREAD}
+    answered.proven(THREAD)
+    assert not answered.late()
