@@ -4,7 +4,8 @@ What several mounts have looked at none of them may change by itself: each chang
 the others to forget. Who removes a tree, changes all modes in it, links it or copies over it would pay that for each
 file. So the second file that is changed in a directory has the leases on those that follow it asked for, in one
 question that waits for no disk; in the next directory the first one does. Who opens a file for writing may only
-read it, or keep it for long: for him that begins when he has written and closed some in a row.
+read it, or keep it for long: for him that begins when he has written and closed some in a row. Who cuts or edits file
+after file that is ours alone gets their extents so, without which each would cost a question or an entry too.
 
 Where others are at work on the same files they take them back at once, and both sides have lost a round for nothing. As
 read-ahead that thrashes, it is then left off in that directory, for longer each time.
@@ -36,6 +37,7 @@ USED = 8  # changes that a claim has to serve before it is taken back, or it was
 WINDOW_MIN, WINDOW_MAX = 16, 256  # files that are asked for at once
 WATCHED_MAX = 256
 EDITED = 4  # files in a row
+RISING = 4  # names in a row
 ENTERED = 3  # directories in a row
 
 
@@ -66,6 +68,8 @@ class Claims:
         self._pause_s = 0.0  # for how long that was
         self._edited = Streak()
         self._entered = Streak()
+        self._rising = Streak()
+        self._last = 0, b""  # directory and name of the file that has lacked only its extents
         self._claims = 0
         self._inodes = 0
         self._in_vain = 0
@@ -73,13 +77,25 @@ class Claims:
     async def file(self, ino: int, *, data: bool = False) -> bool:
         """As ``name``, for a file whose attributes are to be changed. ``data``: its content too, so the extents of
         small ones come along; else each would cost a question of its own."""
-        if not self._shared(ino) or not self._session.journal.open:
+        if not self._wanting(ino, data) or not self._session.journal.open:
             return False
         place = self._place(ino)
+        if not self._shared(ino) and not (place and self._in_order(*place)):
+            return False
         if place is not None:
             record = self._session.leases.facts.peek(place[0])
             return record is not None and record.names.get(place[1]) == ino and await self._from(*place, (), data)
         return self._claimed_s > trio.current_time() - SOON_S and await self._claim([ino], [ino], data)
+
+    def _in_order(self, parent: int, name: bytes) -> bool:
+        """Only the extents of this file are lacking. Return whether it is one of several with rising names; for others
+        those that follow would cost more than they save."""
+        (before, last), self._last = self._last, (parent, name)
+        if parent == before and name > last:
+            self._rising.extend(trio.current_time())
+        elif parent == before:
+            self._rising.end()
+        return self._rising.length(trio.current_time()) >= RISING
 
     async def edit(self, ino: int) -> None:
         """As ``file``, for one that is opened for writing and keeps its content."""
@@ -133,7 +149,7 @@ class Claims:
         if record is None or not journal.open or not leases.held(self._session.now_s()):
             return False
         ino = record.names.get(name, 0)
-        if not ino or not (self._shared(ino) or self._shared(parent)):
+        if not ino or not (self._wanting(ino, data) or self._shared(parent)):
             return False
         if self._repeats.meet(parent, name, trio.current_time()):
             return False
@@ -151,7 +167,7 @@ class Claims:
             following = names[at : at + window]
         directory.first, directory.until, directory.entry = following[0], following[-1], journal.newest
         inos = [*needed, *map(record.names.__getitem__, following)]
-        return await self._claim([ino, *needed], list(filter(self._shared, inos)), data)
+        return await self._claim([ino, *needed], [one for one in inos if self._wanting(one, data)], data)
 
     async def _claim(self, needed: list[int], inos: list[int], data: bool) -> bool:
         """Ask for the leases on ``inos``; return whether those that are ``needed`` are ours alone now.
@@ -191,6 +207,10 @@ class Claims:
         """Whether something is known of an inode that is not ours alone, or was not when its attributes were told."""
         record = self._session.leases.facts.peek(ino)
         return record is not None and (record.attr is None or not record.exclusive)
+
+    def _wanting(self, ino: int, data: bool) -> bool:
+        """Whether a claim would bring anything."""
+        return self._shared(ino) or (data and self._lacks_layout(ino))
 
     def _lacks_layout(self, ino: int) -> bool:
         """Whether this is a file of one chunk whose extents are not known."""

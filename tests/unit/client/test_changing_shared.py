@@ -146,6 +146,27 @@ def test_their_extents_come_along_where_they_are_appended_to_or_cut(cuts: bool) 
     with_two_mounts(scene)
 
 
+@pytest.mark.parametrize("cuts", [False, True])
+@pytest.mark.parametrize("in_order", [False, True])
+def test_extents_of_files_that_nobody_else_has_come_together_for_who_keeps_an_order(cuts: bool, in_order: bool) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await made_and_looked_at(truth, first, second, b"xyz")
+        await trio.sleep(5.0)
+        await change_all(second)
+        await second.syncfs()
+        calls, claims = second._session.statistics()["leader"]["calls"], second._claims.statistics()["claims"]
+        for name in NAMES if in_order else [*NAMES[1::2], *NAMES[::2]][::-1]:
+            handle = await second.open((await second.lookup(ROOT_INO, name)).ino, os.O_WRONLY)
+            await (second.setattr(handle.ino, size=1) if cuts else second.write(handle, 3, b"more"))
+            await second.release(handle)
+        await second.syncfs()
+        assert not in_order or second._session.statistics()["leader"]["calls"] - calls < len(NAMES) / 4
+        assert in_order or second._claims.statistics()["claims"] == claims
+        assert [attr.size for attr in await listed(first)] == [1 if cuts else 7] * len(NAMES)
+
+    with_two_mounts(scene)
+
+
 def test_files_that_others_have_seen_are_rewritten_here_also_after_they_were_read() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         await made_and_looked_at(truth, first, second)
