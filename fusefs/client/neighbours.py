@@ -16,7 +16,8 @@ import stat
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from contextlib import suppress
+from itertools import accumulate, islice
 from typing import Any, Optional
 
 import trio
@@ -24,6 +25,8 @@ import trio
 from fusefs.client import beginnings
 from fusefs.client.blocks import Blocks
 from fusefs.client.following import Following
+from fusefs.client.namesakes import Namesakes
+from fusefs.client.newest import keep_newest
 from fusefs.client.order import Course, Order
 from fusefs.client.session import Session
 from fusefs.client.subdirectories import Subdirectories
@@ -151,7 +154,8 @@ class Neighbours:
         self._tour = Tour()
         self._following = Following(session, blocks, nursery, order, self._larger)
         self._survey = Survey(session, blocks, nursery)
-        self._parents: OrderedDict[int, int] = OrderedDict()  # directory -> the one in which it was found last
+        self._parents: OrderedDict[int, tuple[int, bytes]] = OrderedDict()  # directory -> where it was found last
+        self._namesakes = Namesakes(session, self.above)
         self._inside: dict[int, tuple[tuple[int, bool], list[int]]] = {}  # of ``_directories``, and as of when
         self._credit = 0  # what was of use, less what was fetched for the first file of a directory
         self._files = 0
@@ -162,16 +166,13 @@ class Neighbours:
         self._tour.listed(parent)
         self.found(parent, entries)
 
-    def _hold(self, parent: int, attrs: Iterable[Attr]) -> list[int]:
-        """Note what directories are in one, and return them."""
-        found = [attr.ino for attr in attrs if stat.S_ISDIR(attr.mode)]
-        parents = self._parents
-        for ino in found:
-            parents[ino] = parent
-            parents.move_to_end(ino)
-        while len(parents) > self._places_max:
-            parents.popitem(last=False)
-        return found
+    def _hold(self, parent: int, name: bytes, ino: int) -> None:
+        """Note where a directory is."""
+        keep_newest(self._parents, ino, (parent, name), self._places_max)
+
+    def above(self, ino: int) -> Optional[tuple[int, bytes]]:
+        """As ``place``, for a directory."""
+        return self._parents.get(ino)
 
     def found(self, parent: int, entries: Iterable[tuple[bytes, Attr]]) -> None:
         """Names were looked up or listed."""
@@ -181,7 +182,7 @@ class Neighbours:
                 places[attr.ino] = parent, name, True
                 places.move_to_end(attr.ino)
             elif stat.S_ISDIR(attr.mode):
-                self._hold(parent, (attr,))
+                self._hold(parent, name, attr.ino)
         while len(places) > self._places_max:
             places.popitem(last=False)
 
@@ -223,6 +224,15 @@ class Neighbours:
             chosen += self._beyond()
         if chosen:
             self._nursery.start_soon(dispensable, self._fetch, chosen)
+        elif attr is not None and not walk.size:
+            self._fetch_namesakes(parent, name, attr)
+
+    def _fetch_namesakes(self, parent: int, name: bytes, attr: Attr) -> None:
+        """Nothing was fetched in this directory; files of that name in the next ones may be read."""
+        inos = self._namesakes.files(parent, name, WINDOW_BYTES_MAX // attr.size)
+        if files := list(filter(_is_small, self._session.leases.facts.attrs(inos))):
+            fit = bisect_right(list(accumulate([one.size for one in files])), WINDOW_BYTES_MAX)
+            self._nursery.start_soon(dispensable, self._bring, files[:fit])
 
     def reads_on(self, ino: int) -> None:
         """Somebody reads in a file beyond FILE_BYTES_MAX, in the order of the file."""
@@ -306,7 +316,8 @@ class Neighbours:
         """Where somebody comes after this directory who goes through a tree, as far as listings are known: what is in
         it, what follows it in the one above, and so on upwards."""
         yield from self._below(directory)
-        while (parent := self._parents.get(directory)) is not None:
+        while (place := self.above(directory)) is not None:
+            parent = place[0]
             many = (self._session.leases.facts.size(parent) or 0) > SIBLINGS_MAX
             siblings = self._subdirectories.onward(parent, directory) if many else self._directories(parent)
             if directory not in siblings:
@@ -335,7 +346,9 @@ class Neighbours:
             page = leases.listing(parent, b"", SIBLINGS_MAX, now_s)
             if page is None:
                 return []
-            known = state, self._hold(parent, self._order.sort([attr for _, attr in page[0]]))
+            inside = [(name, attr) for name, attr in page[0] if stat.S_ISDIR(attr.mode)]
+            self.found(parent, inside)
+            known = state, [attr.ino for attr in self._order.sort([attr for _, attr in inside])]
         self._inside[parent] = known
         if len(self._inside) > TOUR_MAX:
             del self._inside[next(iter(self._inside))]
@@ -344,8 +357,6 @@ class Neighbours:
     async def _fetch(self, chosen: list[tuple[_Walk, list[Attr]]]) -> None:
         try:
             await self._bring([attr for _, files in chosen for attr in files])
-        except FsError:
-            pass  # whoever reads a file asks for it
         finally:
             for walk, _ in chosen:
                 walk.fetching = False
@@ -354,9 +365,10 @@ class Neighbours:
         """Learn the extents of these files and have their blocks fetched."""
         known = [beginnings.known(self._session, attr, FILE_BYTES_MAX) for attr in files]
         unknown = [attr for attr, extents in zip(files, known) if extents is None]
-        found = [*filter(None, known), *await beginnings.ask(self._session, unknown, FILE_BYTES_MAX)]
-        self._files += len(files)
-        self._blocks.bring([(extent.block, extent.block_length) for extents in found for extent in extents])
+        with suppress(FsError):  # whoever reads a file asks for it
+            found = [*filter(None, known), *await beginnings.ask(self._session, unknown, FILE_BYTES_MAX)]
+            self._files += len(files)
+            self._blocks.bring([(extent.block, extent.block_length) for extents in found for extent in extents])
 
     def statistics(self) -> dict[str, Any]:
         return {

@@ -20,6 +20,7 @@ from typing import Any
 import trio
 
 from fusefs.client.coming import Coming
+from fusefs.client.namesakes import Above, Namesakes
 from fusefs.client.newest import keep_newest
 from fusefs.client.repeats import Repeats
 from fusefs.client.session import Session
@@ -64,7 +65,8 @@ class Prefetch:
     """Watches look-ups that had to be asked for. Reading runs in ``nursery``; nobody waits for it but who needs a
     directory that comes along with others (``Coming``)."""
 
-    def __init__(self, session: Session, nursery: trio.Nursery, coming: Coming, trails: Trails) -> None:
+    def __init__(self, session: Session, nursery: trio.Nursery, coming: Coming, trails: Trails, above: Above) -> None:
+        self._namesakes = Namesakes(session, above)
         self._trails = trails
         self._session = session
         self._nursery = nursery
@@ -94,6 +96,9 @@ class Prefetch:
         leases, now_s = self._session.leases, self._session.now_s()
         if ino not in leases.facts:  # others change it, so nothing could be remembered
             return []
+        siblings = leases.facts.attrs(self._namesakes.directories(ino, name))
+        if unknown := [one for one in siblings if stat.S_ISDIR(one.mode) and leases.name(one.ino, name, now_s) is None]:
+            return [Lookup(one.ino, name) for one in unknown]
         return [
             Lookup(ino, other)
             for other, child in self._trails.window(ino)

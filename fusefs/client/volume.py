@@ -121,7 +121,7 @@ class Volume:
             reader.fragmented = self._compactor.found
         self._unwritten = unwritten = Unwritten(committer, options.dirty_bytes_max)
         self._holds = Holds(self._session, self._files, unwritten, nursery)
-        self._prefetch = Prefetch(self._session, nursery, coming, trails)
+        self._prefetch = Prefetch(self._session, nursery, coming, trails, self._neighbours.above)
         self._local = Local(
             self._session.leases, self._session.journal, self._session.now_s, now_ns, options.sync_names
         )
