@@ -191,8 +191,8 @@ class Neighbours:
         place = self._places.get(ino)
         return place and place[:2]
 
-    def reading(self, ino: int) -> None:
-        """A file is read from its beginning."""
+    def reading(self, ino: int, offset: int = 0) -> None:
+        """A file is read. The first time after it was found counts; that may be at its end, as for tail(1)."""
         parent, name, unread = self._places.get(ino, (0, b"", False))
         if not unread or not self._session.leases.on:
             return
@@ -200,7 +200,8 @@ class Neighbours:
         self._session.leases.again.reading(parent)
         attr = self._session.leases.attr(ino, self._session.now_s())
         if attr is not None and not _is_small(attr):
-            self._following.reading(parent, name, ino)
+            if not offset:
+                self._following.reading(parent, name, ino)
             self._survey.reading(parent, name, attr)
             return
         walk = self._walks.get(parent) or self._walk(parent)

@@ -97,8 +97,7 @@ class Reader:
         noted = self._noted(file, offset, length, placed)
         if noted[0] and sum(len(piece.data) for piece in noted[0]) == length:
             return join([piece.data for piece in noted[0]])
-        if not offset:
-            self._neighbours.reading(file.ino)
+        self._neighbours.reading(file.ino, offset)
         if offset <= FILE_BYTES_MAX < offset + length:
             self._neighbours.reads_on(file.ino)
         ahead = handle.stream.reading(offset, length, self._ahead_max)
@@ -311,8 +310,7 @@ class Reader:
         attr = leases.attr(file.ino, session.now_s())
         if attr is None or min(length, attr.size - offset) > limit:
             return None
-        if not offset:
-            self._neighbours.reading(file.ino)
+        self._neighbours.reading(file.ino, offset)
         stop = offset + min(length, limit + 1)
         known = leases.layout(file.ino, offset, stop, session.now_s())
         if known is None:

@@ -89,6 +89,19 @@ async def test_files_read_in_order_come_in_a_few_requests(autojump_clock: object
         assert len(brought) == len(set(brought)) == FILES, "each once"
 
 
+async def test_so_do_those_of_which_only_the_end_is_read(autojump_clock: object) -> None:
+    world = LeasingWorld()
+    directory = await fill(world)
+    async with world.mount() as volume:
+        before, gets = world.reads(), len(world.store.gets)
+        for number, ino in enumerate((await list_all(volume, directory)).values()):
+            handle = await volume.open(ino, os.O_RDONLY)
+            assert bytes(await volume.read(handle, 900, 4096)) == content(number)[900:]
+            await volume.release(handle)
+            await trio.testing.wait_all_tasks_blocked()
+        assert world.reads() - before < FILES // 6 and len(world.store.gets) - gets < FILES // 6
+
+
 async def test_the_window_grows_while_files_are_read_in_order(autojump_clock: object) -> None:
     """What is left of one window when the next one is asked for was fetched as well: it is of use, not missed."""
     world, files = LeasingWorld(), 3 * FILES
