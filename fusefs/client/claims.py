@@ -19,6 +19,7 @@ from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import filterfalse
 from typing import Any, Optional
 
 import trio
@@ -167,6 +168,8 @@ class Claims:
             following = names[at : at + window]
         directory.first, directory.until, directory.entry = following[0], following[-1], journal.newest
         inos = [*needed, *map(record.names.__getitem__, following)]
+        if data and not self._shared(ino):  # for extents alone nothing is taken from others
+            inos = list(filterfalse(self._shared, inos))
         return await self._claim([ino, *needed], [one for one in inos if self._wanting(one, data)], data)
 
     async def _claim(self, needed: list[int], inos: list[int], data: bool) -> bool:

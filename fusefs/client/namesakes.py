@@ -2,6 +2,9 @@
 
 No directory sees enough of that to be worth a listing, which would also take the other files in it from whoever writes
 them. But the directories are those of one parent, in the order of their names. Guesses, never an answer.
+
+Mounts that share out such directories and work in them would take each other's leases so, and each change would be an
+entry of the log. So where others use the parent, nothing is guessed for a mount that makes changes between its steps.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ class _Run:
     window: int = 0
     edge: bytes = b""  # the last that was guessed
     mark: bytes = b""  # from here on more are
+    changes: object = None  # ``Session.changes`` at the last step
 
     def end(self) -> None:
         self.length, self.window, self.edge, self.mark = 0, 0, b"", b""
@@ -63,13 +67,18 @@ class Namesakes:
             run = self._runs.get((directory, path)) or _Run()
             keep_newest(self._runs, (directory, path), run, RUNS_MAX)
             before, run.last = run.last, here
-            if here < before:
+            changes, run.changes = run.changes, self._session.changes
+            if here < before or (changes != run.changes and not self._ours(directory)):
                 run.end()
             run.length += here != before
             if here > before and run.length >= run.needed:
                 return [] if here < run.mark else self._window(run, directory, before, path[:depth], most)
             path = here, *path
         return []
+
+    def _ours(self, ino: int) -> bool:
+        record = self._session.leases.facts.peek(ino)
+        return record is not None and record.exclusive
 
     def _window(self, run: _Run, parent: int, before: bytes, path: tuple[bytes, ...], most: int) -> list[int]:
         """What ``path`` leads to from the next directories of ``parent``, as far as that is known."""

@@ -40,6 +40,11 @@ class Session(Questions):
 
     _committed: Optional[api.Settled] = None  # what ``settle`` may say of the last commit past the journal
 
+    @property
+    def changes(self) -> tuple[int, int]:
+        """Differs from what it was when anything was changed since, in the journal or past it."""
+        return self.journal.newest, self._window.newest
+
     @cached_property
     def _sparing(self) -> Sparing:
         return Sparing()

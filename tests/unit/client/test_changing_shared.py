@@ -338,3 +338,36 @@ def test_all_files_of_a_small_directory_are_asked_for_at_once() -> None:
         assert first._claims.statistics()["claims"] == len(directories)
 
     with_two_mounts(scene)
+
+
+def test_mounts_that_share_out_directories_leave_each_other_their_files() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        for name in NAMES[:40]:
+            await write(first, b"state", b"x", (await first.mkdir(ROOT_INO, name, 0o755, 0, 0)).ino)
+        await first.syncfs()
+        await listed(second)
+        await listed(first)
+        seen = served(truth)
+        for name in NAMES[:40:2]:
+            directory = await second.lookup(ROOT_INO, name)
+            await second.setattr((await second.lookup(directory.ino, b"state")).ino, mode=0o600)
+        assert sum([isinstance(one, api.Lookup) and one.name == b"state" for one in seen]) == 20
+
+    with_two_mounts(scene)
+
+
+def test_nothing_is_taken_from_others_for_the_sake_of_extents() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await made_and_looked_at(truth, first, second, b"xyz")
+        await trio.sleep(5.0)
+        await change_all(second)
+        await second.syncfs()
+        await first.lookup(ROOT_INO, NAMES[12])
+        await second.lookup(ROOT_INO, NAMES[12])
+        await trio.sleep(2.0)
+        recalls, claims = first._session.leases.recalls, second._claims.statistics()["claims"]
+        for name in NAMES[:10]:
+            await second.setattr((await second.lookup(ROOT_INO, name)).ino, size=1)
+        assert second._claims.statistics()["claims"] > claims and first._session.leases.recalls == recalls
+
+    with_two_mounts(scene)
