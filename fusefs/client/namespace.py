@@ -91,7 +91,8 @@ class Namespace:
         ino = leases.name(parent, name, now_s())
         if not ino or not self._session.journal.concerns((parent,)):
             return None
-        await self._session.read(api.GetAttr(ino), deadline=deadline)
+        with trio.move_on_after(ALONG_S):  # behind the journal after all it might outlast the look-up's deadline
+            await self._session.read(api.GetAttr(ino), deadline=deadline)
         attr = leases.attr(ino, now_s()) if leases.name(parent, name, now_s()) == ino else None
         return None if attr is None else api.AttrResult(attr)
 

@@ -175,6 +175,30 @@ async def test_a_tree_of_small_files_is_copied(
         assert not volume.times_lost
 
 
+async def test_a_file_is_found_that_is_written_on_and_on_behind_a_long_journal(autojump_clock: object) -> None:
+    """Only its name is remembered, and the wait for the journal takes more than the time of a request."""
+    world, rng = World(servers=1, replicas=1, alone=True), random.Random(1)
+    world.stores[1].before.append(Line(2 * 125_000))
+    world.member.before.append(lambda _: trio.sleep(0.01))
+
+    async def write_on() -> None:
+        while True:
+            await volume.write(handle, 0, b"x")
+            await volume.flush(handle)
+            await trio.sleep(0.005)
+
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        directory = await own_directory(volume)
+        for number in range(100):
+            handle, _ = await volume.create(directory, b"%d" % number, 0o600, os.O_WRONLY, 0, 0)
+            await volume.write(handle, 0, rng.randbytes(100_000))
+            await volume.flush(handle)
+        volume._session.leases.facts.recall(handle.ino)
+        nursery.start_soon(write_on)
+        assert (await volume.lookup(directory, b"99")).ino == handle.ino
+        nursery.cancel_scope.cancel()
+
+
 async def test_who_writes_hears_in_time_of_servers_that_take_nothing(autojump_clock: object) -> None:
     """Though another one takes all that it is sent."""
     world = World(servers=3, replicas=3)
