@@ -15,6 +15,7 @@ from node.wire.limits import HEAL_GROUPS_MAX, HEAL_GROUPS_PER_SERVER_MAX, ORDERS
 from storage.api import DropGroup, DropReport, GroupReport, Order, Report, Scrub, ScrubReport, SyncGroup
 
 TERM_SHIFT = 32
+TRIALS_MAX = 4  # places in the whole cluster that orders whose sources did not answer get before others
 
 
 @dataclass(slots=True)
@@ -29,6 +30,7 @@ class Task:
     pulled: int = 0  # blocks, as last reported
     stuck: bool = False  # likewise
     turn: int = 0  # when it was given last
+    on_trial: bool = False  # as one of TRIALS_MAX: it keeps its place until it is reported again
     failed: frozenset[int] = frozenset()  # sources that did not answer, as last reported
     without: frozenset[int] = frozenset()  # sources that are left out for that
     before: frozenset[int] = frozenset()  # sources that were read to their end by the orders that this one replaces
@@ -74,7 +76,8 @@ class OrderBook:
         """Set what is to be read now: (server, group, the group's epoch, sources), the most urgent first.
 
         So many are given at once as the bounds allow; who was given stays so until it is done. But those that are held
-        up keep no other one waiting: they come last, each time anew, and in turns."""
+        up keep no other one waiting: they come last, each time anew, and in turns. Of those whose sources did not
+        answer a few come first, or beside others that never end nobody would find out that they do again."""
         self._turns += 1
         tasks: dict[Key, Task] = {}
         busy: dict[int, int] = {}
@@ -89,15 +92,18 @@ class OrderBook:
                 if without != task.without:
                     task = Task(self._number(), epoch, sources, given=task.given, without=without, before=task.before)
             tasks[server, group] = task
-            task.given = task.given and not task.held_up
+            task.given = task.given and (task.on_trial or not task.held_up)
             if task.given and not task.done:
                 under_way += 1
                 busy[server] = busy.get(server, 0) + 1
             elif not task.given:
                 waiting.append((server, task))
-        for server, task in sorted(waiting, key=lambda item: item[1].turn if item[1].held_up else -1):
+        waiting.sort(key=lambda item: item[1].turn if item[1].held_up else -1)
+        unanswered = [task.order for _, task in waiting if task.held_up and not task.stuck]
+        trials = unanswered[: TRIALS_MAX - sum([task.on_trial for task in tasks.values()])]
+        for server, task in sorted(waiting, key=lambda item: item[1].order not in trials):
             if under_way < HEAL_GROUPS_MAX and busy.get(server, 0) < HEAL_GROUPS_PER_SERVER_MAX:
-                task.given, task.turn = True, self._turns
+                task.given, task.turn, task.on_trial = True, self._turns, task.order in trials
                 under_way += 1
                 busy[server] = busy.get(server, 0) + 1
         self.tasks = tasks
@@ -154,7 +160,7 @@ class OrderBook:
                 task = self.tasks.get((server, report.group))
                 if task is not None and task.order == report.order:
                     task.done = task.done or report.complete
-                    task.stuck = report.stuck and not task.done
+                    task.stuck, task.on_trial = report.stuck and not task.done, False
                     task.failed = task.asked.intersection(report.failed)
                     self.pulled += max(0, report.pulled - task.pulled)
                     task.pulled = report.pulled

@@ -418,6 +418,20 @@ def test_groups_that_differ_for_good_do_not_take_every_turn() -> None:
     assert world.state(2) == "out"
 
 
+def test_orders_whose_sources_answer_again_get_on_beside_groups_that_differ_for_good() -> None:
+    world = World(4, 3)
+    world.write(1500)
+    world.servers[1].tells = world.servers[1].gives = False
+    world.elect()
+    world.rest()
+    _ask_for(world, "drain", 2)
+    for step in range(150):
+        for number in (2, 3, 4):
+            world.servers[number].gives = step >= 10
+        world.step()
+    assert world.state(2) == "out"
+
+
 def test_what_a_group_lacks_that_never_rests_is_known_and_comes() -> None:
     world = World(3, 3)
     world.write(200)
