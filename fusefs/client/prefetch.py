@@ -168,7 +168,7 @@ class Prefetch:
         if self._repeats.meet(ino, name, now_s) or leases.facts.shelved(ino):
             return  # others change it, or the directory, all the time
         large = self._large(ino)
-        if large and self._has_paid(ino, watch, len(name), absent=absent):
+        if large and self._has_paid(ino, watch, name, absent=absent):
             self._fetching.add(ino)
             self._nursery.start_soon(dispensable, self._fetch_large, ino, not absent)
             return
@@ -189,21 +189,33 @@ class Prefetch:
         attr = self._session.leases.attr(ino, self._session.now_s())
         return attr is not None and attr.size > PAGES_MAX * READDIR_PAGE_MAX
 
-    def _has_paid(self, ino: int, watch: _Watch, length: int, *, absent: bool) -> bool:
-        """Count a question in a large directory, for a name of this length. Return whether to read what would have
-        spared it, and count anew then."""
+    def _has_paid(self, ino: int, watch: _Watch, name: bytes, *, absent: bool) -> bool:
+        """Count a question in a large directory. Return whether to read what would have spared it, and count anew
+        then."""
         facts, now_s = self._session.leases.facts, trio.current_time()
         if now_s - watch.asked_s > WITHIN_S:
             watch.absent = watch.present = 0
+        if self._shares_work(ino, watch.name, name):
+            watch.present = 0
         watch.asked_s = now_s
         watch.absent += absent
         watch.present += not absent
         names = facts.size(ino) or 0
         paid = watch.absent / NAMES_PAGE_COST if absent else watch.present / ATTRS_PAGE_COST
-        if paid * READDIR_PAGE_MAX < names or not facts.fit(names, length, plus=not absent):
+        if paid * READDIR_PAGE_MAX < names or not facts.fit(names, len(name), plus=not absent):
             return False
         watch.absent, watch.present = 0, watch.present if absent else 0
         return True
+
+    def _shares_work(self, ino: int, before: bytes, name: bytes) -> bool:
+        """Whether the file that was asked for before is changed here and nobody else has this one, in a directory that
+        others use too. They may well do the same to other files, and would have to ask for each of them back."""
+        facts = self._session.leases.facts
+        record = facts.peek(ino)
+        if record is None or record.exclusive or not facts.changes((record.names.get(before, 0),)):
+            return False
+        file = facts.peek(record.names.get(name, 0))
+        return file is not None and file.exclusive
 
     async def _fetch_large(self, ino: int, plus: bool) -> None:
         """For as long as the pages are remembered. Names alone from where they are not known."""

@@ -6,6 +6,7 @@ import random
 
 import pytest
 import trio.testing
+from msgspec.structs import replace
 
 from fusefs.client import prefetch
 from fusefs.client.volume import Volume
@@ -162,6 +163,32 @@ async def test_who_looks_at_much_of_a_large_directory_in_no_order_gets_all_of_it
         await volume.getattr(directory)
         await look_up(volume, directory, *reversed(range(200)))
         assert sum(asked(world, directory), []).count("Lookup") == 200 // 8
+
+
+@pytest.mark.parametrize("changes", [False, True])
+@pytest.mark.parametrize("others", ["nothing", "the directory", "most files"])
+async def test_who_changes_files_of_a_large_directory_takes_none_from_others_that_may_do_so(
+    autojump_clock: object, small_pages: None, monkeypatch: pytest.MonkeyPatch, others: str, changes: bool
+) -> None:
+    """``others``: what they have leases on."""
+    monkeypatch.setattr(prefetch, "ATTRS_PAGE_COST", 1)
+    world = World(alone=True)
+    directory, serve = await fill(world, 80), world.serve
+    inos = {"nothing": (), "the directory": (directory,), "most files": tuple(range(directory, directory + 75))}[others]
+
+    def sharing(request: object) -> object:
+        reply = serve(request)
+        return replace(reply, shared=inos) if isinstance(reply, api.ReadReply) else reply
+
+    monkeypatch.setattr(world, "serve", sharing)
+    async with world.mount() as volume:
+        await volume.getattr(directory)
+        for number in reversed(range(80)):
+            attr = await volume.lookup(directory, name_of(number))
+            if changes:
+                await volume.setattr(attr.ino, mode=0o600)
+            await trio.testing.wait_all_tasks_blocked()
+        assert ("ReadDir" in sum(asked(world, directory), [])) != (changes and others == "the directory")
 
 
 async def test_files_of_a_large_directory_that_are_read_by_their_names_come_ahead(
