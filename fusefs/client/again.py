@@ -25,6 +25,7 @@ LISTED_MAX = 128  # names of a directory that is listed again, and whose files a
 EXTENTS_MAX = 64
 GROWN_BYTES = 65_536  # a file may be longer by now
 LITTLE_BYTES = 4 * MIB  # of a file whose name is looked up where files are read
+CREDIT_MIN, CREDIT_MAX = 8, 32  # two for the first file that is read in a directory, less one for a guess in another
 
 
 class _Noted(NamedTuple):
@@ -39,6 +40,7 @@ class Again:
         self._noted: OrderedDict[int, _Noted] = OrderedDict()
         self._visited: OrderedDict[int, tuple[float, int]] = OrderedDict()  # when others looked last, files made since
         self._readers: OrderedDict[int, None] = OrderedDict()  # directories whose files are read
+        self._credit = 0
 
     def __len__(self) -> int:
         return len(self._noted)
@@ -69,7 +71,10 @@ class Again:
         return now_s < at_s + WATCHED_S and made < WATCHED_FILES
 
     def reading(self, parent: int) -> None:
-        """A file of this directory is read: who looks up others is likely to read them too."""
+        """A file of this directory is read: who looks up others is likely to read them too. So is who reads in one
+        directory after the other, as in a store of hashed objects, wherever he looks."""
+        if parent not in self._readers:
+            self._credit = min(self._credit + 2, CREDIT_MAX)
         keep_newest(self._readers, parent, None, INODES_MAX)
 
     def along(
@@ -94,9 +99,13 @@ class Again:
         return tuple(along)
 
     def _content_of(self, query: api.Query) -> tuple[api.Query, ...]:
-        if isinstance(query, api.Lookup) and query.parent in self._readers and query.name not in (b".", b".."):
-            return (api.GetExtents(api.FOUND, 0, LITTLE_BYTES),)
-        return ()
+        if not isinstance(query, api.Lookup) or query.name in (b".", b".."):
+            return ()
+        if query.parent not in self._readers:
+            if self._credit < CREDIT_MIN:
+                return ()
+            self._credit -= 1
+        return (api.GetExtents(api.FOUND, 0, LITTLE_BYTES),)
 
 
 def subject(query: api.Query) -> Optional[int]:

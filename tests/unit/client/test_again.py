@@ -97,6 +97,18 @@ def test_where_files_are_read_the_content_of_a_name_is_asked_for_along() -> None
     assert len(again.along([api.Lookup(INO, b"new")], 0.0)) < READ_QUERIES_MAX
 
 
+@pytest.mark.parametrize("reads", [False, True])
+def test_so_it_is_in_new_directories_for_as_long_as_files_are_read_in_those(reads: bool) -> None:
+    again = Again()
+    for ino in range(100):
+        again.reading(ino)
+    asked = []
+    for ino in range(100, 200):
+        asked.append(bool(again.along([api.Lookup(ino, b"a")], 0.0)))
+        again.reading(ino if reads else 0)
+    assert asked[0] and asked[50:] == [reads] * 50
+
+
 def test_what_others_look_at_is_watched_for_a_moment() -> None:
     again = Again()
     again.visited((INO, INO + 1), 1.0)
