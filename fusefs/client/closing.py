@@ -90,12 +90,17 @@ class Closing:
         become too many, those of before go there first, or what was done in between would arrive without them."""
         self._session.leases.facts.worked((file.ino,), writes)
         unsealed = file.unsealed
-        if unsealed + count > GROUP_BYTES_MAX and file.since < self._journal.newest and self._sealable(file):
-            self.seal(file)
+        if unsealed + count > GROUP_BYTES_MAX:
+            self.catch_up(file)
             unsealed = file.unsealed
         if not unsealed:
             file.since = self._journal.newest
         file.written = unsealed + count
+
+    def catch_up(self, file: Optional[File]) -> None:
+        """The end of the unit may not take the bytes of a file: they go in now, if anything was done after them."""
+        if file is not None and file.since < self._journal.newest and self._sealable(file):
+            self.seal(file)
 
     def stamp(self, file: File, time_ns: int) -> None:
         """A file was written at ``time_ns`` (0: now), and it is decided whether the bytes stay: may fill the journal.

@@ -343,6 +343,7 @@ class Namespace:
         not_held = self._vouched(ino) if ino else ()
         if ino is None or not_held is None:
             return False
+        self._closing.catch_up(self._files.get(ino))
         last, unseen = self._as_it_is(ino, now_s), leases.unseen(ino)
         removed = self._local.remove(replace(op, not_held=not_held))
         if removed is None:
@@ -371,6 +372,7 @@ class Namespace:
         not_held = self._vouched(other) if other else ()
         if not_held is None:
             return False
+        self._closing.catch_up(self._files.get(other))
         last, unseen = self._as_it_is(other, now_s) if other else None, leases.unseen(other)
         renamed = self._local.rename(replace(op, not_held=not_held))
         if renamed is None:

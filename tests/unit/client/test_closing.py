@@ -223,6 +223,24 @@ async def test_so_do_the_bytes_of_the_only_file_that_is_synced_then(autojump_clo
     assert moments == {(1, 2), (1, 3)}
 
 
+@pytest.mark.parametrize("how", ["removed", "replaced"])
+async def test_and_those_of_an_open_file_that_loses_its_name_later(how: str, autojump_clock: object) -> None:
+    """The batch could end before that, where the bytes of another file are still on their way."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        doomed, other, _ = await several(volume, 3)
+        home = (await volume.lookup(ROOT_INO, b"d")).ino
+        moments = after_each_entry(world, lambda: tuple(stored_sizes(world, [doomed.ino, home])))
+        world.store.before.append(lambda _: trio.sleep(1))
+        await volume.write(doomed, 0, b"x")
+        await volume.mkdir(home, b"later", 0o755, 0, 0)
+        await volume.write(other, 0, b"y")
+        await volume.flush(other)
+        await (volume.unlink(home, b"0") if how == "removed" else volume.rename(home, b"2", home, b"0"))
+        await trio.sleep(5)
+    assert moments and (0, 5) not in moments
+
+
 async def test_open_files_arrive_together_also_where_they_are_too_many_for_the_log(autojump_clock: object) -> None:
     world, count = World(alone=True, log_data=True), LOG_DATA_ENTRY_BYTES // LOG_DATA_COMMIT_BYTES + 1
     with mock.patch.object(logdata, "LOG_DATA_FLYING_BYTES", 2 * LOG_DATA_ENTRY_BYTES):  # as on a line that is quick
