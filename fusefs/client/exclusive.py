@@ -93,6 +93,7 @@ class Exclusive:
         await self._session.handing.arrived(None, deadline)
         now_s = trio.current_time()
         patience_s = min(self.reclaim_after_s, (deadline - now_s) / 2)  # some time must be left to tell it
+        journal.complete()  # a unit that ends later would leave out the files that are being brought
         with journal.suspended():
             try:
                 refused = await self.surrender(None, now_s + patience_s)

@@ -241,6 +241,15 @@ async def test_and_those_of_an_open_file_that_loses_its_name_later(how: str, aut
     assert moments and (0, 5) not in moments
 
 
+async def test_open_files_arrive_together_also_at_a_new_leader(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handles = await several(volume, journal.BATCH_OPS + 1)
+        moments = await written_in_turns(world, volume, handles, 2)
+        await volume._session.exclusive.renounce(volume._session.deadline())
+        assert moments == {2 * len(handles)}
+
+
 async def test_open_files_arrive_together_also_where_they_are_too_many_for_the_log(autojump_clock: object) -> None:
     world, count = World(alone=True, log_data=True), LOG_DATA_ENTRY_BYTES // LOG_DATA_COMMIT_BYTES + 1
     with mock.patch.object(logdata, "LOG_DATA_FLYING_BYTES", 2 * LOG_DATA_ENTRY_BYTES):  # as on a line that is quick
