@@ -404,7 +404,7 @@ class WriteBack:
             brought = self._closing.brings(file)
             with self._turns.changing(file) if own and ops else nullcontext():
                 await self._closing.settle(file, self._flushing.deadline())
-                if not ops and file.dirty and brought():
+                if not ops and brought() and (file.dirty or not (file.running or file.dead)):
                     return ()
                 results = await self._flushing.flush(file, ops if own else (), cut, carry, written=written)
             if own:

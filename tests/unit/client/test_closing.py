@@ -177,6 +177,23 @@ async def test_a_sync_takes_no_later_write_past_what_was_done_before_that(
     assert {names - noted for names, noted in moments} == {2}
 
 
+async def test_nor_does_it_start_the_task_of_the_file_for_nothing(autojump_clock: object) -> None:
+    """While that runs no bytes have a place in the journal, and the next sync would commit them past it."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle = await opened(volume)
+        await volume.write(handle, 0, b"x")
+        world.member.before.append(batch := Gate(submits(api.Commit)))
+        flushing = volume._writeback._flushing
+        with mock.patch.object(flushing, "start", wraps=flushing.start) as start:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(volume.fsync, handle)
+                await batch.reached.wait()
+                await volume.write(handle, 1, b"y")
+                batch.opened.set()
+        assert not start.called and stored_sizes(world, [handle.ino]) == [2]
+
+
 @pytest.mark.parametrize("how", ["timer", "syncfs"])
 async def test_open_files_arrive_together_also_while_the_journal_is_suspended(how: str, autojump_clock: object) -> None:
     world = World(alone=True)
