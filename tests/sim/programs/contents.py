@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Optional
 
 import trio
@@ -320,15 +321,7 @@ class Desk(Machine):
         try:
             async with self.opened(source.ino, os.O_RDONLY) as other:
                 data = theirs.states[-1][offset : offset + length]
-
-                async def copy() -> None:
-                    try:
-                        await self.volume.copy(other, offset, handle, to, length)
-                    except FsError as error:
-                        if error.code is not Code.NOT_SUPPORTED:
-                            raise
-                        await self.volume.write(handle, to, data)  # as the kernel does then
-
+                copy = partial(self.copy, other, offset, handle, to, length, data)
                 if data and not (theirs.unsure or theirs.spoiled):
                     self.shelf.copies.append((theirs, book.contents))
                     story = f"copy {len(data)} from inode {source.ino} at {offset} to {to}"

@@ -115,15 +115,17 @@ class Machine(ABC):
         """One program."""
         for _ in range(ROUNDS):
             await trio.sleep(self.rng.choice(self.site.pauses_s) * self.rng.random())
-            act = self.rng.choice(self.acts())
-            await self.wire.running()
-            fences = self.fences if self.sound else -1
-            try:
-                await act()
-            except FsError as error:
-                self.site.counts[error.code.name] += 1
-                expected = error.code in MAY_HAPPEN or (error.code in ENDED and fences != self.fences)
-                require(expected, "no error without a reason", self.at(act.__name__), error)
+            await self.attempt(self.rng.choice(self.acts()))
+
+    async def attempt(self, act: Callable[[], Awaitable[None]]) -> None:
+        await self.wire.running()
+        fences = self.fences if self.sound else -1
+        try:
+            await act()
+        except FsError as error:
+            self.site.counts[error.code.name] += 1
+            expected = error.code in MAY_HAPPEN or (error.code in ENDED and fences != self.fences)
+            require(expected, "no error without a reason", self.at(act.__name__), error)
 
     @asynccontextmanager
     async def opened(self, ino: int, flags: int, owner: int = 0) -> AsyncIterator[Handle]:
@@ -144,6 +146,15 @@ class Machine(ABC):
             if handle.file.removed and handle.file.dirty:
                 self.site.lost(self, handle.ino)
             raise
+
+    async def copy(self, source: Handle, offset: int, target: Handle, to: int, length: int, data: bytes) -> None:
+        """``data``: what a read of that range would give."""
+        try:
+            await self.volume.copy(source, offset, target, to, length)
+        except FsError as error:
+            if error.code is not Code.NOT_SUPPORTED:
+                raise
+            await self.volume.write(target, to, data)  # as the kernel does then
 
     async def breathe(self) -> None:
         if self.rng.random() < 0.3:

@@ -67,13 +67,25 @@ class States(Generic[T]):
             self._keeping.add(mount)
         self._changing = self._changing if self.spoiled else None
 
-    def synced(self, mount: int, number: int) -> None:
-        """A sound mount was told that this is durable."""
-        if self._makers[number] == mount:
-            at = None if self.spoiled else self._arrived
-            there = at is None or at >= number or self.states[at] in self.states[number:]
-            require(there, "what is synced is durable", f"state {at} of {number}", self.story(at or 0))
-            self._secure(number)
+    @property
+    def returned(self) -> int:
+        """The last state but that of a change which is under way."""
+        return len(self.states) - 1 - (self._changing is not None)
+
+    @property
+    def followed(self) -> bool:
+        """Whether it is known which state the service has."""
+        return self._arrived is not None and not self.spoiled
+
+    def synced(self, mount: int, number: int) -> bool:
+        """A sound mount was told that this is durable. Return whether that could be judged."""
+        if self._makers[number] != mount:
+            return False
+        at = None if self.spoiled else self._arrived
+        there = at is None or at >= number or self.states[at] in self.states[number:]
+        require(there, "what is synced is durable", f"state {at} of {number}", self.story(at or 0))
+        self._secure(number)
+        return at is not None
 
     def arrived(self, state: T, refusals: int, where: str) -> None:
         """An entry of the log has left this, and a crash of all mounts would. ``refusals``: of puts and commits so far;

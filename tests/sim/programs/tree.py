@@ -160,10 +160,7 @@ class Gardener(Machine):
         acts += [self._link, self._cut, self._chmod, self._note, self._close, self._sync, self._sync_all]
         async with self.garden.turn, self._closing:
             self._open = {}
-            if self._tree.spoiled:
-                await self.site.outwait()
-            if self._tree.unsure or self._tree.spoiled or self.rng.random() < self.garden.care:
-                await self.survey()
+            await self._make_sure(self.garden.care)
             for _ in range(self.rng.choice((1, 4, 12))):
                 await self.breathe()
                 if not self._tree.unsure and not self._tree.spoiled:
@@ -173,6 +170,13 @@ class Gardener(Machine):
                 self.wire.stopped_until_s = max(self.wire.stopped_until_s, trio.current_time() + 2 * SESSION_LEASE_S)
                 self.garden.nursery.start_soon(self.garden.machines[self.number - 1].glance)
                 await self.wire.running()
+
+    async def _make_sure(self, care: float) -> None:
+        """Find out what the next change is made to, where that is not known, and else so often."""
+        if self._tree.spoiled:
+            await self.site.outwait()
+        if self._tree.unsure or self._tree.spoiled or self.rng.random() < care:
+            await self.survey()
 
     async def _change(
         self, story: str, foretell: Callable[[Nodes], Nodes], change: Callable[[], Awaitable[object]]
@@ -286,12 +290,13 @@ class Gardener(Machine):
             self._keep(tag, await self.volume.open(await self._find(tag), os.O_RDWR))
         return None if tag is None else (tag, self._open[tag])
 
-    async def _write(self) -> None:
+    async def _write(self, how: Optional[int] = None) -> None:
         if (file := await self._file()) is None:
             return
         (tag, handle), data = file, self.rng.randbytes(self.rng.choice(LENGTHS))
         offset = self.rng.choice((0, len(self._nodes[tag].data), self.rng.randrange(10_000)))
-        flags = os.O_RDWR | os.O_APPEND * (offset == len(self._nodes[tag].data) and self.rng.random() < 0.5)
+        appends = offset == len(self._nodes[tag].data) and self.rng.random() < 0.5
+        flags = os.O_RDWR | (os.O_APPEND * appends if how is None else how)
 
         def foretell(nodes: Nodes) -> Nodes:
             old = nodes[tag].data
@@ -317,23 +322,24 @@ class Gardener(Machine):
             await self.volume.release(handle)
 
     async def _sync(self) -> None:
-        """Of a file: up to its last change, with all that was done before."""
-        if (file := await self._file()) is None:
-            return
-        (tag, handle), states, sound = file, self._tree.states, self.since()
-        number = len(states) - 1
-        while number and tag in states[number - 1] and _same(states[number - 1], states[number], tag):
+        if (file := await self._file()) is not None:
+            await self._sync_file(*file)
+
+    async def _sync_file(self, tag: int, handle: Handle) -> None:
+        """Up to its last change, with all that was done before."""
+        states, number, sound = self._tree.states, self._tree.returned, self.since()
+        sure = not self._tree.unsure and tag in states[number]
+        while sure and number and tag in states[number - 1] and _same(states[number - 1], states[number], tag):
             number -= 1
-        sure = not self._tree.unsure
         await self.volume.fsync(handle)
         if sure and sound():
-            self._tree.synced(self.number, number)
+            self.garden.counts["syncs judged"] += self._tree.synced(self.number, number)
 
     async def _sync_all(self) -> None:
-        number, sound = len(self._tree.states) - 1, self.since()
+        number, sound, sure = self._tree.returned, self.since(), not self._tree.unsure
         await self.volume.syncfs()
-        if sound() and not self._tree.unsure:
-            self._tree.synced(self.number, number)
+        if sure and sound() and not self._tree.unsure:
+            self.garden.counts["syncs judged"] += self._tree.synced(self.number, number)
 
 
 def _same(before: Nodes, after: Nodes, tag: int) -> bool:
@@ -343,6 +349,7 @@ def _same(before: Nodes, after: Nodes, tag: int) -> bool:
 class Garden(Site):
     """One tree."""
 
+    MACHINE = Gardener
     machines: Sequence[Gardener]
 
     def __init__(self, rng: random.Random, nursery: trio.Nursery, harsh: bool) -> None:
@@ -353,12 +360,16 @@ class Garden(Site):
         self.solitary = rng.random() < 0.5  # most changes are made on one mount
         self.curiosity = rng.choice((0, 1, 4))
         self.frailty = rng.choice((0.0, 0.3))  # how often a turn ends with a mount that stops
-        if self.frailty:  # so that what is left can be judged
-            self.care, self.timeout_s = 1.0, REQUEST_TIMEOUT_S
-            self.troubles = [self.take_servers_away] * rng.choice((0, 1))
-        self.machines = [Gardener(self, wire) for wire in self.wires]
+        self._spare()
+        self.machines = [self.MACHINE(self, wire) for wire in self.wires]
         self.appending = False  # or that has failed: an append in doubt is settled whenever that is possible
         self._tags = 0
+
+    def _spare(self) -> None:
+        """Take troubles away before the mounts are made, so that what is left can be judged."""
+        if self.frailty:
+            self.care, self.timeout_s = 1.0, REQUEST_TIMEOUT_S
+            self.troubles = [self.take_servers_away] * self.rng.choice((0, 1))
 
     def new_tag(self) -> int:
         self._tags += 1
@@ -366,6 +377,7 @@ class Garden(Site):
 
     def changed(self, inos: Sequence[int], where: str) -> None:
         self.tree.arrived(durable.tree(self.world, self.home), self.refusals, where)
+        self.counts["entries judged" if self.tree.followed else "entries not judged"] += 1
 
     def _refused(self) -> bool:
         return any(self.counts[trouble] for trouble in ("away", "epochs", "full"))
