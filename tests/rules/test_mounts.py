@@ -28,6 +28,7 @@ from tests.rules.weakened import weakened
 from tests.unit.state.support import World
 
 STALL_S = 5.0  # longer than anything takes where nobody waits for a lease or a request to end
+MAP_LOCKED = 0x2000
 TRIALS = 300 if LONG else 60
 ATTEMPTS = 30  # to miss a rule, on a machine that is busy with other things
 
@@ -135,7 +136,8 @@ def test_rule_06_a_stopped_mount_shows_no_old_pages(volume: Cluster, tmp_path: P
                 for _ in range(3):
                     assert os.pread(file.fileno(), 10, 0) == b"old!"
                     os.fstat(file.fileno())
-            with stopped(*pids):
+            # Were its page reclaimed meanwhile, this thread would wait for a mount that only it can continue
+            with mmap.mmap(on_w.fileno(), 0, mmap.MAP_PRIVATE | MAP_LOCKED, mmap.PROT_READ), stopped(*pids):
                 (a / name).write_text("new!")
                 os.utime(a / name, ns=(10**18, 10**18))
                 found: list[bytes] = []
