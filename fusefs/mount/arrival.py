@@ -11,6 +11,7 @@ import os
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Optional
 
@@ -23,6 +24,8 @@ LOOK_S = 0.001
 LOOKS_MAX = 50
 THREADS_MAX = 64  # that are looked at in case they wait for something; each takes some 30 us
 ANSWERED_MIN = 256  # threads that are remembered without a look at them
+LOOKED_MAX = 512  # of them in one turn of the loop; more than come in between
+FIRST_LOOK_S = 0.1
 
 
 class Replies:
@@ -52,20 +55,29 @@ def run_ns(thread: int) -> Optional[int]:
         return None
 
 
+@dataclass(slots=True)
+class _Reply:
+    thread: int
+    parent: int
+    ran_ns: int | None = None  # ``run_ns`` at the first look since
+
+
 class Answered:
     """The directory of which each thread was told names last, until it is known to have run since. No time proves that:
     a thread of low priority may get no CPU for as long as others want it."""
 
     def __init__(self) -> None:
-        self._sent: dict[int, tuple[int, int | None]] = {}  # thread -> (directory, ``run_ns`` at the first look since)
+        self._sent: dict[int, _Reply] = {}  # by thread; who was looked at last is last
         self._most = ANSWERED_MIN
+        self._news = trio.Event()
 
     def sent(self, thread: int, parent: int) -> None:
         """A reply leaves now. Of ``thread`` 0 nothing can be found out."""
         if len(self._sent) >= self._most:
-            self._most = ANSWERED_MIN + len(self._waiting(None))
+            self._most = ANSWERED_MIN + len(self._waiting(self._about(None)))
         if thread:
-            self._sent[thread] = parent, None
+            self._sent[thread] = _Reply(thread, parent)
+            self._news.set()
 
     def proven(self, thread: int) -> None:
         """This thread has looked at all that it was answered."""
@@ -73,25 +85,39 @@ class Answered:
 
     def late(self, parents: Collection[int] | None = None) -> set[int]:
         """Those of these directories, or of all, about which a reply may not have been looked at."""
-        return {self._sent[thread][0] for thread in self._waiting(parents)}
+        return {reply.parent for reply in self._waiting(self._about(parents))}
 
     async def have_run(self, parents: Collection[int], within_s: float) -> bool:
         """Wait for the threads that have such replies now; return whether all of them have run in that time."""
-        waiting, end = self._waiting(parents), trio.current_time() + within_s
+        waiting, end = self._waiting(self._about(parents)), trio.current_time() + within_s
         while waiting and trio.current_time() < end:
             await trio.sleep(LOOK_S)
-            waiting = dict(waiting.items() & self._waiting(parents).items())
+            waiting = self._waiting([reply for reply in waiting if self._sent.get(reply.thread) is reply])
         return not waiting
 
-    def _waiting(self, parents: Collection[int] | None) -> dict[int, int]:
-        """The threads that want to run and are not seen to have, with their ``run_ns``. The others are let go of."""
-        waiting = {}
-        for thread, (parent, before) in list(self._sent.items()):
-            if parents is None or parent in parents:
-                if (ran := run_ns(thread)) is None or before not in (None, ran):
-                    del self._sent[thread]
-                else:
-                    self._sent[thread], waiting[thread] = (parent, ran), ran
+    async def watch(self) -> None:
+        """Take the first look at each thread soon, until cancelled. Only a second one shows that it has run: a recall
+        would else wait for the next turn of any that computes, however long ago it was answered."""
+        while True:
+            await self._news.wait()
+            await trio.sleep(FIRST_LOOK_S)
+            unseen = [reply for reply in self._sent.values() if reply.ran_ns is None]
+            self._waiting(unseen)
+            if len(unseen) <= LOOKED_MAX:
+                self._news = trio.Event()
+
+    def _about(self, parents: Collection[int] | None) -> list[_Reply]:
+        return [reply for reply in self._sent.values() if parents is None or reply.parent in parents]
+
+    def _waiting(self, replies: list[_Reply]) -> list[_Reply]:
+        """Those whose threads want to run and are not seen to have; the others are let go of. Of many the first are
+        looked at, and go to the end."""
+        waiting = replies[LOOKED_MAX:]
+        for reply in replies[:LOOKED_MAX]:
+            del self._sent[reply.thread]
+            if (ran_ns := run_ns(reply.thread)) is not None and reply.ran_ns in (None, ran_ns):
+                reply.ran_ns, self._sent[reply.thread] = ran_ns, reply
+                waiting.append(reply)
         return waiting
 
 

@@ -383,11 +383,13 @@ class KernelCache:
     # --- forgetting ---------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Invalidate names that renames have carried over without a lease, until cancelled."""
-        while True:
-            await self._wake.wait()
-            self._wake = trio.Event()
-            await self.names.forget_renamed()
+        """Invalidate names that renames have carried over without a lease, and watch threads, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self.names.watch_threads(nursery)
+            while True:
+                await self._wake.wait()
+                self._wake = trio.Event()
+                await self.names.forget_renamed()
 
     def expire(self, inos: Collection[int], names: Collection[tuple[int, bytes]] = ()) -> bool:
         """These are about to be changed from here: have their attributes asked for again. Does not wait. Return

@@ -164,6 +164,11 @@ class KernelNames:
         self._lookers.proven(thread)
         self._listers.proven(thread)
 
+    def watch_threads(self, nursery: trio.Nursery) -> None:
+        """See who has run since he was told names, before a recall has to know."""
+        nursery.start_soon(self._lookers.watch)
+        nursery.start_soon(self._listers.watch)
+
     def told(self, parent: int, name: bytes, now_s: float) -> bool:
         """Whether the kernel may believe something of this name."""
         return self._told.told(parent, name, now_s)

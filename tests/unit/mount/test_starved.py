@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import nullcontext
+
 import pytest
 import trio
 
@@ -114,3 +117,39 @@ def test_only_threads_that_wait_are_remembered_for_long(ran: dict[int, int]) -> 
     assert answered.late() == {THREAD}
     answered.proven(THREAD)
     assert not answered.late()
+
+
+@pytest.mark.parametrize("runs", [False, True])
+@pytest.mark.parametrize("answer", [revalidated, listed])
+async def test_who_has_computed_since_is_not_waited_for_until_his_next_turn(
+    leased: Leased, kernel: Kernel, ran: dict[int, int], answer: Callable[[Leased], KernelCache], runs: bool,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cache, looks = answer(leased), []
+    if answer is revalidated and not runs:
+        monkeypatch.setattr("fusefs.mount.entries.LOCK_S", 0.01)
+    monkeypatch.setattr("fusefs.mount.arrival.run_ns", lambda thread: looks.append(thread) or ran.get(thread))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cache.run)
+        await until(lambda: THREAD in looks)
+        ran[THREAD] += runs
+        with cache.names._busy.during(1) if answer is listed else nullcontext():
+            await cache.forget([1])
+        nursery.cancel_scope.cancel()
+    assert kernel.names == ([b"n"] if runs == (answer is revalidated) else []), "one by one, or all at once"
+
+
+async def test_thousands_that_wait_are_looked_at_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    looks: list[int] = []
+    threads = dict.fromkeys(range(1, 2001), 500)
+    monkeypatch.setattr("fusefs.mount.arrival.run_ns", lambda thread: looks.append(thread) or threads.get(thread))
+    answered = Answered()
+    for thread in threads:
+        answered.sent(thread, thread)
+    looks.clear()
+    assert answered.late() == set(threads)
+    assert len(looks) < 1000
+    assert not await answered.have_run(set(threads), 0.02)
+    for thread in range(1001, 2001):
+        del threads[thread]
+    assert [answered.late() for _ in range(4)][-1] == set(threads)
