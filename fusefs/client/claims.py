@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 import stat
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -38,7 +38,8 @@ USED = 8  # changes that a claim has to serve before it is taken back, or it was
 WINDOW_MIN, WINDOW_MAX = 16, 256  # files that are asked for at once
 WATCHED_MAX = 256
 EDITED = 4  # files in a row
-RISING = 4  # names in a row
+RISING, RISING_MAX = 4, 256  # names in a row; more where they were far apart
+NEAR = 7  # names between two of them
 ENTERED = 3  # directories in a row
 
 
@@ -70,6 +71,7 @@ class Claims:
         self._edited = Streak()
         self._entered = Streak()
         self._rising = Streak()
+        self._needed = RISING
         self._last = 0, b""  # directory and name of the file that has lacked only its extents
         self._claims = 0
         self._inodes = 0
@@ -89,14 +91,30 @@ class Claims:
         return self._claimed_s > trio.current_time() - SOON_S and await self._claim([ino], [ino], data)
 
     def _in_order(self, parent: int, name: bytes) -> bool:
-        """Only the extents of this file are lacking. Return whether it is one of several with rising names; for others
-        those that follow would cost more than they save."""
+        """Only the extents of this file are lacking. Return whether it is one of several with rising names, and few
+        between them; for others those that follow would cost more than they save."""
         (before, last), self._last = self._last, (parent, name)
         if parent == before and name > last:
             self._rising.extend(trio.current_time())
         elif parent == before:
             self._rising.end()
-        return self._rising.length(trio.current_time()) >= RISING
+        if self._rising.length(trio.current_time()) < self._needed:
+            return False
+        if parent == before and self._skipped(parent, last, name) > NEAR:
+            self._rising.end()
+            self._needed = min(2 * self._needed, RISING_MAX)  # to find that out may take sorting
+            return False
+        self._needed = RISING
+        return True
+
+    def _skipped(self, parent: int, last: bytes, name: bytes) -> int:
+        """How many names there are between these two, behind those that were asked for."""
+        record, directory = self._session.leases.facts.peek(parent), self._directories.get(parent)
+        if record is None or not record.complete:
+            return 0
+        if directory is not None and last < directory.until < name:
+            last = directory.until
+        return bisect_left(record.ordered(), name) - bisect_right(record.ordered(), last)
 
     async def edit(self, ino: int) -> None:
         """As ``file``, for one that is opened for writing and keeps its content."""

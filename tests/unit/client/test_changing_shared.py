@@ -167,6 +167,22 @@ def test_extents_of_files_that_nobody_else_has_come_together_for_who_keeps_an_or
     with_two_mounts(scene)
 
 
+@pytest.mark.parametrize("step", [3, 12])
+def test_and_not_for_who_skips_most_of_them(step: int) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await made_and_looked_at(truth, first, second, b"xyz")
+        await trio.sleep(5.0)
+        await change_all(second)
+        await second.syncfs()
+        seen = served(truth)
+        for name in NAMES[::step]:
+            await second.setattr((await second.lookup(ROOT_INO, name)).ino, size=1)
+        asked = sum([isinstance(one, api.GetExtents) for one in seen])
+        assert asked > len(NAMES) / 2 if step == 3 else asked <= len(NAMES[::step])
+
+    with_two_mounts(scene)
+
+
 def test_files_that_others_have_seen_are_rewritten_here_also_after_they_were_read() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         await made_and_looked_at(truth, first, second)
