@@ -9,6 +9,7 @@ entry of the log. So where others use the parent, nothing is guessed for a mount
 
 from __future__ import annotations
 
+import math
 import stat
 from bisect import bisect_right
 from collections import OrderedDict
@@ -18,6 +19,7 @@ from typing import Optional
 
 from fusefs.client.newest import keep_newest
 from fusefs.client.session import Session
+from node.wire.limits import SESSION_LEASE_S
 
 DEPTH_MAX = 3  # names behind the one that varies
 RUN_MIN, RUN_MAX = 4, 256  # directories in rising order before a guess; more after each that could not be made
@@ -51,6 +53,11 @@ class Namesakes:
         self._session = session
         self._above = above
         self._runs: OrderedDict[tuple[int, tuple[bytes, ...]], _Run] = OrderedDict()  # by parent and path
+        self._paused_s = -math.inf  # until when
+
+    def pause(self) -> None:
+        """Guess nothing for as long as a mount that stands still keeps its leases: each window may meet one."""
+        self._paused_s = self._session.now_s() + SESSION_LEASE_S
 
     def directories(self, directory: int, name: bytes) -> list[int]:
         """This name has to be asked for. Return the directories in which it is likely to be next, each once."""
@@ -61,6 +68,8 @@ class Namesakes:
         return self._following(directory, name, min(most, WINDOW_MAX), None)
 
     def _following(self, directory: int, name: bytes, most: int, depth: Optional[int]) -> list[int]:
+        if self._session.now_s() < self._paused_s:
+            return []
         path: tuple[bytes, ...] = (name,)
         while len(path) <= DEPTH_MAX and (place := self._above(directory)) is not None:
             directory, here = place

@@ -108,6 +108,7 @@ class Prefetch:
     def held_up(self, ino: int) -> None:
         """That took too long, as where another mount cannot give one of those files back."""
         self._trails.pause(ino)
+        self._namesakes.pause()
 
     def _eager(self, ino: int) -> bool:
         """Whether to ask for all of a directory together with a name in it; then it counts as asked for."""

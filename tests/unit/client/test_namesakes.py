@@ -5,14 +5,17 @@ from __future__ import annotations
 import os
 import random
 import stat
+from typing import Any
 
 import pytest
 import trio.testing
 
 from fusefs.client import namesakes, neighbours
+from fusefs.client.questions import ALONG_S
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
+from node.wire.limits import SESSION_LEASE_S
 from node.wire.types import ROOT_INO
 
 from .test_neighbours import LeasingWorld, content, list_all, name_of, read_listed
@@ -101,3 +104,26 @@ async def test_no_more_bytes_than_a_window_come_of_files_that_are_larger(monkeyp
         for number in range(namesakes.RUN_MIN):
             await read_listed(volume, found[number], number)
         assert sum([len(request.ranges) for request in world.store.gets[gets:]]) == namesakes.RUN_MIN + 1
+
+
+async def test_files_that_somebody_cannot_give_back_hold_up_one_question_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = await jobs(PATHS[0])
+    async with world.mount() as volume:
+        read = volume._session.read
+
+        async def held_up(*asked: api.Query, **how: Any) -> Any:
+            if sum([isinstance(one, api.Lookup) and one.name == b"result" for one in asked]) > 1:
+                await trio.sleep_forever()
+            return await read(*asked, **how)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(volume._session, "read", held_up)
+            began_s = trio.current_time()
+            for number in range(JOBS // 2):
+                await find(volume, number, PATHS[0])
+            assert ALONG_S <= trio.current_time() - began_s < 2 * ALONG_S
+        await trio.sleep(SESSION_LEASE_S)
+        before = world.reads()
+        for number in range(JOBS // 2, JOBS):
+            await find(volume, number, PATHS[0])
+        assert world.reads() - before < JOBS // 8
