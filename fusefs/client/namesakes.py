@@ -61,13 +61,13 @@ class Namesakes:
 
     def directories(self, directory: int, name: bytes) -> list[int]:
         """This name has to be asked for. Return the directories in which it is likely to be next, each once."""
-        return self._following(directory, name, WINDOW_MAX, -1)
+        return self._following(directory, name, WINDOW_MAX, to_end=False)
 
     def files(self, directory: int, name: bytes, most: int) -> list[int]:
         """What this name means is used. Return what it means in the next directories, each once."""
-        return self._following(directory, name, min(most, WINDOW_MAX), None)
+        return self._following(directory, name, min(most, WINDOW_MAX), to_end=True)
 
-    def _following(self, directory: int, name: bytes, most: int, depth: Optional[int]) -> list[int]:
+    def _following(self, directory: int, name: bytes, most: int, *, to_end: bool) -> list[int]:
         if self._session.now_s() < self._paused_s:
             return []
         path: tuple[bytes, ...] = (name,)
@@ -81,7 +81,8 @@ class Namesakes:
                 run.end()
             run.length += here != before
             if here > before and run.length >= run.needed:
-                return [] if here < run.mark else self._window(run, directory, before, path[:depth], most)
+                followed = path if to_end else path[:-1]
+                return [] if here < run.mark else self._window(run, directory, before, followed, most)
             path = here, *path
         return []
 
