@@ -178,11 +178,11 @@ class Neighbours:
         """Names were looked up or listed."""
         places = self._places
         for name, attr in entries:
-            if attr.size and stat.S_ISREG(attr.mode):
-                places[attr.ino] = parent, name, True
-                places.move_to_end(attr.ino)
-            elif stat.S_ISDIR(attr.mode):
+            if stat.S_ISDIR(attr.mode):
                 self._hold(parent, name, attr.ino)
+            elif attr.version:  # of a sketch nothing is used yet, and a long listing would push out all that is
+                places[attr.ino] = parent, name, attr.size > 0 and stat.S_ISREG(attr.mode)
+                places.move_to_end(attr.ino)
         while len(places) > self._places_max:
             places.popitem(last=False)
 

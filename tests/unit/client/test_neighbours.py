@@ -14,6 +14,7 @@ import trio
 import trio.testing
 
 from fusefs.client import neighbours, survey
+from fusefs.client.facts import sketch
 from fusefs.client.tour import Tour
 from fusefs.client.volume import Volume
 from metadata import api
@@ -430,3 +431,12 @@ def test_what_was_read_is_forgotten_also_where_nothing_is_fetched_any_more() -> 
     for ino in range(5 * neighbours.SEEN_MAX):
         walk.read(ino)
     assert len(walk.seen) <= 2 * neighbours.SEEN_MAX
+
+
+async def test_a_listing_of_names_alone_takes_no_places() -> None:
+    world = LeasingWorld()
+    directory = await fill(world, 1)
+    async with world.mount() as volume:
+        ino = (await volume.lookup(directory, name_of(0))).ino
+        volume._neighbours.found(directory, [(b"other", sketch(ino + 1, stat.S_IFREG))])
+        assert volume._neighbours.place(ino) == (directory, name_of(0)) and volume._neighbours.place(ino + 1) is None

@@ -42,7 +42,7 @@ def test_who_comes_back_to_his_own_files_leaves_the_others_alone() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         truth.leasing.table._cool_s = 1.0
         files = await fill(first)
-        names = list(files)
+        names, claims = list(files), []
         for turn in range(10):
             for name in names[:4]:
                 await first.setattr(files[name], mode=0o600)  # so each has to be asked for, and changed by the service
@@ -50,9 +50,12 @@ def test_who_comes_back_to_his_own_files_leaves_the_others_alone() -> None:
                 await second.lookup(ROOT_INO, name)
                 await second.setattr(files[name], mode=0o640)
             await trio.sleep(0.3)
-            assert turn < 2 or all(first.leased.alone(files[name]) for name in names[4:8])
+            # His first round looks like a sweep, and what that takes is nobody's for a second
+            assert turn < 4 or all(first.leased.alone(files[name]) for name in names[4:8])
             for name in names[4:8]:
                 await first.setattr(files[name], mode=0o600)
+            claims.append(second._claims.statistics()["claims"])
+        assert claims[0] == claims[-1]
 
     with_two_mounts(scene)
 
