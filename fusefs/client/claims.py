@@ -5,7 +5,8 @@ the others to forget. Who removes a tree, changes all modes in it, links it or c
 file. So the second file that is changed in a directory has the leases on those that follow it asked for, in one
 question that waits for no disk; in the next directory the first one does. Who opens a file for writing may only
 read it, or keep it for long: for him that begins when he has written and closed some in a row. Who cuts or edits file
-after file that is ours alone gets their extents so, without which each would cost a question or an entry too.
+after file that is ours alone gets their extents so, without which each would cost a question or an entry too. Who
+changes one name in directory after directory gets that name in the next ones (``namesakes``).
 
 Where others are at work on the same files they take them back at once, and both sides have lost a round for nothing. As
 read-ahead that thrashes, it is then left off in that directory, for longer each time.
@@ -17,14 +18,16 @@ import math
 import stat
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import filterfalse
 from typing import Any, Optional
 
 import trio
 
+from fusefs.client.namesakes import ITSELF, Above, Namesakes
 from fusefs.client.newest import keep_newest
+from fusefs.client.questions import ALONG_S
 from fusefs.client.repeats import Repeats
 from fusefs.client.session import Session
 from fusefs.client.streak import Streak
@@ -58,11 +61,13 @@ class _Directory:
 
 
 class Claims:
-    """``place`` tells in which directory a file was found, and by what name."""
+    """``place`` tells in which directory a file was found, and by what name; ``above`` the same of a directory."""
 
-    def __init__(self, session: Session, place: Callable[[int], Optional[tuple[int, bytes]]]) -> None:
+    def __init__(self, session: Session, place: Above, above: Above) -> None:
         self._session = session
         self._place = place
+        self._above = above
+        self._namesakes = Namesakes(session, above)
         self._directories: OrderedDict[int, _Directory] = OrderedDict()
         self._repeats = Repeats()
         self._claimed_s = -math.inf  # when was asked last, and with success
@@ -83,11 +88,12 @@ class Claims:
         if not self._wanting(ino, data) or not self._session.journal.open:
             return False
         place = self._place(ino)
+        if place is None and self._above(ino) and await self._across(ino, ITSELF, [ino], False):
+            return True
         if not self._shared(ino) and not (place and self._in_order(*place)):
-            return False
-        if place is not None:
-            record = self._session.leases.facts.peek(place[0])
-            return record is not None and record.names.get(place[1]) == ino and await self._from(*place, (), data)
+            return place is not None and await self._across(*place, [ino], data)
+        if place is not None and self._session.leases.name(*place, self._session.now_s()) == ino:
+            return await self._from(*place, (), data)
         return self._claimed_s > trio.current_time() - SOON_S and await self._claim([ino], [ino], data)
 
     def _in_order(self, parent: int, name: bytes) -> bool:
@@ -138,6 +144,8 @@ class Claims:
             self._entered.end()
             return False
         goes_on = self._entered.extend(now_s) > ENTERED
+        if await self._across(ino, ITSELF, [ino], False):
+            return True
         return goes_on and self._paused_s <= now_s and await self._claim([ino], [ino], False)
 
     @property
@@ -174,8 +182,10 @@ class Claims:
             return False
         window = self._window(parent, name)
         directory = self._directories[parent]
-        if self._thrashes(directory, needed) or not window:
+        if self._thrashes(directory, needed):
             return False
+        if not window:
+            return await self._across(parent, name, [ino, *needed], data)
         names = record.ordered() if record.complete else [name]
         at = bisect_left(names, name)
         if len(names) <= window:  # cp(1) and rm(1) may go through them in any order
@@ -185,15 +195,44 @@ class Claims:
         else:
             following = names[at : at + window]
         directory.first, directory.until, directory.entry = following[0], following[-1], journal.newest
-        inos = [*needed, *map(record.names.__getitem__, following)]
-        if data and not self._shared(ino):  # for extents alone nothing is taken from others
-            inos = list(filterfalse(self._shared, inos))
-        return await self._claim([ino, *needed], [one for one in inos if self._wanting(one, data)], data)
+        return await self._claim([ino, *needed], [*needed, *map(record.names.__getitem__, following)], data)
+
+    async def _across(self, parent: int, name: bytes, needed: list[int], data: bool) -> bool:
+        """Ask for what is ``needed``, and for the same in the next directories: for what the name means there, and for
+        themselves where this one is needed. Their other files are left to whoever has them. Waits no longer than
+        ``ALONG_S``: a mount that stands still may have what is never going to be changed."""
+        session = self._session
+        directories = self._namesakes.directories(parent, name) if self._paused_s <= trio.current_time() else []
+        if not directories:
+            return False
+        under = session.standing
+        with trio.move_on_after(ALONG_S):
+            if not self._for_extents(needed[0], data) and (unknown := self._namesakes.unknown(directories, name)):
+                await session.apply_for(*unknown)  # first: what is taken from an owner is given only to who asks again
+                session.believe(under)
+            inos, now_s = list(needed), session.now_s()
+            for directory in directories:
+                if ino := directory if name == ITSELF else session.leases.name(directory, name, now_s):
+                    inos += (ino, directory) if parent in needed else (ino,)
+            return await self._ask(needed, list(dict.fromkeys(inos)), data)
+        self._namesakes.pause()
+        session.believe(under)
+        return False
 
     async def _claim(self, needed: list[int], inos: list[int], data: bool) -> bool:
+        """As ``_ask``; after that the first change in another directory is reason enough."""
+        if granted := await self._ask(needed, inos, data):
+            self._claimed_s = trio.current_time()
+        return granted
+
+    async def _ask(self, needed: list[int], inos: list[int], data: bool) -> bool:
         """Ask for the leases on ``inos``; return whether those that are ``needed`` are ours alone now.
 
         Raises IO where locks have ended meanwhile, as ``Session.believe``."""
+        if self._for_extents(needed[0], data):
+            inos = list(filterfalse(self._shared, inos))
+        if not (inos := [ino for ino in inos if self._wanting(ino, data)]):
+            return True
         self._claims += 1
         self._inodes += len(inos)
         under = self._session.standing
@@ -203,7 +242,6 @@ class Claims:
         if any(map(self._shared, needed)):
             self._denied()
             return False
-        self._claimed_s = trio.current_time()
         return True
 
     def _thrashes(self, directory: _Directory, needed: tuple[int, ...]) -> bool:
@@ -228,6 +266,10 @@ class Claims:
         """Whether something is known of an inode that is not ours alone, or was not when its attributes were told."""
         record = self._session.leases.facts.peek(ino)
         return record is not None and (record.attr is None or not record.exclusive)
+
+    def _for_extents(self, ino: int, data: bool) -> bool:
+        """Whether nothing else is lacking of this one. For those alone nothing is taken from others."""
+        return data and not self._shared(ino)
 
     def _wanting(self, ino: int, data: bool) -> bool:
         """Whether a claim would bring anything."""

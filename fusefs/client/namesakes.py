@@ -1,32 +1,37 @@
-"""One name in directory after directory, as for ``cat */result`` or ``ls */.git/HEAD``: where it is wanted next.
+"""One name in directory after directory, as for ``cat */result`` or ``rm */.git/index.lock``: where it is wanted next.
 
 No directory sees enough of that to be worth a listing, which would also take the other files in it from whoever writes
-them. But the directories are those of one parent, in the order of their names. Guesses, never an answer.
+them. But the directories are those of one parent, in the order of their names, or backwards, as bash(1) expands a
+pattern. Guesses, never an answer.
 
 Mounts that share out such directories and work in them would take each other's leases so, and each change would be an
-entry of the log. So where others use the parent, nothing is guessed for a mount that makes changes between its steps.
+entry of the log. So where others use the parent, a mount that makes changes between its steps may leave out no
+directory that has the name, and its run ends where somebody has come for what was guessed.
 """
 
 from __future__ import annotations
 
 import math
 import stat
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Optional
 
 from fusefs.client.newest import keep_newest
 from fusefs.client.session import Session
+from metadata.api import Lookup, Query
 from node.wire.limits import SESSION_LEASE_S
 
 DEPTH_MAX = 3  # names behind the one that varies
-RUN_MIN, RUN_MAX = 4, 256  # directories in rising order before a guess; more after each that could not be made
+RUN_MIN, RUN_MAX = 4, 256  # directories in order before a guess; more after each that could not be made, or was wrong
 NEAR = 4  # names from one of them to the next
 WINDOW_MIN, WINDOW_MAX = 8, 128  # names
 RUNS_MAX = 256
+ITSELF = b""  # as the last name of a path: the directory
 
+Path = tuple[bytes, ...]
 Above = Callable[[int], Optional[tuple[int, bytes]]]
 
 
@@ -35,15 +40,43 @@ class _Run:
     """How far somebody has come with one path, by the names of the directories below which he has used it."""
 
     last: bytes = b""
+    backwards: bool = False
     length: int = 0
     needed: int = RUN_MIN
     window: int = 0
     edge: bytes = b""  # the last that was guessed
     mark: bytes = b""  # from here on more are
     changes: object = None  # ``Session.changes`` at the last step
+    rival: bool = False  # changes were made since the step before, where others may do the same
+
+    def step(self, name: bytes) -> None:
+        """He has come to another one."""
+        if self.last and self.backwards != (name < self.last):
+            self.end()
+            self.backwards, self.length = not self.backwards, 1
+        self.last = name
+        self.length += 1
+
+    def short_of(self, name: bytes) -> bool:
+        """Whether he has yet to come to this one."""
+        return bool(name) and name != self.last and self.backwards == (name < self.last)
+
+    def passed(self, names: list[bytes], name: bytes) -> int:
+        """How many of these, which are sorted, he has had when he has had that one."""
+        if not name:
+            return 0
+        return len(names) - bisect_left(names, name) if self.backwards else bisect_right(names, name)
+
+    def among(self, names: list[bytes], start: int, stop: int) -> list[bytes]:
+        """A slice of them, counted and ordered as he goes."""
+        return [names[~at if self.backwards else at] for at in range(start, min(stop, len(names)))]
 
     def end(self) -> None:
         self.length, self.window, self.edge, self.mark = 0, 0, b"", b""
+
+    def fail(self) -> None:
+        self.end()
+        self.needed = min(2 * self.needed, RUN_MAX)
 
 
 class Namesakes:
@@ -52,7 +85,7 @@ class Namesakes:
     def __init__(self, session: Session, above: Above) -> None:
         self._session = session
         self._above = above
-        self._runs: OrderedDict[tuple[int, tuple[bytes, ...]], _Run] = OrderedDict()  # by parent and path
+        self._runs: OrderedDict[tuple[int, Path], _Run] = OrderedDict()  # by parent and path
         self._paused_s = -math.inf  # until when
 
     def pause(self) -> None:
@@ -61,7 +94,13 @@ class Namesakes:
 
     def directories(self, directory: int, name: bytes) -> list[int]:
         """This name has to be asked for. Return the directories in which it is likely to be next, each once."""
-        return self._following(directory, name, WINDOW_MAX, to_end=False)
+        following = self._following(directory, name, WINDOW_MAX, to_end=False)
+        return [attr.ino for attr in self._session.leases.facts.attrs(following) if stat.S_ISDIR(attr.mode)]
+
+    def unknown(self, directories: Iterable[int], name: bytes) -> list[Query]:
+        """What it takes to know a name in all of these."""
+        now_s = self._session.now_s()
+        return [Lookup(ino, name) for ino in directories if self._walk(ino, (name,), now_s) is None]
 
     def files(self, directory: int, name: bytes, most: int) -> list[int]:
         """What this name means is used. Return what it means in the next directories, each once."""
@@ -70,56 +109,60 @@ class Namesakes:
     def _following(self, directory: int, name: bytes, most: int, *, to_end: bool) -> list[int]:
         if self._session.now_s() < self._paused_s:
             return []
-        path: tuple[bytes, ...] = (name,)
+        path: Path = (name,)
         while len(path) <= DEPTH_MAX and (place := self._above(directory)) is not None:
             directory, here = place
             run = self._runs.get((directory, path)) or _Run()
             keep_newest(self._runs, (directory, path), run, RUNS_MAX)
-            before, run.last = run.last, here
-            changes, run.changes = run.changes, self._session.changes
-            if here < before or (changes != run.changes and not self._ours(directory)):
-                run.end()
-            run.length += here != before
-            if here > before and run.length >= run.needed:
-                followed = path if to_end else path[:-1]
-                return [] if here < run.mark else self._window(run, directory, before, followed, most)
+            if here != (before := run.last):
+                run.step(here)
+                self._judge(run, directory, asked=not to_end)
+                if run.length >= run.needed:
+                    return [] if run.short_of(run.mark) else self._window(run, directory, before, path, most, to_end)
             path = here, *path
         return []
 
-    def _ours(self, ino: int) -> bool:
-        record = self._session.leases.facts.peek(ino)
-        return record is not None and record.exclusive
+    def _judge(self, run: _Run, parent: int, *, asked: bool) -> None:
+        """After a step. Unless steps are only those that had to be ``asked`` for, they tell nothing of a guess."""
+        record = self._session.leases.facts.peek(parent)
+        changes, run.changes = run.changes, self._session.changes
+        run.rival = changes not in (None, run.changes) and not (record and record.exclusive)
+        if run.rival and asked and (run.last == run.edge or run.short_of(run.edge)):
+            run.fail()
 
-    def _window(self, run: _Run, parent: int, before: bytes, path: tuple[bytes, ...], most: int) -> list[int]:
+    def _window(self, run: _Run, parent: int, before: bytes, path: Path, most: int, to_end: bool) -> list[int]:
         """What ``path`` leads to from the next directories of ``parent``, as far as that is known."""
         leases, now_s = self._session.leases, self._session.now_s()
         names = leases.facts.take(parent).ordered() if leases.names(parent, now_s) is not None else []
-        at, edge = bisect_right(names, run.last), bisect_right(names, run.edge)
+        at, edge = run.passed(names, run.last), run.passed(names, run.edge)
         # What was guessed did not have to be asked for, and may have been passed unseen
-        skipped = at - max(bisect_right(names, before), edge if edge < at else 0)
-        window = min(max(2 * run.window, WINDOW_MIN), most) if skipped <= NEAR else 0
+        begin = max(run.passed(names, before), edge if edge < at else 0)
+        near = at - begin <= (WINDOW_MAX if run.rival else NEAR)
+        if near and run.rival:
+            near = all(self._walk(parent, (name, *path), now_s) == 0 for name in run.among(names, begin, at - 1))
+        window = min(max(2 * run.window, WINDOW_MIN), most) if near else 0
         found: dict[bytes, int] = {}
-        for name in names[max(at, edge) : max(at, edge) + window]:
-            if (ino := self._walk(parent, (name, *path), now_s)) is None:
+        for name in run.among(names, max(at, edge), max(at, edge) + window):
+            if (ino := self._walk(parent, (name, *(path if to_end else path[:-1])), now_s)) is None:
                 break
             found[name] = ino
         if found:
-            run.window, run.needed, run.edge, run.mark = window, RUN_MIN, max(found), list(found)[len(found) // 4]
+            run.needed = RUN_MIN if run.window else run.needed  # the last guess was of use
+            run.window, run.edge, run.mark = window, list(found)[-1], list(found)[len(found) // 4]
         elif window and at <= edge:
             run.mark = run.edge
         else:
-            run.end()
-            run.needed = min(2 * run.needed, RUN_MAX)
+            run.fail()
         return list(filter(None, found.values()))
 
-    def _walk(self, ino: int, path: tuple[bytes, ...], now_s: float) -> Optional[int]:
+    def _walk(self, ino: int, path: Path, now_s: float) -> Optional[int]:
         """Where a path leads; 0: nowhere; None: that is not known."""
         leases = self._session.leases
         for name in path:
             attrs = leases.facts.attrs((ino,))
             if attrs and not stat.S_ISDIR(attrs[0].mode):
                 return 0
-            if not (child := leases.name(ino, name, now_s)):
+            if not (child := ino if name == ITSELF else leases.name(ino, name, now_s)):
                 return child
             ino = child
         return ino

@@ -96,9 +96,8 @@ class Prefetch:
         leases, now_s = self._session.leases, self._session.now_s()
         if ino not in leases.facts:  # others change it, so nothing could be remembered
             return []
-        siblings = leases.facts.attrs(self._namesakes.directories(ino, name))
-        if unknown := [one for one in siblings if stat.S_ISDIR(one.mode) and leases.name(one.ino, name, now_s) is None]:
-            return [Lookup(one.ino, name) for one in unknown]
+        if unknown := self._namesakes.unknown(self._namesakes.directories(ino, name), name):
+            return unknown
         return [
             Lookup(ino, other)
             for other, child in self._trails.window(ino)

@@ -130,7 +130,7 @@ class Volume:
         flushing = Flushing(self._files, committer, unwritten, nursery, options.request_timeout_s, closing.erasing)
         self._writeback = WriteBack(self._files, committer, unwritten, flushing, closing, turns, nursery, options)
         parcels = Parcels(committer, nursery, flushing.step)
-        self._claims = Claims(self._session, self._neighbours.place)
+        self._claims = Claims(self._session, self._neighbours.place, self._neighbours.above)
         self._namespace = Namespace(
             self._session, self._files, self._writeback, self._holds, self._prefetch, self._local, self._closing,
             self._claims, coming,

@@ -397,12 +397,14 @@ class Truth:
         self.local += 1
         names = dict(self.names[-1])
         if isinstance(op, api.Make):
-            names[op.name] = result.attr.ino
             self.times[result.attr.ino] = [result.attr.atime_ns]
-        elif isinstance(op, api.Remove):
-            assert names.pop(op.name) == result.ino
-        elif isinstance(op, api.Rename) and op.name != op.new_name:
-            names[op.new_name] = names.pop(op.name)
+            if op.parent == ROOT_INO:
+                names[op.name] = result.attr.ino
+        elif isinstance(op, (api.Remove, api.Rename)):
+            if op.parent == ROOT_INO:
+                assert names.pop(op.name) == result.ino
+            if isinstance(op, api.Rename) and op.new_parent == ROOT_INO:
+                names[op.new_name] = result.ino
         elif isinstance(op, api.SetAttr):
             self.times[op.ino].append(result.attr.atime_ns)
         if names != self.names[-1]:

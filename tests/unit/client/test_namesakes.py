@@ -70,18 +70,22 @@ async def test_one_file_of_each_is_read_in_a_few_requests(path: list[bytes], glo
         assert not any([isinstance(one, api.ReadDir) and one.ino != ROOT_INO for one in queries(world)])
 
 
-async def test_a_name_that_none_has_is_asked_for_in_many_at_once() -> None:
+@pytest.mark.parametrize("step", [1, -1])
+async def test_a_name_that_none_has_is_asked_for_in_many_at_once(step: int) -> None:
+    """bash(1) goes backwards."""
     world = await jobs(PATHS[0])
     async with world.mount() as volume:
         before = world.reads()
-        for number in range(JOBS):
+        for number in range(JOBS)[::step]:
             with pytest.raises(FsError) as raised:
                 await find(volume, number, [b"done"])
             assert raised.value.code is Code.NOT_FOUND
         assert world.reads() - before < JOBS // 10
 
 
-@pytest.mark.parametrize("numbers", [range(0, JOBS, 5), random.Random(1).sample(range(JOBS), JOBS // 4)])
+@pytest.mark.parametrize(
+    "numbers", [range(0, JOBS, 5), range(JOBS)[::-5], random.Random(1).sample(range(JOBS), JOBS // 4)]
+)
 async def test_who_skips_many_or_keeps_no_order_gets_nothing_ahead(numbers: list[int]) -> None:
     world = await jobs(PATHS[0])
     async with world.mount() as volume:
