@@ -66,7 +66,6 @@ class Claims:
     def __init__(self, session: Session, place: Above, above: Above) -> None:
         self._session = session
         self._place = place
-        self._above = above
         self._namesakes = Namesakes(session, above)
         self._directories: OrderedDict[int, _Directory] = OrderedDict()
         self._repeats = Repeats()
@@ -88,7 +87,7 @@ class Claims:
         if not self._wanting(ino, data) or not self._session.journal.open:
             return False
         place = self._place(ino)
-        if place is None and self._above(ino) and await self._across(ino, ITSELF, [ino], False):
+        if place is None and await self._across(ino, ITSELF, [ino], False):  # it may be a directory
             return True
         if not self._shared(ino) and not (place and self._in_order(*place)):
             return place is not None and await self._across(*place, [ino], data)
