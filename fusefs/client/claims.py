@@ -193,7 +193,9 @@ class Claims:
             following = names[max(at + 1 - window, 0) : at + 1]
         else:
             following = names[at : at + window]
-        directory.first, directory.until, directory.entry = following[0], following[-1], journal.newest
+        directory.first, directory.until = following[0], following[-1]
+        if needed:  # of a claim for files alone it says nothing that the directory is shared after it
+            directory.entry = journal.newest
         return await self._claim([ino, *needed], [*needed, *map(record.names.__getitem__, following)], data)
 
     async def _across(self, parent: int, name: bytes, needed: list[int], data: bool) -> bool:
