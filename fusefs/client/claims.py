@@ -6,7 +6,8 @@ file. So the second file that is changed in a directory has the leases on those 
 question that waits for no disk; in the next directory the first one does. Who opens a file for writing may only
 read it, or keep it for long: for him that begins when he has written and closed some in a row. Who cuts or edits file
 after file that is ours alone gets their extents so, without which each would cost a question or an entry too. Who
-changes one name in directory after directory gets that name in the next ones (``namesakes``).
+changes one name in directory after directory gets that name in the next ones (``namesakes``); who changes more, and
+leaves out no directory, their files.
 
 Where others are at work on the same files they take them back at once, and both sides have lost a round for nothing. As
 read-ahead that thrashes, it is then left off in that directory, for longer each time.
@@ -18,14 +19,14 @@ import math
 import stat
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass
 from itertools import filterfalse
 from typing import Any, Optional
 
 import trio
 
-from fusefs.client.namesakes import ITSELF, Above, Namesakes
+from fusefs.client.namesakes import ALL_FILES, ALL_NAMES, ITSELF, SMALL, Above, Namesakes
 from fusefs.client.newest import keep_newest
 from fusefs.client.questions import ALONG_S
 from fusefs.client.repeats import Repeats
@@ -39,6 +40,7 @@ PAUSE_S_MIN, PAUSE_S_MAX = 0.125, 1.0  # after a denial; what others have only l
 IN_VAIN_S_MAX = 8.0  # of the pause in one directory
 USED = 8  # changes that a claim has to serve before it is taken back, or it was in vain
 WINDOW_MIN, WINDOW_MAX = 16, 256  # files that are asked for at once
+BEYOND_MAX = WINDOW_MAX // (SMALL + 1)  # next directories; with their files no more than a window
 WATCHED_MAX = 256
 EDITED = 4  # files in a row
 RISING, RISING_MAX = 4, 256  # names in a row; more where they were far apart
@@ -70,6 +72,7 @@ class Claims:
         self._directories: OrderedDict[int, _Directory] = OrderedDict()
         self._repeats = Repeats()
         self._claimed_s = -math.inf  # when was asked last, and with success
+        self._data_s = -math.inf  # when the content of a file was to be changed last, and could not be here
         self._paused_s = -math.inf  # until when nothing is asked for, after a denial: others want the same
         self._pause_s = 0.0  # for how long that was
         self._edited = Streak()
@@ -86,6 +89,8 @@ class Claims:
         small ones come along; else each would cost a question of its own."""
         if not self._wanting(ino, data) or not self._session.journal.open:
             return False
+        if data:
+            self._data_s = trio.current_time()
         place = self._place(ino)
         if place is None and await self._across(ino, ITSELF, [ino], False):  # it may be a directory
             return True
@@ -183,8 +188,10 @@ class Claims:
         directory = self._directories[parent]
         if self._thrashes(directory, needed):
             return False
+        if not (window and record.complete) and (directories := self._next(parent, name)):
+            return await self._briefly(self._in_each(directories, parent, name, [ino, *needed], data))
         if not window:
-            return await self._across(parent, name, [ino, *needed], data)
+            return False
         names = record.ordered() if record.complete else [name]
         at = bisect_left(names, name)
         if len(names) <= window:  # cp(1) and rm(1) may go through them in any order
@@ -196,28 +203,48 @@ class Claims:
         directory.first, directory.until = following[0], following[-1]
         if needed:  # of a claim for files alone it says nothing that the directory is shared after it
             directory.entry = journal.newest
-        return await self._claim([ino, *needed], [*needed, *map(record.names.__getitem__, following)], data)
+        inos = [*needed, *map(record.names.__getitem__, following)]
+        beyond = self._beyond(parent, itself=bool(needed))
+        claim = self._claim([ino, *needed], list(dict.fromkeys(inos + beyond)), data)
+        return await (self._briefly(claim) if beyond else claim)
+
+    def _beyond(self, parent: int, *, itself: bool) -> list[int]:
+        """Files of this directory are asked for, and it ``itself`` or not. Return the same of the next ones, for who
+        goes through all, where they are small."""
+        inos: list[int] = []
+        for ino in self._namesakes.wholes(parent, ALL_NAMES if itself else ALL_FILES, BEYOND_MAX):
+            inos += filter(None, [ino if itself else 0, *self._session.leases.facts.take(ino).names.values()])
+        return inos
 
     async def _across(self, parent: int, name: bytes, needed: list[int], data: bool) -> bool:
-        """Ask for what is ``needed``, and for the same in the next directories: for what the name means there, and for
-        themselves where this one is needed. Their other files are left to whoever has them. Waits no longer than
-        ``ALONG_S``: a mount that stands still may have what is never going to be changed."""
+        """As ``_in_each``, where the next directories can be guessed."""
+        directories = self._next(parent, name)
+        return bool(directories) and await self._briefly(self._in_each(directories, parent, name, needed, data))
+
+    def _next(self, parent: int, name: bytes) -> list[int]:
+        return self._namesakes.directories(parent, name) if self._paused_s <= trio.current_time() else []
+
+    async def _in_each(self, directories: list[int], parent: int, name: bytes, needed: list[int], data: bool) -> bool:
+        """Ask for what is ``needed``, and for the same in other directories: for what the name means there, and for
+        themselves where this one is needed. Their other files are left to whoever has them."""
         session = self._session
-        directories = self._namesakes.directories(parent, name) if self._paused_s <= trio.current_time() else []
-        if not directories:
-            return False
-        under = session.standing
+        if not self._for_extents(needed[0], data) and (unknown := self._namesakes.unknown(directories, name)):
+            under = session.standing
+            await session.apply_for(*unknown)  # first: what is taken from an owner is given only to who asks again
+            session.believe(under)
+        inos, now_s = list(needed), session.now_s()
+        for directory in directories:
+            if ino := directory if name == ITSELF else session.leases.name(directory, name, now_s):
+                inos += (ino, directory) if parent in needed else (ino,)
+        return await self._ask(needed, list(dict.fromkeys(inos)), data)
+
+    async def _briefly(self, guess: Awaitable[bool]) -> bool:
+        """Wait no longer than ``ALONG_S``: a mount that stands still may have what is never going to be changed."""
+        under = self._session.standing
         with trio.move_on_after(ALONG_S):
-            if not self._for_extents(needed[0], data) and (unknown := self._namesakes.unknown(directories, name)):
-                await session.apply_for(*unknown)  # first: what is taken from an owner is given only to who asks again
-                session.believe(under)
-            inos, now_s = list(needed), session.now_s()
-            for directory in directories:
-                if ino := directory if name == ITSELF else session.leases.name(directory, name, now_s):
-                    inos += (ino, directory) if parent in needed else (ino,)
-            return await self._ask(needed, list(dict.fromkeys(inos)), data)
+            return await guess
         self._namesakes.pause()
-        session.believe(under)
+        self._session.believe(under)
         return False
 
     async def _claim(self, needed: list[int], inos: list[int], data: bool) -> bool:
@@ -237,7 +264,8 @@ class Claims:
         self._claims += 1
         self._inodes += len(inos)
         under = self._session.standing
-        layouts = [GetExtents(ino, 0, BLOCK_BYTES_MAX) for ino in inos if data and self._lacks_layout(ino)]
+        edits = data or self._data_s > trio.current_time() - SOON_S  # also files that come for the sake of their names
+        layouts = [GetExtents(ino, 0, BLOCK_BYTES_MAX) for ino in inos if edits and self._lacks_layout(ino)]
         await self._session.apply_for(*map(GetAttr, inos), *layouts, own=True)
         self._session.believe(under)
         if any(map(self._shared, needed)):

@@ -7,6 +7,8 @@ pattern. Guesses, never an answer.
 Mounts that share out such directories and work in them would take each other's leases so, and each change would be an
 entry of the log. So where others use the parent, a mount that makes changes between its steps may leave out no
 directory that has the name, and its run ends where somebody has come for what was guessed.
+
+Who wants all of each small directory, as ``rm -r`` does, is followed in the same way. He may never leave one out.
 """
 
 from __future__ import annotations
@@ -30,6 +32,8 @@ NEAR = 4  # names from one of them to the next
 WINDOW_MIN, WINDOW_MAX = 8, 128  # names
 RUNS_MAX = 256
 ITSELF = b""  # as the last name of a path: the directory
+ALL_FILES, ALL_NAMES = WHOLES = b"/files", b"/names"  # or all in it, where it is small; no real name has a slash
+SMALL = 16  # names
 
 Path = tuple[bytes, ...]
 Above = Callable[[int], Optional[tuple[int, bytes]]]
@@ -94,7 +98,7 @@ class Namesakes:
 
     def directories(self, directory: int, name: bytes) -> list[int]:
         """This name has to be asked for. Return the directories in which it is likely to be next, each once."""
-        following = self._following(directory, name, WINDOW_MAX, to_end=False)
+        following = self._following(directory, name, WINDOW_MAX, to_end=False, asked=True)
         return [attr.ino for attr in self._session.leases.facts.attrs(following) if stat.S_ISDIR(attr.mode)]
 
     def unknown(self, directories: Iterable[int], name: bytes) -> list[Query]:
@@ -104,9 +108,16 @@ class Namesakes:
 
     def files(self, directory: int, name: bytes, most: int) -> list[int]:
         """What this name means is used. Return what it means in the next directories, each once."""
-        return self._following(directory, name, min(most, WINDOW_MAX), to_end=True)
+        return self._following(directory, name, min(most, WINDOW_MAX), to_end=True, asked=False)
 
-    def _following(self, directory: int, name: bytes, most: int, *, to_end: bool) -> list[int]:
+    def wholes(self, directory: int, what: bytes, most: int) -> list[int]:
+        """One of ``WHOLES`` has to be asked for in this directory. Return those in which it is likely to be next, each
+        once. Only small ones count, whose names are known."""
+        if not self._walk(directory, (what,), self._session.now_s()):
+            return []
+        return self._following(directory, what, most, to_end=True, asked=True)
+
+    def _following(self, directory: int, name: bytes, most: int, *, to_end: bool, asked: bool) -> list[int]:
         if self._session.now_s() < self._paused_s:
             return []
         path: Path = (name,)
@@ -116,7 +127,7 @@ class Namesakes:
             keep_newest(self._runs, (directory, path), run, RUNS_MAX)
             if here != (before := run.last):
                 run.step(here)
-                self._judge(run, directory, asked=not to_end)
+                self._judge(run, directory, asked=asked)
                 if run.length >= run.needed:
                     return [] if run.short_of(run.mark) else self._window(run, directory, before, path, most, to_end)
             path = here, *path
@@ -137,8 +148,9 @@ class Namesakes:
         at, edge = run.passed(names, run.last), run.passed(names, run.edge)
         # What was guessed did not have to be asked for, and may have been passed unseen
         begin = max(run.passed(names, before), edge if edge < at else 0)
-        near = at - begin <= (WINDOW_MAX if run.rival else NEAR)
-        if near and run.rival:
+        leaves_none = run.rival or path[-1] in WHOLES
+        near = at - begin <= (WINDOW_MAX if leaves_none else NEAR)
+        if near and leaves_none:
             near = all(self._walk(parent, (name, *path), now_s) == 0 for name in run.among(names, begin, at - 1))
         window = min(max(2 * run.window, WINDOW_MIN), most) if near else 0
         found: dict[bytes, int] = {}
@@ -162,6 +174,11 @@ class Namesakes:
             attrs = leases.facts.attrs((ino,))
             if attrs and not stat.S_ISDIR(attrs[0].mode):
                 return 0
+            if name in WHOLES:
+                names = leases.names(ino, now_s)
+                if names is None:
+                    return None
+                return ino if 0 < len(names) <= SMALL else 0
             if not (child := ino if name == ITSELF else leases.name(ino, name, now_s)):
                 return child
             ino = child
