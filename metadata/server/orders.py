@@ -15,7 +15,7 @@ from node.wire.limits import HEAL_GROUPS_MAX, HEAL_GROUPS_PER_SERVER_MAX, ORDERS
 from storage.api import DropGroup, DropReport, GroupReport, Order, Report, Scrub, ScrubReport, SyncGroup
 
 TERM_SHIFT = 32
-TRIALS_MAX = 4  # places in the whole cluster that orders whose sources did not answer get before others
+TRIALS_MAX = 4  # places in the whole cluster that orders which are held up get before others
 
 
 @dataclass(slots=True)
@@ -76,8 +76,8 @@ class OrderBook:
         """Set what is to be read now: (server, group, the group's epoch, sources), the most urgent first.
 
         So many are given at once as the bounds allow; who was given stays so until it is done. But those that are held
-        up keep no other one waiting: they come last, each time anew, and in turns. Of those whose sources did not
-        answer a few come first, or beside others that never end nobody would find out that they do again."""
+        up keep no other one waiting: they come last, each time anew, and in turns. Only a few of them come first, or
+        beside others that never end nobody would find out that they can get on again."""
         self._turns += 1
         tasks: dict[Key, Task] = {}
         busy: dict[int, int] = {}
@@ -99,8 +99,8 @@ class OrderBook:
             elif not task.given:
                 waiting.append((server, task))
         waiting.sort(key=lambda item: item[1].turn if item[1].held_up else -1)
-        unanswered = [task.order for _, task in waiting if task.held_up and not task.stuck]
-        trials = unanswered[: TRIALS_MAX - sum([task.on_trial for task in tasks.values()])]
+        held_up = [task.order for _, task in waiting if task.held_up]
+        trials = held_up[: TRIALS_MAX - sum([task.on_trial for task in tasks.values()])]
         for server, task in sorted(waiting, key=lambda item: item[1].order not in trials):
             if under_way < HEAL_GROUPS_MAX and busy.get(server, 0) < HEAL_GROUPS_PER_SERVER_MAX:
                 task.given, task.turn, task.on_trial = True, self._turns, task.order in trials

@@ -432,6 +432,21 @@ def test_orders_whose_sources_answer_again_get_on_beside_groups_that_differ_for_
     assert world.state(2) == "out"
 
 
+def test_orders_that_were_stuck_get_on_beside_groups_that_differ_for_good() -> None:
+    """The servers are so slow that those groups never leave a place free."""
+    world = World(4, 3)
+    world.write(1500)
+    world.servers[1].tells = world.servers[1].gives = False
+    world.elect()
+    world.rest()
+    _ask_for(world, "drain", 2)
+    for step in range(200):
+        for number in (2, 3, 4):
+            world.servers[number].unreadable = world.committed if step < 10 else set()
+        world.step(working=step % 2 == 0)
+    assert world.state(2) == "out"
+
+
 def test_what_a_group_lacks_that_never_rests_is_known_and_comes() -> None:
     world = World(3, 3)
     world.write(200)

@@ -72,7 +72,7 @@ def test_orders_that_are_stuck_are_repeated_in_turns() -> None:
     wanted = [(7, group, 20, frozenset({8})) for group in range(3 * HEAL_GROUPS_PER_SERVER_MAX)]
     for _ in range(2):
         given = set()
-        for _ in range(3):
+        for _ in range(4):  # three, but for the places that go to those on trial
             book.want(wanted)
             for order in book.orders_for(7, 64):
                 assert isinstance(order, SyncGroup)
