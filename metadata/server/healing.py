@@ -287,8 +287,11 @@ class Healing:
             copies, planned = live_copies(group, view), readings(group, view, number in self._reconcile)
             if number in unread and not group.changing:
                 planned |= self._consult(number, group, view, read, unread[number])
-            wanted += [(copies, number, one, group.changed, frozenset(sources)) for one, sources in planned.items()]
-        # In turns among those that lack as many copies: groups that keep differing come again and again
+            for one, sources in planned.items():
+                urgency = volume.replicas if self.orders.is_repeated(one, number, group.changed) else copies
+                wanted.append((urgency, number, one, group.changed, frozenset(sources)))
+        # In turns among those that lack as many copies: groups that keep differing come again and again, and are
+        # urgent only the first time
         wanted.sort(key=lambda item: (min(item[0], volume.replicas), self.orders.seniority(item[2], item[1])))
         self.orders.want([(server, number, epoch, sources) for _, number, server, epoch, sources in wanted])
         drops = {}

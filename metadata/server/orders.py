@@ -34,6 +34,7 @@ class Task:
     failed: frozenset[int] = frozenset()  # sources that did not answer, as last reported
     without: frozenset[int] = frozenset()  # sources that are left out for that
     before: frozenset[int] = frozenset()  # sources that were read to their end by the orders that this one replaces
+    repeated: bool = False  # one of those has got all that it could
 
     @property
     def read(self) -> frozenset[int]:
@@ -90,7 +91,10 @@ class OrderBook:
             elif task.failed and not task.done:
                 without = task.without | task.failed if task.asked - task.failed else frozenset()
                 if without != task.without:
-                    task = Task(self._number(), epoch, sources, given=task.given, without=without, before=task.before)
+                    task = Task(
+                        self._number(), epoch, sources, given=task.given, without=without, before=task.before,
+                        repeated=task.repeated,
+                    )
             tasks[server, group] = task
             task.given = task.given and (task.on_trial or not task.held_up)
             if task.given and not task.done:
@@ -113,14 +117,15 @@ class OrderBook:
         large group takes long. ``together``: nor are those who wait for him, because several have to have read."""
         tasks = {key: self.tasks[key] for server in members if (key := (server, group)) in self.tasks}
         if not together or all(task.done or task.stuck for task in tasks.values()):
-            for key in [key for key, task in tasks.items() if task.done]:
-                del self.tasks[key]
+            for key, task in tasks.items():
+                if task.done:
+                    self.tasks[key] = Task(self._number(), task.epoch, task.sources, repeated=True)
 
     def widen(self) -> None:
         """Who has got all that he can without some of his sources asks them again. What he has read still counts."""
         for key, task in self.tasks.items():
             if task.without and (task.done or task.stuck):
-                self.tasks[key] = Task(self._number(), task.epoch, task.sources, before=task.read)
+                self.tasks[key] = Task(self._number(), task.epoch, task.sources, before=task.read, repeated=True)
 
     def drop(self, wanted: Mapping[Key, int], groups: int, pg_epoch: int) -> None:
         """Set what servers are to give up by the table of ``pg_epoch``: (server, group) -> the group's epoch."""
@@ -178,6 +183,11 @@ class OrderBook:
         """Lower for an order to read that was made earlier; the highest where there is none yet."""
         task = self.tasks.get((server, group))
         return task.order if task is not None else self._last + 1
+
+    def is_repeated(self, server: int, group: int, epoch: int) -> bool:
+        """Whether this server has read this group before, as far as it could, since its epoch."""
+        task = self.tasks.get((server, group))
+        return task is not None and task.repeated and task.epoch == epoch
 
     def held_up(self) -> set[int]:
         """The groups of which somebody cannot get, or cannot keep, all that he is to read."""

@@ -447,6 +447,23 @@ def test_orders_that_were_stuck_get_on_beside_groups_that_differ_for_good() -> N
     assert world.state(2) == "out"
 
 
+def test_groups_that_are_short_and_differ_for_good_do_not_take_every_turn() -> None:
+    """They are more urgent, and the servers so slow that they never leave a place free."""
+    world = World(4, 3)
+    world.write(1000)
+    world.servers[1].tells = world.servers[1].gives = False
+    world.elect()
+    world.rest()
+    world.servers[2].up = False
+    for _ in range(70):
+        world.step()
+    lost = {block for block in world.servers[4].blocks if 2 not in world.table[block[0]]}
+    world.servers[3].blocks -= lost
+    for step in range(150):
+        world.step(working=step % 3 == 0)
+    assert lost and lost <= world.servers[3].blocks
+
+
 def test_what_a_group_lacks_that_never_rests_is_known_and_comes() -> None:
     world = World(3, 3)
     world.write(200)
