@@ -93,7 +93,8 @@ class OrderBook:
                 if without != task.without:
                     task = Task(
                         self._number(), epoch, sources, given=task.given, without=without, before=task.before,
-                        repeated=task.repeated,
+                        repeated=task.repeated, turn=task.turn,
+                        failed=frozenset() if without else sources,  # all have, one after the other
                     )
             tasks[server, group] = task
             task.given = task.given and (task.on_trial or not task.held_up)

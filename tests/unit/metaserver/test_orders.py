@@ -82,6 +82,20 @@ def test_orders_that_are_stuck_are_repeated_in_turns() -> None:
         assert len(given) == len(wanted)
 
 
+def test_orders_whose_sources_fail_one_after_the_other_make_way() -> None:
+    """One refuses at once, and that is reported while the call to the other has yet to time out."""
+    book, last = OrderBook(3), HEAL_GROUPS_PER_SERVER_MAX
+    wanted = [(7, group, 20, frozenset({8, 9} if group < last else {6})) for group in range(last + 1)]
+    for _ in range(6):
+        book.want(wanted)
+        for order in book.orders_for(7, 64):
+            assert isinstance(order, SyncGroup)
+            done = order.group == last
+            failed = () if done else order.sources[:1]
+            book.reported(7, [GroupReport(order.order, order.group, 64, 20, done, 0, 0, 0, 0, 0, b"", 0, failed)])
+    assert book.read_by(last, 20, (7,)) == {7: {6}}
+
+
 def test_a_source_that_was_left_out_is_asked_again_while_what_was_read_counts() -> None:
     book, wanted = OrderBook(3), [(7, 5, 20, frozenset({8, 9})), (8, 5, 20, frozenset({7, 9}))]
     for complete, failed in ((False, (9,)), (True, ())):
