@@ -378,7 +378,7 @@ class GroupReport(msgspec.Struct, frozen=True, array_like=True, tag=1):
     stored_bytes: int
     digest: bytes
     touches: int
-    failed: tuple[int, ...] = ()  # sources that did not answer when last asked
+    failed: tuple[int, ...] = ()  # sources that did not answer in this round, or in the last if no block came since
     stuck: bool = False  # all did, and still blocks lack: none of them can read these, or there is no room here
 
 

@@ -80,7 +80,7 @@ class Progress(NamedTuple):
     missing: int
     missing_bytes: int
     pulled: int
-    failed: tuple[int, ...]
+    failed: tuple[int, ...]  # in this round; and in the last one, until a block comes or this one ends
     stuck: bool  # in the last round all sources answered, and blocks could not be had or kept
 
 
@@ -104,6 +104,7 @@ class GroupSync:
         self._pulled = 0
         self._complete = not self._order
         self._stuck = False
+        self._failed: set[int] = set()  # in the last round: most of the next may pass before their calls time out
         self._pause_s = SYNC_PAUSE_S_MIN
         self._resume_s: Optional[float] = None  # between rounds
         self._begin()
@@ -184,9 +185,9 @@ class GroupSync:
         return not (asking or self._wanted or self._pulling or self._stale or self._raising)
 
     def _end_round(self, now_s: float) -> None:
-        failed = any(source.failed for source in self._sources.values())
-        self._stuck = bool(self._given_up) and not failed
-        if not failed and not self._given_up:
+        self._failed = {server for server, source in self._sources.items() if source.failed}
+        self._stuck = bool(self._given_up) and not self._failed
+        if not self._failed and not self._given_up:
             self._complete = True
             return
         self._resume_s = now_s + self._pause_s
@@ -250,6 +251,7 @@ class GroupSync:
             if each.block in stored:
                 self._pulled += 1
                 self._pause_s = SYNC_PAUSE_S_MIN
+                self._failed.clear()
                 continue
             each.holders = [one for one in each.holders if one != pull.server and not self._sources[one].failed]
             if each.block in refused:
@@ -308,6 +310,6 @@ class GroupSync:
     def progress(self) -> Progress:
         """Where it stands."""
         lacking = [*self._wanted, *self._pulling.values()]
-        failed = tuple([server for server, source in self._sources.items() if source.failed])
+        failed = tuple([server for server, source in self._sources.items() if source.failed or server in self._failed])
         lacking_bytes = sum(each.stored for each in lacking) + self._given_up_bytes
         return Progress(self._complete, len(lacking) + self._given_up, lacking_bytes, self._pulled, failed, self._stuck)

@@ -156,11 +156,26 @@ def test_a_source_that_is_down_keeps_the_group_incomplete() -> None:
     for _ in range(50):
         world.step()
     assert not world.core.progress.complete
-    assert world.core.progress.failed in ((3,), ())
+    assert world.core.progress.failed == (3,)
     assert world.own == {name(1): 1}, "what there is, is here already"
     world.down.clear()
     world.run()
     assert len(world.own) == 2
+
+
+def test_a_source_that_times_out_is_named_until_it_gives_something() -> None:
+    """Reports are made while the next call to it is out, and hardly ever in the pause before."""
+    world = World(Random(1), {}, {2: {name(n): 1 for n in range(50)}})
+    world.down = {2}
+    world.step()
+    world.step()
+    world.out += world.core.actions(1.0)
+    assert world.out and world.core.progress.failed == (2,)
+    world.down.clear()
+    while not world.own:
+        world.step()
+    state = world.core.progress
+    assert not state.complete and not state.failed
 
 
 def test_pauses_grow() -> None:
