@@ -35,6 +35,7 @@ class Task:
     without: frozenset[int] = frozenset()  # sources that are left out for that
     before: frozenset[int] = frozenset()  # sources that were read to their end by the orders that this one replaces
     repeated: bool = False  # one of those has got all that it could
+    in_vain: bool = False  # it or one of those did not get on, and no block has come since: a new try is no progress
 
     @property
     def read(self) -> frozenset[int]:
@@ -93,7 +94,7 @@ class OrderBook:
                 if without != task.without:
                     task = Task(
                         self._number(), epoch, sources, given=task.given, without=without, before=task.before,
-                        repeated=task.repeated, turn=task.turn,
+                        repeated=task.repeated, turn=task.turn, in_vain=task.in_vain,
                         failed=frozenset() if without else sources,  # all have, one after the other
                     )
             tasks[server, group] = task
@@ -118,15 +119,18 @@ class OrderBook:
         large group takes long. ``together``: nor are those who wait for him, because several have to have read."""
         tasks = {key: self.tasks[key] for server in members if (key := (server, group)) in self.tasks}
         if not together or all(task.done or task.stuck for task in tasks.values()):
+            in_vain = together and any(task.without for task in tasks.values())  # they have waited for that source
             for key, task in tasks.items():
                 if task.done:
-                    self.tasks[key] = Task(self._number(), task.epoch, task.sources, repeated=True)
+                    self.tasks[key] = Task(self._number(), task.epoch, task.sources, repeated=True, in_vain=in_vain)
 
     def widen(self) -> None:
         """Who has got all that he can without some of his sources asks them again. What he has read still counts."""
         for key, task in self.tasks.items():
             if task.without and (task.done or task.stuck):
-                self.tasks[key] = Task(self._number(), task.epoch, task.sources, before=task.read, repeated=True)
+                self.tasks[key] = Task(
+                    self._number(), task.epoch, task.sources, before=task.read, repeated=True, in_vain=task.in_vain
+                )
 
     def drop(self, wanted: Mapping[Key, int], groups: int, pg_epoch: int) -> None:
         """Set what servers are to give up by the table of ``pg_epoch``: (server, group) -> the group's epoch."""
@@ -168,6 +172,8 @@ class OrderBook:
                     task.done = task.done or report.complete
                     task.stuck, task.on_trial = report.stuck and not task.done, False
                     task.failed = task.asked.intersection(report.failed)
+                    got_on = task.done or report.pulled > task.pulled
+                    task.in_vain = task.held_up or (task.in_vain and not got_on)
                     self.pulled += max(0, report.pulled - task.pulled)
                     task.pulled = report.pulled
 
@@ -192,7 +198,7 @@ class OrderBook:
 
     def held_up(self) -> set[int]:
         """The groups of which somebody cannot get, or cannot keep, all that he is to read."""
-        return {group for (_, group), task in self.tasks.items() if task.held_up}
+        return {group for (_, group), task in self.tasks.items() if task.in_vain}
 
     def is_stuck(self, server: int, group: int) -> bool:
         """Whether this server has said so of this group, although its sources answer."""

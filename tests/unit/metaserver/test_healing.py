@@ -464,6 +464,28 @@ def test_groups_that_are_short_and_differ_for_good_do_not_take_every_turn() -> N
     assert lost and lost <= world.servers[3].blocks
 
 
+@pytest.mark.parametrize("why", ["no room", "only copies"])
+def test_a_drain_stays_stuck_while_a_source_that_was_left_out_is_asked_again(why: str) -> None:
+    """Who watches it gives up only when it has been so for half a minute without a break."""
+    world = World(3, 2)
+    world.write(100)
+    world.settle()
+    world.servers[1].gives = False
+    if why == "no room":
+        _ask_for(world, "drain", 2)
+        world.step(working=False)
+        world.servers[3].room = len(world.servers[3].blocks)
+    else:
+        world.servers[1].blocks |= {(number, 0) for number, row in enumerate(world.table) if 1 in row}
+        _ask_for(world, "drain", 1)
+    for _ in range(100):
+        world.step()
+    for _ in range(30):
+        world.step()
+        reply = world.healing.progress(world.volume, world.view, [], [])
+        assert reply.stuck == reply.changing > 0
+
+
 def test_what_a_group_lacks_that_never_rests_is_known_and_comes() -> None:
     world = World(3, 3)
     world.write(200)

@@ -96,6 +96,20 @@ def test_orders_whose_sources_fail_one_after_the_other_make_way() -> None:
     assert book.read_by(last, 20, (7,)) == {7: {6}}
 
 
+def test_a_group_whose_sources_fail_one_after_the_other_is_held_up_until_a_block_comes() -> None:
+    book = OrderBook(3)
+
+    def held_up(*failed: int, pulled: int = 0) -> bool:
+        book.want([(7, 5, 20, frozenset({8, 9}))])
+        (order,) = book.orders_for(7, 64)
+        book.reported(7, [GroupReport(order.order, 5, 64, 20, False, 0, 0, pulled, 0, 0, b"", 0, failed)])
+        return 5 in book.held_up()
+
+    assert not held_up(8)
+    assert held_up(9) and held_up() and held_up(8) and held_up()
+    assert not held_up(pulled=1)
+
+
 def test_a_source_that_was_left_out_is_asked_again_while_what_was_read_counts() -> None:
     book, wanted = OrderBook(3), [(7, 5, 20, frozenset({8, 9})), (8, 5, 20, frozenset({7, 9}))]
     for complete, failed in ((False, (9,)), (True, ())):
