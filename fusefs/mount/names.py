@@ -242,15 +242,15 @@ class Cooling:
 
 
 class Busy:
-    """Requests under way by the directory whose lock the kernel holds for them."""
+    """Requests under way by the directory whose lock the kernel holds for them, or by the name."""
 
     def __init__(self) -> None:
-        self._counts: dict[int, int] = {}
+        self._counts: dict[int | Place, int] = {}
 
-    def enter(self, parent: int) -> None:
+    def enter(self, parent: int | Place) -> None:
         self._counts[parent] = self._counts.get(parent, 0) + 1
 
-    def leave(self, parent: int) -> None:
+    def leave(self, parent: int | Place) -> None:
         left = self._counts[parent] - 1
         if left:
             self._counts[parent] = left
@@ -258,13 +258,19 @@ class Busy:
             del self._counts[parent]
 
     @contextmanager
-    def during(self, parent: int) -> Iterator[None]:
+    def during(self, parent: int | Place) -> Iterator[None]:
         """One such request."""
         self.enter(parent)
         try:
             yield
         finally:
             self.leave(parent)
+
+    def __bool__(self) -> bool:
+        return bool(self._counts)
+
+    def __contains__(self, parent: int | Place) -> bool:
+        return parent in self._counts
 
     def any_of(self, parents: Iterable[int]) -> bool:
         return bool(self._counts) and any(parent in self._counts for parent in parents)

@@ -78,6 +78,7 @@ class Handlers(pyfuse3.Operations):
         self._lengthening = Lengthening(dropper, self._crossings, self.mappable)
         self._handover = Handover(self.mappable, dropper, lambda: self._crossings.idle(), lambda: self.profile.count)
         self.busy = Busy()
+        self.sought = Busy()  # names by their look-ups
         self.profile = Profile()
         self.cache: KernelCache | None = None
         self.statahead: Statahead | None = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import repeat
+from itertools import repeat, takewhile
 from typing import TYPE_CHECKING
 
 import pyfuse3
@@ -99,8 +99,9 @@ class DirectoryHandlers(Handlers):
     def _reply(self, directory: DirHandle, page: Page, token: pyfuse3.ReaddirToken) -> None:
         """With as many entries as there is room for."""
         parent, bare, cache = directory.ino, bool(self.name_only), self.cache
-        plain, attr_s, name_s = ({}, 0.0, 0.0) if cache is None else cache.plain_entries(parent, page)
-        others = (entry for entry in page if entry[0] not in plain)
+        prompt = self._prompt(parent, page)
+        plain, attr_s, name_s = ({}, 0.0, 0.0) if cache is None else cache.plain_entries(parent, prompt)
+        others = (entry for entry in prompt if entry[0] not in plain)
         times_s = repeat(None) if cache is None else cache.entries_s(parent, others, bare=bare)
         last = page[-1][2] if directory.ends(page[-1][2]) and not directory.unleased else 0
         told: dict[bytes, Attr] = {}
@@ -111,7 +112,7 @@ class DirectoryHandlers(Handlers):
                 if fits:
                     told[name] = attr
                     self.whereabouts.told(parent, name, attr)
-            elif (time_s := next(times_s)) is None and bare:
+            elif (time_s := next(times_s, None)) is None and bare:
                 fits = pyfuse3.readdir_reply(token, name, bare_entry(attr.ino, attr.mode, self.name_only), position)
             else:
                 fits = self._look_up(token, parent, name, attr, position, *(time_s or (0.0, 0.0)))
@@ -119,6 +120,12 @@ class DirectoryHandlers(Handlers):
                 break
         if told and cache is not None:
             cache.told_plainly(parent, told, attr_s, name_s)
+
+    def _prompt(self, parent: int, page: Page) -> Page:
+        """The entries that may be believed. At a name that is being looked up the kernel waits for that answer, which
+        may wait for a recall; it would take the rest after that, as if it were new."""
+        sought = self.sought
+        return list(takewhile(lambda entry: (parent, entry[0]) not in sought, page)) if sought else page
 
     def _look_up(
         self, token: pyfuse3.ReaddirToken, parent: int, name: bytes, attr: Attr, position: int, attr_s: float,

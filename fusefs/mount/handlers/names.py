@@ -29,6 +29,10 @@ class NameHandlers(Handlers):
     async def lookup(
         self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
+        with self.sought.during((parent_inode, name)):
+            return await self._lookup(parent_inode, name, ctx)
+
+    async def _lookup(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         cache, asked_s = self.cache, self._crossings.asked_s()
         self._heard(ctx)
         if len(name) > NAME_BYTES_MAX:

@@ -25,12 +25,12 @@ from fusefs.mount.crossing import Crossings
 from fusefs.mount.endured import LONG_S
 from fusefs.mount.incapable import Incapable
 from fusefs.mount.operations import Operations
-from metadata import acl
+from metadata import acl, api
 from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 from tests.harness import LONG, seed
 from tests.seeded import run_seeded
-from tests.unit.client.world import World, own_directory
+from tests.unit.client.world import Gate, World, own_directory
 from tests.unit.state.test_acl import value
 
 from .test_incapable import Table
@@ -235,3 +235,34 @@ async def test_the_dots_are_found_in_a_directory_whose_names_are_all_known() -> 
     async with World(alone=True).mount() as volume:
         top = await own_directory(volume)
         assert [(await volume.lookup(top, name)).ino for name in (b".", b"..")] == [top, ROOT_INO]
+
+
+@pytest.mark.parametrize("name_only", [0, 1 << 40], ids=["attributes", "bare"])
+@pytest.mark.parametrize("plain", [None, Counter[str]()], ids=["handlers", "plain"])
+async def test_a_page_is_not_believed_from_a_name_on_that_is_being_looked_up(
+    plain: Counter[str] | None, name_only: int, autojump_clock: object
+) -> None:
+    """The kernel takes that part when the look-up is answered, which may be after a recall."""
+    world, ctx = World(alone=True), SimpleNamespace(pid=0, uid=0, gid=0)
+    async with world.mount() as volume:
+        top = (await volume.mkdir(ROOT_INO, b"d", 0o755, 0, 0)).ino
+        for name in (b"a", b"b", b"c"):
+            await volume.mknod(top, name, stat.S_IFREG | 0o644, 0, 0, 0)
+
+    async def believed() -> list[bytes]:
+        entries = {name: dict(zip(FIELDS, entry)) for name, entry, _ in await twin.answer("listing", top, ctx)}
+        assert list(entries) == [b".", b"..", b"a", b"b", b"c"]
+        told = {name: entry for name, entry in entries.items() if entry["st_mtime_ns"]}  # the others are bare
+        return [name for name, entry in told.items() if entry["attr_timeout"] or entry["entry_timeout"]]
+
+    async with world.mount() as volume:
+        twin = Twin(volume, plain)
+        twin.operations.name_only = name_only
+        slow = Gate(lambda request: isinstance(request, api.Read) and not slow.reached.is_set())
+        world.member.before.append(slow)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(twin.operations.lookup, top, b"b", ctx)
+            await slow.reached.wait()
+            meanwhile = await believed()
+            slow.opened.set()
+        assert meanwhile == [b"a"] and b"c" in await believed()
