@@ -85,7 +85,8 @@ class KernelNames:
         self._lookers, self._listers = Answered(), Answered()  # for who takes longer than that
         self._listed: dict[int, float] = {}  # directories of which a page was told, when last
         self._renamed: Names = {}  # names carried over without a lease
-        self._forgetting: dict[trio.Event, set[int]] = {}  # who takes names back that may be believed, and where
+        # Who takes names back that may be believed: where, and of which inodes
+        self._forgetting: dict[trio.Event, tuple[set[int], set[int]]] = {}
         self._threads = trio.CapacityLimiter(THREADS_MAX)  # their own: each may wait for a lock that a user keeps
         self._long_s = 0.0  # until when it may believe what it was not told briefly
         self._contended = 0
@@ -230,7 +231,11 @@ class KernelNames:
             return names
 
         places = {*inos, *self._told.parents_of(inos)} if self._forgetting else set()
-        earlier = [done for done, parents in self._forgetting.items() if not parents.isdisjoint(places)]
+        earlier = [
+            done
+            for done, (parents, meant) in self._forgetting.items()
+            if not parents.isdisjoint(places) or not meant.isdisjoint(inos)  # an epoch makes us forget their places
+        ]
         await self._forget(take(), take, NAMES_MAX + len(inos))  # each inode costs such a call anyway
         for done in earlier:  # what they have in hand was not there to be taken
             await done.wait()
@@ -244,10 +249,11 @@ class KernelNames:
     async def _forget(self, names: Names, again: Callable[[], Names], most: int = NAMES_MAX) -> None:
         """``again``: takes those that a rename has carried over meanwhile. ``most``: of them, to go one by one."""
         done = trio.Event()
-        parents = self._forgetting[done] = set()
+        parents, meant = self._forgetting[done] = set(), set()
         try:
             while names:
                 parents.update(names)
+                meant.update(*map(dict.values, names.values()))
                 at_once = self._busy.any_of(names) or sum(map(len, names.values())) > most
                 at_once = at_once and not self._listers.late(names)  # only the lock comes after such a page for certain
                 if (at_once and await self._void(names)) or await self._forget_one_by_one(names):

@@ -95,6 +95,20 @@ async def test_its_own_directory_raises_the_epoch_again_and_leaves_a_thread_at_t
     await until(lambda: kernel.names == [b"n"])
 
 
+async def test_the_recall_of_a_file_in_that_page_waits_for_the_second_epoch_too(
+    leased: Leased, kernel: Kernel, ran: dict[int, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fusefs.mount.entries.MARGIN_S", 0.2)
+    names = listed(leased).names
+    with kernel.lock, names._busy.during(1):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(names.forget, [1])
+            await until(lambda: kernel.epochs > 1)
+            await names.forget([5])
+            assert kernel.epochs == 3
+    await until(lambda: kernel.names == [b"n"])
+
+
 async def test_who_is_answered_again_and_again_is_not_waited_for(ran: dict[int, int]) -> None:
     answered = Answered()
     answered.sent(THREAD, 1)
