@@ -168,6 +168,12 @@ def _filled(group: Group, server: int, view: View, read: Read) -> bool:
     return needed == 0 or (server in read and len(read[server] & able) >= needed)
 
 
+def waiters(group: Group, view: View) -> list[int]:
+    """The filling members that cannot become complete by reading from all who live."""
+    living = frozenset(filter(view.living, group.servers))
+    return [s for s in group.filling if s in living and not _filled(group, s, view, {s: living})]
+
+
 def _may_go(group: Group, leaver: int, view: View, read: Read) -> bool:
     """Whether nothing is only on the leaving one: enough others have read from it, or from a quorum without it."""
     able = {s for s in group.servers if not view.lost(s)}

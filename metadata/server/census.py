@@ -5,6 +5,8 @@ rounds of questions in a row got the very same answers from everybody; then it i
 A group that is written to all the time never gives the same answers twice. Of such a one the least difference in
 CENSUS_BUSY_ROUNDS counts: what is under way comes and goes, what is missing stays. A difference that counts does so
 until it is over, also while it is mended. And it counts at once where a member has just come, and may have missed puts.
+
+A filling member is compared only where it has read what it can and waits for those who are away: that may take weeks.
 """
 
 from __future__ import annotations
@@ -102,16 +104,20 @@ class Census:
         held = self._held.get(server, {}).get(group)
         return (held.blocks, held.digest, held.touches) if held is not None else (0, b"", 0)
 
-    def compare(self, groups: Sequence[Group], view: View, come: Collection[int] = ()) -> None:
+    def compare(
+        self, groups: Sequence[Group], view: View, come: Collection[int] = (), waiting: Collection[tuple[int, int]] = ()
+    ) -> None:
         """After a round of questions: find the groups whose members differ as they did in the round before.
-        ``come``: servers that are compared for the first time since they have come."""
+        ``come``: servers that are compared for the first time since they have come.
+        ``waiting``: (server, group) where a living member fills, has read what it can, and waits."""
         self.differing = set()
         seen: dict[int, _Difference] = {}
         for number, group in enumerate(groups):
-            members = [s for s in group.servers if s not in group.filling and view.living(s) and self.known(s)]
+            filled = [s for s in group.filling if (s, number) in waiting]
+            members = [s for s in (*_complete(group, view), *filled) if self.known(s)]
             answers = tuple([(server, self._contents(server, number)) for server in members])
             if len({contents for _, contents in answers}) > 1:
-                now = seen[number] = _Difference(answers, self._gaps(number, group, view))
+                now = seen[number] = _Difference(answers, self._gaps(number, group, view, filled))
                 before = self._seen.get(number)
                 if any(server in come for server in members) or (before is not None and before.answers == answers):
                     now.busy = now.least
@@ -143,13 +149,15 @@ class Census:
         blocks = self.size(number, group)
         short = max(view.replicas - live_copies(group, view), 0) * blocks
         if number in self.differing:
-            short += self._seen[number].busy or self._gaps(number, group, view)
+            seen = self._seen[number]
+            counted = any(server in group.filling for server, _ in seen.answers)  # as lacking all
+            short += seen.busy if seen.busy and not counted else self._gaps(number, group, view)
         return max(short, self.damaged_in(number, group))
 
-    def _gaps(self, number: int, group: Group, view: View) -> int:
-        """What the members lack, one compared with another."""
-        members = [s for s in group.servers if s not in group.filling and view.living(s)]
-        blocks = self.size(number, group)
+    def _gaps(self, number: int, group: Group, view: View, filled: Sequence[int] = ()) -> int:
+        """What the complete members and these lack, one compared with another."""
+        members = [*_complete(group, view), *filled]
+        blocks = max([self.size(number, group), *[self.blocks(server, number) for server in filled]])
         # Of those that have the most blocks, the first by number is taken as the one that has all.
         fullest = min(members, key=lambda server: (-self.blocks(server, number), server), default=0)
         whole = self._contents(fullest, number)[1]
@@ -166,3 +174,8 @@ class Census:
             for number in held:
                 if number < len(groups) and server not in groups[number].servers:
                     yield server, number
+
+
+def _complete(group: Group, view: View) -> list[int]:
+    """The living members that do not fill."""
+    return [server for server in group.servers if server not in group.filling and view.living(server)]

@@ -16,7 +16,7 @@ from metadata.api import HealingReply, ServerHealing, ServerRecord
 from metadata.balance import Move, slots
 from metadata.placement import Candidate
 from metadata.rows import (
-    DRAINING, OUT, Read, View, joined, live_copies, readings, settled, stand_in, vacancies, withdrawn,
+    DRAINING, OUT, Read, View, joined, live_copies, readings, settled, stand_in, vacancies, waiters, withdrawn,
 )
 from metadata.server.census import Census
 from metadata.server.fleet import Fleet, candidate_of
@@ -254,7 +254,11 @@ class Healing:
 
     def compare(self, volume: Volume, view: View, now_s: float, come: Collection[int] = ()) -> None:
         """A round of questions is over: have members that differ read from each other."""
-        self.census.compare(volume.groups, view, come)
+        waiting = {
+            (server, number) for number, group in enumerate(volume.groups) for server in waiters(group, view)
+            if self.orders.has_read(server, number, group.changed)
+        }
+        self.census.compare(volume.groups, view, come, waiting)
         for number in self.census.differing:
             since_s = self._reconcile.get(number)
             if since_s is None or now_s - since_s > self._again_s:

@@ -196,6 +196,11 @@ class OrderBook:
         task = self.tasks.get((server, group))
         return task is not None and task.repeated and task.epoch == epoch
 
+    def has_read(self, server: int, group: int, epoch: int) -> bool:
+        """Whether this server has read this group as far as it could, now or before, since its epoch."""
+        task = self.tasks.get((server, group))
+        return task is not None and (task.done or task.repeated) and task.epoch == epoch
+
     def held_up(self) -> set[int]:
         """The groups of which somebody cannot get, or cannot keep, all that he is to read."""
         return {group for (_, group), task in self.tasks.items() if task.in_vain}

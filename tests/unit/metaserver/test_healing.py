@@ -1275,3 +1275,27 @@ def test_who_is_being_drained_stands_in_where_nobody_else_is_left_to_write_to(re
     world.settle()
     world.check()
     assert world.state(1) == "out" and not world.servers[1].blocks
+
+
+@pytest.mark.parametrize("busy", [False, True], ids=["idle", "busy"])
+@pytest.mark.parametrize("loser", [1, 4], ids=["member", "substitute"])
+def test_a_lost_copy_is_made_again_while_substitutes_wait_for_those_who_are_out(loser: int, busy: bool) -> None:
+    world = World(3, 3)
+    for server in world.servers.values():
+        server.blocks = {(number, 0) for number in range(len(world.table))}
+    world.step()
+    world.servers[2].up = world.servers[3].up = False
+    living = [world.servers[number] for number in (1, world.add(), world.add())]
+    for _ in range(int(NOOUT_S)):
+        world.step()
+    before = world.machine.groups
+    assert all(set(group.filling) == {4, 5} for group in before)
+    missing = world.healing.under_replicated(world.volume, world.view) + (loser == 1)  # substitutes count as empty
+    world.servers[loser].blocks.remove((0, 0))
+    for number in range(1, 60):
+        for server in living if busy else ():
+            server.blocks.add((0, number))
+        world.step()
+        assert busy or world.healing.under_replicated(world.volume, world.view) <= missing
+    assert all((0, 0) in server.blocks for server in living)
+    assert world.machine.groups == before and not world.healing.census.differing
