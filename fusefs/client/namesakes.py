@@ -152,6 +152,9 @@ class Namesakes:
         near = at - begin <= (WINDOW_MAX if leaves_none else NEAR)
         if near and leaves_none:
             near = all(self._walk(parent, (name, *path), now_s) == 0 for name in run.among(names, begin, at - 1))
+        if near and path[-1] in WHOLES:
+            passed = run.among(names, run.passed(names, before), begin)
+            near = not any(self._unused(self._walk(parent, (name, *path), now_s) or 0) for name in passed)
         window = min(max(2 * run.window, WINDOW_MIN), most) if near else 0
         found: dict[bytes, int] = {}
         for name in run.among(names, max(at, edge), max(at, edge) + window):
@@ -166,6 +169,13 @@ class Namesakes:
         else:
             run.fail()
         return list(filter(None, found.values()))
+
+    def _unused(self, directory: int) -> bool:
+        """Whether files of a directory are ours alone, and neither they nor their names were changed since."""
+        facts = self._session.leases.facts
+        inos = list(record.names.values()) if (record := facts.peek(directory)) else []
+        files = [facts.peek(attr.ino) for attr in facts.attrs(inos) if not stat.S_ISDIR(attr.mode)]
+        return any(file and file.exclusive for file in files) and not facts.changes((directory, *inos))
 
     def _walk(self, ino: int, path: Path, now_s: float) -> Optional[int]:
         """Where a path leads; 0: nowhere; None: that is not known."""

@@ -114,6 +114,19 @@ def test_who_leaves_out_directories_takes_nothing_of_those(has_parent: bool) -> 
     with_two_mounts(scene)
 
 
+@pytest.mark.parametrize("change", [protect, empty])
+def test_who_passes_over_what_he_was_given_gets_little_more(change: Change) -> None:
+    """As where directories are shared out five at a time: he has to ask only in the middle of his own."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        directories = await known_to_both(truth, first, second)
+        others = [await listed(first, directory) for at, directory in enumerate(directories) if at % 10 < 5]
+        await sweep(first, change, [name for at, name in enumerate(JOBS) if at % 10 >= 5])
+        assert sum([first.leased.alone(attrs[0].ino) for attrs in others]) < len(others) // 3
+
+    with_two_mounts(scene)
+
+
 def test_who_stops_has_taken_few_more() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         directories = await known_to_both(truth, first, second)
