@@ -75,6 +75,7 @@ class Claims:
         self._data_s = -math.inf  # when the content of a file was to be changed last, and could not be here
         self._paused_s = -math.inf  # until when nothing is asked for, after a denial: others want the same
         self._pause_s = 0.0  # for how long that was
+        self._ahead: set[int] = set()  # what was asked for last of the next directories, and not denied since
         self._edited = Streak()
         self._entered = Streak()
         self._rising = Streak()
@@ -206,7 +207,11 @@ class Claims:
         inos = [*needed, *map(record.names.__getitem__, following)]
         beyond = self._beyond(parent, itself=bool(needed))
         claim = self._claim([ino, *needed], list(dict.fromkeys(inos + beyond)), data)
-        return await (self._briefly(claim) if beyond else claim)
+        if not beyond:
+            return await claim
+        granted = await self._briefly(claim)
+        self._ahead = set(beyond)
+        return granted
 
     def _beyond(self, parent: int, *, itself: bool) -> list[int]:
         """Files of this directory are asked for, and it ``itself`` or not. Return the same of the next ones, for who
@@ -268,8 +273,10 @@ class Claims:
         layouts = [GetExtents(ino, 0, BLOCK_BYTES_MAX) for ino in inos if edits and self._lacks_layout(ino)]
         await self._session.apply_for(*map(GetAttr, inos), *layouts, own=True)
         self._session.believe(under)
-        if any(map(self._shared, needed)):
-            self._denied()
+        if denied := set(filter(self._shared, needed)):
+            if not denied <= self._ahead:  # else a look at what was ours too early is enough, and that is no quarrel
+                self._denied()
+            self._ahead -= denied
             return False
         return True
 

@@ -127,6 +127,19 @@ def test_who_passes_over_what_he_was_given_gets_little_more(change: Change) -> N
     with_two_mounts(scene)
 
 
+def test_a_look_at_what_came_ahead_costs_the_entries_of_that_directory_only() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        directories = await known_to_both(truth, first, second)
+        await sweep(first, protect, JOBS[:50])
+        assert all([first.leased.alone(attr.ino) for attr in await listed(first, directories[50])])
+        await listed(second, directories[50])
+        seen = served(truth)
+        await sweep(first, protect, JOBS[50:])
+        assert entries(seen) <= 2
+
+    with_two_mounts(scene)
+
+
 def test_who_stops_has_taken_few_more() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         directories = await known_to_both(truth, first, second)
