@@ -201,6 +201,11 @@ def readings(group: Group, view: View, reconcile: bool) -> dict[int, tuple[int, 
     return wanted
 
 
+def live_holders(group: Group, view: View) -> list[int]:
+    """The living members that have what is in the group, as far as their state tells."""
+    return [server for server in group.servers if server not in group.filling and view.living(server)]
+
+
 def live_copies(group: Group, view: View) -> int:
-    """How many living members have what is in the group, as far as their state tells."""
-    return sum(view.living(server) for server in group.servers if server not in group.filling)
+    """How many ``live_holders`` there are."""
+    return len(live_holders(group, view))

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from metadata.rows import View, live_copies
+from metadata.rows import View, live_copies, live_holders
 from metadata.state.records import Group
 from node.wire.limits import CENSUS_BUSY_ROUNDS
 from storage.api import GroupDigest
@@ -114,7 +114,7 @@ class Census:
         seen: dict[int, _Difference] = {}
         for number, group in enumerate(groups):
             filled = [s for s in group.filling if (s, number) in waiting]
-            members = [s for s in (*_complete(group, view), *filled) if self.known(s)]
+            members = [s for s in (*live_holders(group, view), *filled) if self.known(s)]
             answers = tuple([(server, self._contents(server, number)) for server in members])
             if len({contents for _, contents in answers}) > 1:
                 now = seen[number] = _Difference(answers, self._gaps(number, group, view, filled))
@@ -156,7 +156,7 @@ class Census:
 
     def _gaps(self, number: int, group: Group, view: View, filled: Sequence[int] = ()) -> int:
         """What the complete members and these lack, one compared with another."""
-        members = [*_complete(group, view), *filled]
+        members = [*live_holders(group, view), *filled]
         blocks = max([self.size(number, group), *[self.blocks(server, number) for server in filled]])
         # Of those that have the most blocks, the first by number is taken as the one that has all.
         fullest = min(members, key=lambda server: (-self.blocks(server, number), server), default=0)
@@ -174,8 +174,3 @@ class Census:
             for number in held:
                 if number < len(groups) and server not in groups[number].servers:
                     yield server, number
-
-
-def _complete(group: Group, view: View) -> list[int]:
-    """The living members that do not fill."""
-    return [server for server in group.servers if server not in group.filling and view.living(server)]
