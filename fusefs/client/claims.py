@@ -7,7 +7,7 @@ question that waits for no disk; in the next directory the first one does. Who o
 read it, or keep it for long: for him that begins when he has written and closed some in a row. Who cuts or edits file
 after file that is ours alone gets their extents so, without which each would cost a question or an entry too. Who
 changes one name in directory after directory gets that name in the next ones (``namesakes``); who changes more, and
-leaves out no directory, their files.
+goes from each directory to the next, their files.
 
 Where others are at work on the same files they take them back at once, and both sides have lost a round for nothing. As
 read-ahead that thrashes, it is then left off in that directory, for longer each time.
@@ -274,7 +274,7 @@ class Claims:
         await self._session.apply_for(*map(GetAttr, inos), *layouts, own=True)
         self._session.believe(under)
         if denied := set(filter(self._shared, needed)):
-            if not denied <= self._ahead:  # else a look at what was ours too early is enough, and that is no quarrel
+            if not denied <= self._ahead:  # a mere look at what we took ahead has it denied: that is no quarrel
                 self._denied()
             self._ahead -= denied
             return False

@@ -8,7 +8,8 @@ Mounts that share out such directories and work in them would take each other's 
 entry of the log. So where others use the parent, a mount that makes changes between its steps may leave out no
 directory that has the name, and its run ends where somebody has come for what was guessed.
 
-Who wants all of each small directory, as ``rm -r`` does, is followed in the same way. He may never leave one out.
+Who wants all of each small directory, as ``rm -r`` does, is followed in the same way. He gets no guess where he
+has just left one out, even if nobody else uses the parent.
 """
 
 from __future__ import annotations
@@ -146,15 +147,7 @@ class Namesakes:
         leases, now_s = self._session.leases, self._session.now_s()
         names = leases.facts.take(parent).ordered() if leases.names(parent, now_s) is not None else []
         at, edge = run.passed(names, run.last), run.passed(names, run.edge)
-        # What was guessed did not have to be asked for, and may have been passed unseen
-        begin = max(run.passed(names, before), edge if edge < at else 0)
-        leaves_none = run.rival or path[-1] in WHOLES
-        near = at - begin <= (WINDOW_MAX if leaves_none else NEAR)
-        if near and leaves_none:
-            near = all(self._walk(parent, (name, *path), now_s) == 0 for name in run.among(names, begin, at - 1))
-        if near and path[-1] in WHOLES:
-            passed = run.among(names, run.passed(names, before), begin)
-            near = not any(self._unused(self._walk(parent, (name, *path), now_s) or 0) for name in passed)
+        near = self._near(run, parent, names, before, path, now_s)
         window = min(max(2 * run.window, WINDOW_MIN), most) if near else 0
         found: dict[bytes, int] = {}
         for name in run.among(names, max(at, edge), max(at, edge) + window):
@@ -169,6 +162,21 @@ class Namesakes:
         else:
             run.fail()
         return list(filter(None, found.values()))
+
+    def _near(self, run: _Run, parent: int, names: list[bytes], before: bytes, path: Path, now_s: float) -> bool:
+        """Whether he has left out no more than he may since the step ``before``."""
+        last, at, edge = run.passed(names, before), run.passed(names, run.last), run.passed(names, run.edge)
+        # What was guessed did not have to be asked for, and may have been passed unseen
+        begin = max(last, edge if edge < at else 0)
+        whole = path[-1] in WHOLES
+        if not (whole or run.rival):
+            return at - begin <= NEAR
+        if at - begin > WINDOW_MAX:
+            return False
+        if any(self._walk(parent, (name, *path), now_s) != 0 for name in run.among(names, begin, at - 1)):
+            return False
+        given = run.among(names, last, begin) if whole else []
+        return not any(self._unused(self._walk(parent, (name, *path), now_s) or 0) for name in given)
 
     def _unused(self, directory: int) -> bool:
         """Whether files of a directory are ours alone, and neither they nor their names were changed since."""
