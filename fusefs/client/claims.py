@@ -33,7 +33,7 @@ from fusefs.client.repeats import Repeats
 from fusefs.client.session import Session
 from fusefs.client.streak import Streak
 from metadata.api import GetAttr, GetExtents
-from node.wire.limits import BLOCK_BYTES_MAX
+from node.wire.limits import BLOCK_BYTES_MAX, READ_QUERIES_MAX
 
 SOON_S = 1.0
 PAUSE_S_MIN, PAUSE_S_MAX = 0.125, 1.0  # after a denial; what others have only looked at is denied for a tenth
@@ -46,6 +46,9 @@ EDITED = 4  # files in a row
 RISING, RISING_MAX = 4, 256  # names in a row; more where they were far apart
 NEAR = 7  # names between two of them
 ENTERED = 3  # directories in a row
+
+# A directory, a window of its files and the next ones, each with its extents, are one question
+assert 2 * (1 + WINDOW_MAX + BEYOND_MAX * (SMALL + 1)) <= READ_QUERIES_MAX
 
 
 @dataclass(slots=True)
