@@ -157,7 +157,9 @@ async def test_a_source_may_come_from_the_kernels_cache(kernel: Kernel, elsewher
 
 
 @pytest.mark.parametrize("stopped", [False, True])
-async def test_a_source_may_time_out_while_the_target_is_waited_for(kernel: Kernel, stopped: bool) -> None:
+async def test_a_source_may_time_out_while_the_target_is_waited_for(
+    kernel: Kernel, stopped: bool, autojump_clock: object
+) -> None:
     kernel.cache._notifier.names_too = True
     ino = (await kernel.operations.lookup(kernel.top, b"a", kernel.ctx)).st_ino
     names = kernel.cache.names
