@@ -280,6 +280,7 @@ class Recall(msgspec.Struct, frozen=True, array_like=True):
 
     The session drops what it and its kernel cache of their attributes, data and (of directories) names, and then
     sends Recalled. An answer to a request that it sent before the recall came must not be cached (rule 4).
+    One without inodes only asks whether the session is there (``metadata.sharing.rollcall``).
     """
 
     session: int

@@ -327,10 +327,14 @@ class LeaseTable:
                     affected.setdefault(session, []).append(ino)
         return affected
 
+    def sharers(self, inos: Iterable[int], asking: int) -> dict[int, list[int]]:
+        """The same, of those that nobody has exclusively."""
+        return self._others([ino for ino in dict.fromkeys(inos) if ino not in self._exclusive], asking)
+
     def claim(self, inos: Sequence[int], asking: int, now_s: float) -> list[Recall]:
         """``asking`` is about to change these inodes by itself: recall what others hold and may only look at, and what
         they may change where turns are long."""
-        affected = self._others([ino for ino in dict.fromkeys(inos) if ino not in self._exclusive], asking)
+        affected = self.sharers(inos, asking)
         self.cooling.claim(inos, asking)
         if self.slices.in_slice(asking, now_s):  # the jobs of a spool go round with it
             for ino in inos:

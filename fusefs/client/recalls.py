@@ -117,13 +117,17 @@ class Recalls:
 
     def pushed(self, member: int, message: object) -> None:
         """A member pushed a message."""
-        if isinstance(message, api.Recall) and (message.session, message.number) not in self._serving:
-            self._serving.add((message.session, message.number))
-            facts, inos = self._leases.facts, message.inos
-            answer = api.Recalled(message.session, message.number, facts.busy(inos), facts.changes(inos))
-            self._leases.recall(message.inos, self._now_s())
-            number = self._begin(message.inos, message.number >> RECALLS_BITS)
-            self._nursery.start_soon(self._recalled, member, message, answer, number)
+        if not isinstance(message, api.Recall) or (message.session, message.number) in self._serving:
+            return
+        facts, inos = self._leases.facts, message.inos
+        answer = api.Recalled(message.session, message.number, facts.busy(inos), facts.changes(inos))
+        if not inos:  # a roll call: nothing here has to wait for that
+            self._nursery.start_soon(self._acknowledge, member, answer)
+            return
+        self._serving.add((message.session, message.number))
+        self._leases.recall(inos, self._now_s())
+        number = self._begin(inos, message.number >> RECALLS_BITS)
+        self._nursery.start_soon(self._recalled, member, message, answer, number)
 
     def _dropped(self) -> None:
         if self.kernel is not None:
@@ -272,10 +276,7 @@ class Recalls:
             for ino in message.inos:
                 if ino in self._passed and not self._claimed(ino):
                     del self._passed[ino]
-            caller = self._members.get(member)
-            if caller is not None:  # else it is a member no more, and cannot lead
-                covered = self._leases.held(self._now_s()) and self._leases.term == task.term
-                await self._acknowledge(caller, replace(answer, covered=covered))
+            await self._acknowledge(member, answer)
         finally:
             self._serving.discard((message.session, message.number))
             self._end(number)
@@ -297,11 +298,15 @@ class Recalls:
             over.set()
         return seen
 
-    async def _acknowledge(self, caller: Caller, answer: api.Recalled) -> None:
+    async def _acknowledge(self, member: int, answer: api.Recalled) -> None:
         """Tell whoever recalled, once: it recalls again where it does not hear of it. Trying on would hold up all that
         is asked here, also of its successor."""
+        caller = self._members.get(member)
+        if caller is None:  # it is a member no more, and cannot lead
+            return
+        covered = self._leases.held(self._now_s()) and self._leases.term == answer.number >> RECALLS_BITS
         try:
-            await caller.call(answer, timeout_s=ACKNOWLEDGE_S)
+            await caller.call(replace(answer, covered=covered), timeout_s=ACKNOWLEDGE_S)
         except FsError as error:
             self._failed += 1
             log.info("recall %d could not be acknowledged: %s", answer.number, error)

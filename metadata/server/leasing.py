@@ -21,6 +21,7 @@ from metadata.server.handover import Handover
 from metadata.server.node import Node
 from metadata.sharing.awaited import MOVED, Awaited
 from metadata.sharing.followed import Followed
+from metadata.sharing.rollcall import RollCall
 from metadata.state.machine import Machine, Outcome
 from node.host.logging import get_logger
 from node.rpc.server import Call
@@ -56,6 +57,7 @@ class Leasing:
         self.expires: Callable[[int], bool] = lambda session: False  # it may end before a lease of now would
         self._awaited = Awaited()
         self._followed = Followed()
+        self._roll = RollCall()
         self._node = node
         self._machine = machine
         self._notify = notify
@@ -77,6 +79,7 @@ class Leasing:
         self.table.end()
         self._awaited.clear()
         self._followed.clear()
+        self._roll.clear()
         self._peers.clear()
         self._renewals.clear()
         parked, self._parked = self._parked, {}
@@ -121,11 +124,16 @@ class Leasing:
                 self._send(*recall)
         if not term or not lease_term:
             return
+        self._heard(session)
         if lease_term != term:
             raise FsError(Code.LEASES_GONE, f"leases of term {lease_term} ended with it, this is {term}", hint=term)
         if self.table.awaits(session):
             self.doubts.add((ALL,))  # it says that it has brought all, but not to whom
         self.table.clear(session)
+
+    def _heard(self, session: int) -> None:
+        if session in self._peers:
+            self._roll.heard(session, self._node.running_s)
 
     def reclaimed(self, session: int, lease_term: int, inos: Sequence[int]) -> None:
         """A session is about to name a term, and has changed these inodes under exclusive leases of an earlier one."""
@@ -147,6 +155,7 @@ class Leasing:
     def recalled(self, call: Call) -> None:
         """Handle Recalled."""
         request: api.Recalled = call.request
+        self._heard(request.session)
         if not request.covered:
             self.doubts.add(self.table.debts.recalls.get((request.session, request.number), ()))
         self.table.cooling.spare(request.busy, request.session)
@@ -190,6 +199,7 @@ class Leasing:
         for session in outcome.ended:
             table.ended(session)
             self._peers.pop(session, None)
+            self._roll.ended(session)
 
     def _keep(self, session: int, made: Sequence[int]) -> None:
         """What a journal has made is its mount's alone from this moment, whatever its answer grants, as on a full disk
@@ -367,6 +377,20 @@ class Leasing:
         """Have the shared locks of these brought that others have granted by themselves."""
         for recall in self.table.exclude(inos, session):
             self._send(*recall)
+
+    def calls_roll(self, call: Call, inos: Sequence[int], session: int, then: Callable[[Call], None]) -> bool:
+        """Whether a claim that has just come waits for a roll call; then ``then(call)`` is called. One of a single inode
+        is no guess, and a time slice is too short."""
+        table, now_s = self.table, self._node.running_s
+        if len(set(inos)) < 2 or table.slices.in_slice(session, now_s):
+            return False
+        missing = self._roll.missing(table.sharers(inos, session), now_s)
+        recalls = [table.recall(one, ()) for one in missing]
+        if recalls:
+            table.debts.wait({recall[:2] for recall in recalls}, self._park(call, then))
+        for recall in recalls:
+            self._send(*recall)
+        return bool(recalls)
 
     def asked(self, inos: Sequence[int], session: int, *, own: bool) -> None:
         """A session asks for these inodes. ``own``: it is about to change them by itself; who waits for them waits for

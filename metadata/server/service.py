@@ -289,6 +289,8 @@ class Service:
             return
         if new and self.leasing.queues(call, inos, request.session, self._question):
             return
+        if new and request.own and self.leasing.calls_roll(call, inos, request.session, self._question):
+            return
         if not again:  # once: who is faster than this one keeps what he gets
             self.leasing.asked(inos, request.session, own=request.own)
         self.leasing.excludes(probed(request.queries, inos), request.session)

@@ -12,5 +12,6 @@ module         what it notices                                        what follo
 ``turns``      several change names in a directory; turns are long    nobody has a lease on it; each has it all
 ``timeslices`` several change an inode as fast as they can            they wait for turns, and own it in these
 ``precedence`` changes have overtaken a question that waited          they wait until it is answered
+``rollcall``   a holder of what is claimed has been silent            the claim waits until he has answered
 ============== ====================================================== ==========================================
 """

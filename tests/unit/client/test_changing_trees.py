@@ -13,6 +13,8 @@ from fusefs.client.options import ClientOptions
 from fusefs.client.questions import ALONG_S
 from fusefs.client.volume import Volume
 from metadata import api
+from metadata.debts import Recall
+from metadata.sharing.rollcall import LATELY_S
 from node.wire.types import ROOT_INO
 
 from .test_changing_namesakes import JOBS, Change, claims, cut, entries, jobs, sweep, tree
@@ -166,17 +168,54 @@ def test_large_directories_between_are_left_for_later() -> None:
     with_two_mounts(scene)
 
 
+async def beside_a_lost_mount(truth: Truth, first: Volume, second: Volume) -> list[int]:
+    """A third has listed the directories from the fiftieth on, and is cut off now. Returns those."""
+    truth.links.append(Link(truth, 2))
+    third = await truth.links[2].mount(ClientOptions())
+    watch(third, truth)
+    directories = (await known_to_both(truth, first, second))[50:]
+    for directory in directories:
+        await listed(third, directory)
+    await trio.sleep(5.0)
+    truth.links[2].connected = False
+    await trio.sleep(LATELY_S)
+    return directories
+
+
 def test_a_mount_that_stands_still_with_those_behind_the_last_costs_one_short_wait() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
-        truth.links.append(Link(truth, 2))
-        third = await truth.links[2].mount(ClientOptions())
-        watch(third, truth)
-        directories = await known_to_both(truth, first, second)
-        for directory in directories[50:]:
-            await listed(third, directory)
-        await trio.sleep(5.0)
-        truth.links[2].connected, began_s = False, trio.current_time()
+        await beside_a_lost_mount(truth, first, second)
+        began_s = trio.current_time()
         await sweep(first, empty, JOBS[:50])
         assert ALONG_S < trio.current_time() - began_s < 2 * ALONG_S
+
+    with_two_mounts(scene)
+
+
+def test_and_those_who_read_them_do_not_wait_for_it_at_all() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        directories = await beside_a_lost_mount(truth, first, second)
+        await sweep(first, empty, JOBS[:50])
+        second._session.leases.drop_all()
+        with trio.fail_after(ALONG_S):
+            for directory in directories:
+                assert len(await listed(second, directory)) == 2
+
+    with_two_mounts(scene)
+
+
+def test_claims_in_a_row_pay_for_one_roll_call() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await known_to_both(truth, first, second)
+        recalled: list[tuple[int, ...]] = []
+        recall = truth.leasing.table.recall
+
+        def noted(session: int, inos: tuple[int, ...]) -> Recall:
+            recalled.append(inos)
+            return recall(session, inos)
+
+        truth.leasing.table.recall = noted  # type: ignore[method-assign]
+        await sweep(first, empty, JOBS)
+        assert claims(first)["claims"] > RUN_MIN and recalled.count(()) <= 1
 
     with_two_mounts(scene)
