@@ -155,9 +155,11 @@ class Scrubber:
         state = self.state
         since_s = self._clock() - state.begun_s  # negative where the clock was wrong then
         if self._restart or (state.place == _IDLE and not 0 <= since_s < SCRUB_INTERVAL_S):
-            self._restart = False
+            ordered, self._restart = self._restart, False
             self._rechecks.hurry()
             state = self._begin(state)
+            if ordered:
+                self._journal.checkpoint()  # once the leader has heard of it, a crash does not have it ordered again
         return self._rechecks.step() + (0 if state.place == _IDLE else self._pass_on(state))
 
     def _pass_on(self, state: ScrubState) -> int:

@@ -66,6 +66,7 @@ class OrderBook:
         self._drops: dict[Key, DropGroup] = {}
         self._scrub: Scrub | None = None
         self.scrubs: dict[int, ScrubReport] = {}
+        self._scrubbing: set[int] = set()  # who has begun a pass for that order
         self.pulled = 0  # blocks, in this leadership
 
     def _number(self) -> int:
@@ -140,6 +141,7 @@ class OrderBook:
     def scrub(self, bytes_per_s: int) -> None:
         """Have every server begin a pass of scrubbing."""
         self._scrub = Scrub(self._number(), bytes_per_s, restart=True)
+        self._scrubbing.clear()
 
     # --- what is told and heard ------------------------------------------------------------------------------
 
@@ -153,7 +155,8 @@ class OrderBook:
         if self._scrub is not None:
             heard = self.scrubs.get(server)
             if heard is None or heard.order != self._scrub.order:
-                found.insert(0, self._scrub)
+                # One that was restarted has forgotten the order and its rate, but not how far its pass is
+                found.insert(0, Scrub(self._scrub.order, self._scrub.bytes_per_s, server not in self._scrubbing))
         found += [order for (target, _), order in self._drops.items() if target == server]
         return tuple(found[:ORDERS_MAX])
 
@@ -162,6 +165,8 @@ class OrderBook:
         for report in reports:
             if isinstance(report, ScrubReport):
                 self.scrubs[server] = report
+                if report.order == self.scrub_order:
+                    self._scrubbing.add(server)
             elif isinstance(report, DropReport):
                 order = self._drops.get((server, report.group))
                 if order is not None and order.order == report.order and not report.left:

@@ -11,6 +11,7 @@ import pytest
 import trio
 import trio.testing
 
+from metadata.server.orders import OrderBook
 from node.wire.errors import Code
 from node.wire.limits import SCRUB_BYTES_PER_S, SCRUB_INTERVAL_S
 from storage import api
@@ -443,3 +444,41 @@ async def test_an_order_is_not_told_of_before_its_pass_has_begun(monkeypatch: py
         nursery.cancel_scope.cancel()
     assert early is not None and (early.order == 0 or early.number > early.passes), early
     assert late is not None and (late.order, late.number) == (1, 2)
+
+
+@pytest.mark.parametrize("killed_at_once", [False, True])
+async def test_an_ordered_pass_goes_on_through_restarts_and_is_not_begun_again(
+    killed_at_once: bool, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A pass may take weeks, and the leader keeps the order for as long as it leads. No life here is long enough."""
+    async def here(work: Callable[[], int]) -> int:
+        return work()
+
+    async def live(seconds: float) -> int:
+        """Be one process, and commit the catalog unless it is killed; return how many blocks it has verified."""
+        store = open_store(disk, catalog)
+        scrubbing = Scrubbing(Scrubber(store, clock=Clock()), finished=lambda: None)
+        with trio.move_on_after(seconds):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(scrubbing.run)
+                while True:
+                    book.reported(1, [report] if (report := scrubbing.report()) else [])
+                    for order in book.orders_for(1, 16):
+                        assert isinstance(order, api.Scrub)
+                        scrubbing.take(order)
+                    await trio.sleep(0.3)
+        if seconds > 1:
+            store.checkpoint()
+        catalog.crash()
+        return scrubbing.statistics()["verified"]
+
+    monkeypatch.setattr("storage.server.scrubbing.in_thread", here)
+    disk, catalog, book = FaultDisk(), MemoryCatalog(), OrderBook(1)
+    names = fill(store := open_store(disk, catalog), 60)
+    scrub(store)
+    store.checkpoint()
+    book.scrub(20_000)
+    if killed_at_once:
+        await live(0.5)
+    verified = sum([await live(3) for _ in range(8)])
+    assert (verified, book.scrubs[1].passes, book.scrubs[1].order) == (len(names), 2, book.scrub_order)
