@@ -225,8 +225,10 @@ class Collector:
     async def _delete(self) -> tuple[int, int]:
         deleted = kept = 0
         able = self._circumstances()
-        if (self._again and self._through) or able != self._able:
-            self._after, self._again, self._able = (0, b""), False, able
+        if able != self._able:  # they may change more often than a pass takes, so that is finished first
+            self._again, self._able = True, able
+        if self._again and self._through:
+            self._after, self._again = (0, b""), False
         self._through, self._failed = False, set()
         for _ in range(GC_PAGES_PER_ROUND_MAX):
             due = self._machine.gc_epoch - DISTANCE

@@ -19,7 +19,7 @@ from node.wire.types import ROOT_INO
 from storage import api as storage
 from tests.sim.gc_world import GcWorld
 from tests.unit.client.test_epochs import move
-from tests.unit.client.world import Gate, World, contents, own_directory, submits
+from tests.unit.client.world import Gate, World, always, contents, own_directory, submits
 
 RDWR = 2
 DATA = bytes(range(256)) * 40
@@ -400,6 +400,34 @@ async def test_a_server_that_lives_and_does_not_delete_holds_up_no_other(
     await world.collect(8)
     assert not any(store.live() for store in others), "what repair has copied back from it goes again"
     failing.before.clear()
+    await world.collect(8)
+    world.check_nothing_stays()
+    assert not world.machine.candidates(1 << 30)
+
+
+async def test_a_server_that_comes_and_goes_and_does_not_delete_holds_up_no_other(
+    monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As with a disk that hangs again and again. There are more candidates than are taken between two changes."""
+    monkeypatch.setattr("metadata.server.collector.GC_PAGE_BLOCKS", 2)
+    monkeypatch.setattr("metadata.server.collector.GC_PAGES_PER_ROUND_MAX", 2)
+    world = GcWorld()
+    async with world.mount() as volume:
+        for number in range(12):
+            await write(volume, b"f", DATA + b"%d" % number)
+            await volume.unlink(ROOT_INO, b"f")
+
+    def flapping() -> Fleet:
+        fleet = world.fleet()
+        fleet.beats[3].alive = world.collector.statistics()["gc_rounds"] % 2 == 0
+        return fleet
+
+    world.collector._fleet = flapping
+    world.reals[2].before.append(always(storage.Delete, Code.TIMEOUT))
+    await world.collect(8)
+    assert [len(store.live()) for store in world.reals] == [0, 0, 12]
+    world.collector._fleet = world.fleet
+    world.reals[2].before.clear()
     await world.collect(8)
     world.check_nothing_stays()
     assert not world.machine.candidates(1 << 30)
