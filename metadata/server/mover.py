@@ -22,7 +22,7 @@ from metadata.server.fleet import GONE, Fleet
 from metadata.state.command import CommandKind, MoveOut
 from metadata.state.machine import Machine
 from node.host.logging import get_logger
-from node.wire.errors import FsError
+from node.wire.errors import Code, FsError
 from node.wire.limits import KIB, LOG_MOVE_BLOCKS, LOG_MOVE_BYTES, LOG_MOVE_CALL_S, LOG_MOVE_S
 from node.wire.types import Buffer
 from storage.api import BlockInfo, Put, PutReply, encode_block
@@ -47,6 +47,7 @@ class Mover:
         self._call = call
         self._now_s = now_s
         self._stuck = 0
+        self._late: set[int] = set()  # servers that timed out in this round: not waited for with each page
         self._totals = {"blocks": 0, "bytes": 0, "requests": 0}
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -61,7 +62,7 @@ class Mover:
         """Move every block that is there and can be moved; return how many. Raises FsError where this member leads no
         more."""
         after, moved, stuck = b"", 0, 0
-        early = self._early()
+        early, self._late = self._early(), set()
         while page := self._machine.logged(after, LOG_MOVE_BLOCKS, LOG_MOVE_BYTES):
             after = page[-1][0]
             done = await self._move(page)
@@ -121,6 +122,7 @@ class Mover:
         row = groups[group_of(block, len(groups))]
         fleet = self._fleet()
         able = [s for s in row.servers if s not in row.leaving and fleet.takes(s) and not fleet.beats[s].unreached]
+        able = [server for server in able if server not in self._late]
         return able if len(able) >= write_quorum(self._machine.replicas) else ()
 
     async def _put(self, record: ServerRecord, request: Put, frames: Sequence[Buffer]) -> Sequence[int]:
@@ -132,6 +134,8 @@ class Mover:
             reply: PutReply = await self._call(record, request, frames, timeout_s=LOG_MOVE_CALL_S)
         except FsError as error:
             log.info("a chunk server does not take data from the log", server=record.server, reason=str(error))
+            if error.code is Code.TIMEOUT:
+                self._late.add(record.server)
             return ()
         return reply.codes if len(reply.codes) == len(request.blocks) else ()
 

@@ -19,7 +19,9 @@ from metadata.server.fleet import Fleet
 from metadata.state import logged as logged_module
 from metadata.state.command import CommandKind, Reclaim, SetServerState, SetTable, TableItem
 from node.wire.errors import Code, FsError
-from node.wire.limits import FIRST_HEARD_S, LOG_DATA_COMMIT_BYTES, LOG_DATA_ENTRY_BYTES, LOG_DATA_ROW_BYTES, LOG_MOVE_S
+from node.wire.limits import (
+    FIRST_HEARD_S, LOG_DATA_COMMIT_BYTES, LOG_DATA_ENTRY_BYTES, LOG_DATA_ROW_BYTES, LOG_MOVE_CALL_S, LOG_MOVE_S,
+)
 from node.wire.types import ROOT_INO
 from storage.api import Get, Put, ServerStatus
 
@@ -481,6 +483,25 @@ async def test_the_mover_does_no_work_for_servers_that_are_full_or_away(
             patch.setattr(world.mover, "_fleet", lambda: fleet)
             assert await world.mover.round() == 0
         assert await world.mover.round() == 1
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+async def test_the_mover_waits_once_in_a_round_for_a_server_that_stores_too_slowly(
+    replicas: int, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It answers all that needs no disk, so it counts as reached."""
+    monkeypatch.setattr("metadata.server.mover.LOG_MOVE_BLOCKS", 2)
+    world = World(servers=3, replicas=replicas, log_data=True)
+    async with world.mount() as volume:
+        for number in range(20):
+            await volume.fsync(await written(volume, b"%d" % number, b"%d" % number))
+    world.stores[3].before.append(Gate(lambda request: isinstance(request, Put)))
+    began_s = trio.current_time()
+    moved = await world.mover.round()
+    assert trio.current_time() - began_s < 2 * LOG_MOVE_CALL_S
+    world.stores[3].before.clear()
+    assert await world.mover.round() == len(world.stores[3].blocks) == 20 - moved
+    world.check()
 
 
 async def test_a_mover_that_can_move_nothing_lets_others_run() -> None:
