@@ -85,6 +85,7 @@ class Collector:
         self._able: object = None  # under which circumstances they were
         self._again = False  # some are to be tried again in a later epoch
         self._through = True  # the last round came to the last candidate: only then are the first tried again
+        self._term = 0  # in which it deleted last
         self._failed: set[int] = set()  # servers that did not delete in this round: not waited for with each page
         self._left_bytes: dict[int, int] = {}  # unconfirmed on each server after the last sweep
         self._highest = 0  # of the epochs in their records
@@ -230,9 +231,12 @@ class Collector:
         if self._again and self._through:
             self._after, self._again = (0, b""), False
         self._through, self._failed = False, set()
-        for _ in range(GC_PAGES_PER_ROUND_MAX):
+        # Only whole pages are forgotten, and a slow server may take longer for one than anybody leads
+        first = GC_PAGE_BLOCKS if self._term == self._group.term else GC_DELETE_BLOCKS_MIN
+        self._term = self._group.term
+        for number in range(GC_PAGES_PER_ROUND_MAX):
             due = self._machine.gc_epoch - DISTANCE
-            page = self._machine.candidates(due, self._after, GC_PAGE_BLOCKS) if due > 0 else []
+            page = self._machine.candidates(due, self._after, min(first << number, GC_PAGE_BLOCKS)) if due > 0 else []
             if not page:
                 self._through = True
                 break

@@ -17,7 +17,7 @@ from metadata.server.fleet import Fleet
 from metadata.state.command import AdoptBlocks, AdvanceEpoch, CommandKind
 from node.host.cluster import MetadataOptions
 from node.wire.errors import Code, FsError
-from node.wire.limits import GC_INTERVAL_S
+from node.wire.limits import GC_CALL_S, GC_INTERVAL_S
 from storage import api as storage
 from storage.store import EPOCH_MAX
 from tests.sim.disk import FaultDisk
@@ -76,6 +76,24 @@ async def test_a_server_that_is_away_does_not_hold_up_the_others(autojump_clock:
         with trio.move_on_after(40):
             await made.member(disk, made.leading, away=3)
     assert [len(store.live()) for store in made.reals] == [0, 0, 1]
+
+
+async def test_what_a_slow_server_has_deleted_is_not_begun_anew_by_each_leader(autojump_clock: MockClock) -> None:
+    """Nobody leads for as long as that server takes for a page of candidates."""
+    async def slowly(request: object) -> None:
+        if isinstance(request, storage.Delete):
+            await trio.sleep(GC_CALL_S / 2)
+
+    made, disk = Littered(), FaultDisk()
+    for number in range(200):
+        block, frame = storage.encode_block(data := b"%d" % number)
+        made.reals[2].put(storage.Put((storage.BlockInfo(block, len(data)),), 1), [frame])
+    made.reals[2].before.append(slowly)
+    while trio.current_time() < 10 * GC_INTERVAL_S:
+        with trio.move_on_after(19):
+            await made.member(disk, made.leading)
+    assert [len(store.live()) for store in made.reals] == [0, 0, 0]
+    assert not made.machine.candidates(1 << 30)
 
 
 @pytest.mark.parametrize("first", [0, 1])
