@@ -10,6 +10,7 @@ import pytest
 from metadata import placement
 from metadata.state.command import CommandKind, SetServerState
 from node.wire.limits import HEAL_DRAWS_MAX
+from tests.harness import LONG
 from tests.unit.metaserver.test_healing import NOOUT_S, SILENT_S, World
 
 
@@ -98,10 +99,12 @@ def test_a_move_is_not_taken_back_because_its_source_has_other_groups_to_copy(re
     world.check_readable()
 
 
+@pytest.mark.parametrize("life", range(24 if LONG else 2))
 @pytest.mark.parametrize("election", [False, True])
-def test_a_lost_store_that_returns_with_the_only_copies_is_not_withdrawn(election: bool) -> None:
-    """A leaving one that falls silent is let go unread: a quorum of the others is taken to have all."""
-    world = World(4, 2)
+def test_a_lost_store_that_returns_with_the_only_copies_is_not_withdrawn(election: bool, life: int) -> None:
+    """A leaving one that falls silent is let go unread: a quorum of the others is taken to have all. Once it has filled
+    it may have to leave like any other; ``test_last_copies`` goes on from there."""
+    world = World(4, 2, random.Random(life))
     world.write(600)
     world.settle()
     one = world.servers[1]
@@ -113,7 +116,7 @@ def test_a_lost_store_that_returns_with_the_only_copies_is_not_withdrawn(electio
         world.apply(CommandKind.SET_SERVER_STATE, SetServerState(number, "out", note="lost"))
     world.rest()
     one.up, one.room = True, len(one.blocks) + 3  # so the rows would rather do without it
-    world.step(working=not election)
+    world.step(working=False)
     if election:
         world.step(working=False)
         world.elect()
