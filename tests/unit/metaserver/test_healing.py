@@ -179,12 +179,7 @@ class World:
             if server.up and not server.tells:
                 self.healing.census.unanswered(number)
             elif server.up and asking:
-                held: list[list[Block]] = [[] for _ in volume.groups]
-                for block in server.blocks:
-                    held[block[0]].append(block)
-                damaged = Counter([group for group, _ in server.damaged - server.blocks])
-                digests = [self.digest(*group) for group in enumerate(held)]
-                self.healing.census.asked(number, [replace(one, damaged=damaged[one.group]) for one in digests])
+                self.healing.census.asked(number, self.digests(server))
         self.healing.compare(volume, self.view, self.now_s)
         for change in self.healing.transitions(volume, self.fleet, self.now_s):
             self.apply(CommandKind.SET_SERVER_STATE, change)
@@ -197,6 +192,13 @@ class World:
         for number in self.random.sample(list(self.servers), len(self.servers)):
             if self.servers[number].up and working and self.servers[number].pg_epoch <= self.machine.pg_epoch:
                 self.work(number)
+
+    def digests(self, server: FakeServer) -> list[GroupDigest]:
+        held: list[list[Block]] = [[] for _ in self.machine.groups]
+        for block in server.blocks:
+            held[block[0]].append(block)
+        damaged = Counter([group for group, _ in server.damaged - server.blocks])
+        return [replace(self.digest(group, blocks), damaged=damaged[group]) for group, blocks in enumerate(held)]
 
     def digest(self, group: int, blocks: list[Block]) -> GroupDigest:
         return GroupDigest(group, len(blocks), len(blocks) * self.block_bytes, b"%d" % hash(frozenset(blocks)), 0)

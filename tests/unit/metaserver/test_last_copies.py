@@ -1,0 +1,165 @@
+"""A store that was given up returns with the only copies, and its rows let it go unread. Only the search for lost
+blocks keeps it from dropping them. So the whole healer decides here, with that search, over the model's servers."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+import pytest
+
+from metadata.api import ServerRecord
+from metadata.server import losses
+from metadata.server.healer import Healer
+from metadata.state.command import CommandKind, SetServerState, SetTable
+from node.wire.errors import Code, FsError
+from node.wire.limits import HEAL_DUTY_S
+from storage.api import LIVE, FindBlocks, FindBlocksReply, GroupDigestsReply, StoredBlock
+from tests.harness import LONG
+from tests.unit.metaserver.test_healing import NOOUT_S, SILENT_S, Block, World
+
+BLOCKS, PAGES = 200, 3
+ALL = range(1, 6)
+
+
+def name_of(block: Block) -> bytes:
+    """In the order of names each page has blocks of all groups."""
+    group, number = block
+    return (number >> 12 << 16 | group).to_bytes(8, "big")
+
+
+class Referring:
+    """The state of a world, in which files need all that was committed."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._world.machine, name)
+
+    def blocks(self, after: bytes, limit: int) -> list[tuple[bytes, int]]:
+        return [(name, 1) for name in sorted(map(name_of, self._world.committed)) if name > after][:limit]
+
+    def references(self, block: bytes) -> int:
+        return 1
+
+
+class Led(World):
+    """Four servers with two copies, and the Raft group of their healer."""
+
+    leads = True
+
+    def __init__(self, life: int) -> None:
+        super().__init__(4, 2, random.Random(life))
+        self.one = self.servers[1]
+        self.searching = True  # else the search waits for some answer
+        self.committing: Callable[[SetTable], Awaitable[None]] | None = None  # before a change of rows is applied
+        whole: Any = self
+        state: Any = Referring(self)
+        self.healer = Healer(whole, state, lambda: self.fleet, self.call, now_s=lambda: self.now_s, noout_s=NOOUT_S)
+        self.write(BLOCKS)
+        self.rare = {number for number, _ in self.one.blocks & self.servers[2].blocks}
+
+    async def propose(self, kind: CommandKind, body: msgspec.Struct) -> None:
+        if isinstance(body, SetTable) and self.committing is not None:
+            await self.committing(body)
+        self.apply(kind, body)
+
+    async def call(self, record: ServerRecord, request: Any, data: Sequence[Any] = (), *, timeout_s: float) -> Any:
+        server = self.servers.get(record.server)
+        if server is None or not server.up:
+            raise FsError(Code.UNREACHABLE)
+        if isinstance(request, FindBlocks):
+            found = set(map(name_of, server.blocks)).intersection(request.blocks)
+            return FindBlocksReply(tuple([StoredBlock(name, 1, LIVE) for name in found]))
+        return GroupDigestsReply(tuple(self.digests(server)))
+
+    async def search(self, pages: int) -> None:
+        for _ in range(pages):
+            with suppress(FsError):
+                await self.healer.losses.turn()
+
+    async def turn(self, working: Collection[int] = ALL, after_s: float = HEAL_DUTY_S) -> None:
+        """Servers work, then the leader's duties have their turns. Who is not ``working`` is slow."""
+        for number in working:
+            if number in self.servers and self.servers[number].up:
+                self.work(number)
+        assert self.committed <= set().union(*[server.blocks for server in self.servers.values()]), "blocks are gone"
+        self.now_s += after_s
+        self.beat()
+        await self.healer.try_unreached()
+        await self.healer.turn()
+        self.healing = self.healer.healing
+        await self.search(self.searching)
+
+    async def until(self, condition: Callable[[], object], working: Collection[int] = ALL) -> None:
+        for _ in range(200):
+            if condition():
+                return
+            await self.turn(working)
+        raise AssertionError(self.machine.groups)
+
+    async def return_and_go(self) -> None:
+        """Two are given up. The first returns with so little room that it is to leave its rows again, and is gone
+        before they have read it. It is not overdue yet."""
+        self.one.up = False
+        del self.servers[2]
+        for number in (1, 2):
+            self.fleet.forget(number)
+            self.apply(CommandKind.SET_SERVER_STATE, SetServerState(number, "out", note="lost"))
+        await self.turn()
+        await self.until(lambda: all(set(row) == {3, 4} for row in self.table))
+        self.one.up, self.one.room = True, len(self.one.blocks) + 3
+        await self.turn(working=())
+        await self.until(lambda: not any(1 in group.filling for group in self.machine.groups), working=[1])
+        await self.search(2 * PAGES)
+        assert 1 not in self.healer.losses.away and not self.healer.losses.groups
+        self.one.up = False
+        await self.until(self.leaving)
+
+    def leaving(self) -> set[int]:
+        return {number for number in self.rare if 1 in self.machine.groups[number].leaving}
+
+    async def let_go(self) -> None:
+        await self.turn(after_s=SILENT_S)
+        await self.until(lambda: any(1 not in self.table[number] for number in self.rare))
+
+    async def end(self) -> None:
+        """All are there. The first may drop long before the others have read, but all blocks get their copies."""
+        self.searching, self.committing = True, None
+        for server in self.servers.values():
+            server.up = server.gives = True
+        for _ in range(3 * PAGES):
+            await self.turn(working=[1])
+        await self.until(self.whole)
+        self.check()
+
+    def whole(self) -> bool:
+        """Whether each block is on its row, and nowhere else."""
+        return not any(group.changing for group in self.machine.groups) and all(
+            server.blocks == {block for block in self.committed if number in self.machine.groups[block[0]].servers}
+            for number, server in self.servers.items()
+        )
+
+
+@pytest.fixture(autouse=True)
+def short_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(losses, "LOSS_PAGE_BLOCKS", BLOCKS // PAGES + 1)
+
+
+@pytest.fixture(name="world", params=range(24 if LONG else 2))
+def led(request: pytest.FixtureRequest) -> Led:
+    return Led(request.param)
+
+
+@pytest.mark.parametrize("election", [False, True])
+async def test_it_is_read_before_it_drops_them(world: Led, election: bool) -> None:
+    await world.return_and_go()
+    await world.let_go()
+    if election:
+        world.one.up = True
+        world.elect()
+    await world.end()
