@@ -203,7 +203,9 @@ class Healer:
             return
         change = self.healing.table_change(volume, view, candidates)
         if change is not None:
+            gone = [set(volume.groups[item.group].servers).difference(item.servers) for item in change.items]
             await self._propose(change)
+            self.losses.left_unread([server for servers in gone for server in servers if not view.living(server)])
             volume = self.volume
         else:
             self._key = key

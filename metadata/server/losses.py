@@ -20,7 +20,7 @@ that has had all its answers finds fewer.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -95,6 +95,13 @@ class Losses:
         if self._term != self._group.term:
             return {record.server for record in self._machine.servers()}
         return self._last.away | self._this.away
+
+    def left_unread(self, servers: Iterable[int]) -> None:
+        """Rows have just gone on without these: they are ``away`` until a pass that begins later is whole.
+
+        The search cannot tell that by itself. It may have waited for an answer all the time that they were silent, or
+        have found them back, and still in their rows, while the log was taking the change."""
+        self._this.away.update(servers)
 
     async def turn(self) -> None:
         """Look at the next page, unless it is time to rest. Raises FsError where that page is to be taken again."""

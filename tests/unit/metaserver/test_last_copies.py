@@ -163,3 +163,23 @@ async def test_it_is_read_before_it_drops_them(world: Led, election: bool) -> No
         world.one.up = True
         world.elect()
     await world.end()
+
+
+async def test_also_where_the_search_has_waited_for_an_answer_all_the_time_that_it_was_overdue(world: Led) -> None:
+    await world.return_and_go()
+    world.searching = False
+    await world.let_go()
+    await world.end()
+
+
+async def test_also_where_it_is_back_and_searched_before_the_log_has_that_it_has_left(world: Led) -> None:
+    async def slowly(change: SetTable) -> None:
+        if any(item.group in world.rare and 1 not in item.servers for item in change.items):
+            world.one.up, world.committing = True, None
+            world.beat()
+            await world.search(3 * PAGES)
+
+    await world.return_and_go()
+    world.committing = slowly
+    await world.let_go()
+    await world.end()
