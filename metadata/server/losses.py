@@ -159,6 +159,7 @@ class Losses:
             theirs = [block for block, row in rows.items() if record.server in row]
             if theirs and not alive(record.server):
                 self._this.sure = False
+                self._this.away.add(record.server)  # it need not be silent: a new leader has not heard everybody yet
                 for number in {group_of(block, len(table)) for block in theirs}:
                     self._this.unasked.update([(server, number) for server in table[number] if not alive(server)])
             try:

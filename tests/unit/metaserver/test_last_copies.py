@@ -183,3 +183,16 @@ async def test_also_where_it_is_back_and_searched_before_the_log_has_that_it_has
     world.committing = slowly
     await world.let_go()
     await world.end()
+
+
+async def test_also_where_a_new_leader_has_searched_twice_before_it_hears_the_rows(world: Led) -> None:
+    """As when all start again, one after the other. They are not overdue, and may have everything."""
+    await world.return_and_go()
+    await world.let_go()
+    world.servers[3].up = world.servers[4].up = False
+    world.elect()
+    await world.turn()
+    world.one.up = True
+    for _ in range(3 * PAGES):
+        await world.turn()
+    await world.end()
