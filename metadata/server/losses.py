@@ -82,10 +82,10 @@ class Losses:
 
     @property
     def groups(self) -> Collection[int]:
-        """The groups of those, and of blocks in doubt. Not for a member that is back, as all are soon after an
-        election: it is ``away`` until it was asked, which holds up drops and brings no garbage back."""
-        alive = self._fleet().alive
-        doubted = {number for server, number in self._last.unasked | self._this.unasked if not alive(server)}
+        """The groups of those, and of blocks in doubt. Not for one that is back and still a member, as all are soon
+        after an election: it is ``away`` until it was asked, which holds up drops and brings no garbage back."""
+        alive, table, unasked = self._fleet().alive, self._machine.table, self._last.unasked | self._this.unasked
+        doubted = {number for server, number in unasked if not alive(server) or server not in table[number]}
         return self._last.found.keys() | self._this.found.keys() | doubted
 
     @property

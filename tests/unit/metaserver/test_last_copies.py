@@ -196,3 +196,17 @@ async def test_also_where_a_new_leader_has_searched_twice_before_it_hears_the_ro
     for _ in range(3 * PAGES):
         await world.turn()
     await world.end()
+
+
+async def test_also_where_a_member_that_might_have_had_them_is_replaced_and_comes_back(world: Led) -> None:
+    """What was in doubt for its absence still is: it is not in the row any more."""
+    await world.return_and_go()
+    await world.let_go()
+    left = [number for number in world.rare if 1 not in world.table[number]]
+    world.servers[4].up, world.one.up = False, True
+    world.one.gives, world.one.room = False, 1  # it is not read so soon, and is no substitute
+    await world.turn(after_s=SILENT_S + 1)
+    world.add()
+    await world.turn(after_s=NOOUT_S)
+    await world.until(lambda: any(set(world.table[number]) == {3, 5} for number in left))
+    await world.end()
