@@ -66,7 +66,7 @@ class OrderBook:
         self._drops: dict[Key, DropGroup] = {}
         self._scrub: Scrub | None = None
         self.scrubs: dict[int, ScrubReport] = {}
-        self._scrubbing: set[int] = set()  # who has begun a pass for that order
+        self._scrubbing: dict[int, int] = {}  # server -> the number of the pass that it has begun for that order
         self.pulled = 0  # blocks, in this leadership
 
     def _number(self) -> int:
@@ -166,7 +166,9 @@ class OrderBook:
             if isinstance(report, ScrubReport):
                 self.scrubs[server] = report
                 if report.order == self.scrub_order:
-                    self._scrubbing.add(server)
+                    self._scrubbing.setdefault(server, report.number)
+                elif report.number < self._scrubbing.get(server, 0):
+                    del self._scrubbing[server]  # it was restarted, and could not commit that, as on a full disk
             elif isinstance(report, DropReport):
                 order = self._drops.get((server, report.group))
                 if order is not None and order.order == report.order and not report.left:

@@ -446,9 +446,9 @@ async def test_an_order_is_not_told_of_before_its_pass_has_begun(monkeypatch: py
     assert late is not None and (late.order, late.number) == (1, 2)
 
 
-@pytest.mark.parametrize("killed_at_once", [False, True])
+@pytest.mark.parametrize("first_life", ["like the others", "killed at once", "on a full disk"])
 async def test_an_ordered_pass_goes_on_through_restarts_and_is_not_begun_again(
-    killed_at_once: bool, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    first_life: str, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A pass may take weeks, and the leader keeps the order for as long as it leads. No life here is long enough."""
     async def here(work: Callable[[], int]) -> int:
@@ -478,7 +478,10 @@ async def test_an_ordered_pass_goes_on_through_restarts_and_is_not_begun_again(
     scrub(store)
     store.checkpoint()
     book.scrub(20_000)
-    if killed_at_once:
+    if first_life == "killed at once":
         await live(0.5)
+    elif first_life == "on a full disk":
+        with mock.patch.object(catalog, "flush", side_effect=OSError("no space")):
+            await live(3)
     verified = sum([await live(3) for _ in range(8)])
     assert (verified, book.scrubs[1].passes, book.scrubs[1].order) == (len(names), 2, book.scrub_order)
