@@ -1,8 +1,8 @@
 """Who has not been heard of lately answers a roll call before leases are claimed from him. Pure.
 
 A claim takes what its mount *may* change next, and nobody is shown an inode while its recall is unanswered. Where the
-holder is cut off or switched off, a wrong guess would so keep all readers waiting until his leases end. A roll call is a
-recall of nothing, for which only the claim waits.
+holder is cut off or switched off, a wrong guess would so keep all readers waiting until his leases end. A roll call is
+a recall of nothing, for which only the claim waits.
 
 An unanswered recall cannot be taken back instead: from when it arrives its mount accepts writes without bringing them
 at once, because nobody looks before it has acknowledged (rule 8).
