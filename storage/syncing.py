@@ -3,9 +3,9 @@
 Sans-IO. One ``GroupSync`` is one SyncGroup order. It works in rounds. A round asks every source for its digest of the
 group; sources whose digest is ours have nothing that we lack. The others are listed, page by page and in step, so that
 each block is seen with all servers that have it and with the highest touch epoch among them (rule 16). Blocks that are
-not here are pulled, in batches, from whichever holder has least to do; touch epochs that are behind are raised. A round
-in which every source answered to its end and everything listed is durable here makes the group complete. Otherwise,
-after a pause, comes another round.
+not here are pulled, in batches, from whichever holder should answer first; touch epochs that are behind are raised. A
+round in which every source answered to its end and everything listed is durable here makes the group complete.
+Otherwise, after a pause, comes another round.
 
 The caller carries out ``actions`` and reports each with one of the events, from one task; time comes in as an argument.
 A holder that does not have a block, or sends something else, costs a try with the next holder, never a wrong block: the
@@ -20,7 +20,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Optional, Union
 
 from node.wire.limits import (
-    SYNC_BATCH_BLOCKS_MAX, SYNC_BATCH_BYTES, SYNC_PAUSE_S_MAX, SYNC_PAUSE_S_MIN, SYNC_PULLS_MAX, SYNC_WANTED_MAX,
+    SYNC_BATCH_BLOCKS_MAX, SYNC_BATCH_BYTES, SYNC_PAUSE_S_MAX, SYNC_PAUSE_S_MIN, SYNC_PULLS_MAX, SYNC_QUICK_S,
+    SYNC_WANTED_MAX,
 )
 from storage.api import GroupBlock, GroupDigest
 from storage.order import key_of
@@ -97,9 +98,13 @@ class _Source:
 
 class GroupSync:
     """One order. Invariants: at most one question is out to a source; a block is in at most one pull at a time;
-    ``complete`` is never taken back (the caller makes a new GroupSync when blocks were damaged since)."""
+    ``complete`` is never taken back (the caller makes a new GroupSync when blocks were damaged since).
 
-    def __init__(self, sources: Collection[int]) -> None:
+    ``pull_s``: how long a pull from a server has taken lately. A slow one is left with what no other holder gives.
+    """
+
+    def __init__(self, sources: Collection[int], pull_s: Callable[[int], float] = lambda _: 0.0) -> None:
+        self._pull_s = pull_s
         self._order = tuple(dict.fromkeys(sources))
         self._pulled = 0
         self._complete = not self._order
@@ -164,7 +169,7 @@ class GroupSync:
     def _pulls(self) -> Iterable[Action]:
         while self._wanted and sum(self._load.values()) < SYNC_PULLS_MAX:
             holders = {server for each in self._wanted for server in each.holders}
-            server = min(holders, key=lambda holder: (self._load[holder], self._order.index(holder)))
+            server = min(holders, key=lambda holder: (self._wait_s(holder), self._order.index(holder)))
             batch: list[Wanted] = []
             rest: list[Wanted] = []
             size_bytes = 0
@@ -179,6 +184,10 @@ class GroupSync:
             self._pulling.update({each.block: each for each in batch})
             self._load[server] += 1
             yield Pull(server, tuple(batch))
+
+    def _wait_s(self, server: int) -> float:
+        """How long one more pull from it may take."""
+        return (self._load[server] + 1) * max(self._pull_s(server), SYNC_QUICK_S)
 
     def _idle(self) -> bool:
         asking = any(source.asked for source in self._sources.values())

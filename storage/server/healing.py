@@ -30,6 +30,7 @@ from storage.server.committer import Committer
 from storage.server.forward import Connection
 from storage.server.pacer import Pacer
 from storage.server.service import digest_of
+from storage.server.sources import Sources
 from storage.server.tables import KnownTable
 from storage.store import EPOCH_MAX, BlockStore, Operation
 from storage.syncing import Action, AskDigest, AskList, GroupSync, Pull, Raise
@@ -84,6 +85,7 @@ class Healing:
         self._table = table or KnownTable()
         self._in_thread = in_thread
         self._call_s = SYNC_CALL_S
+        self._sources = Sources()
         self._pacer = Pacer(SYNC_BYTES_PER_S)
         self._check_pacer = Pacer(SYNC_BYTES_PER_S)
         self._jobs: dict[Key, Union[_Sync, _Drop]] = {}
@@ -135,7 +137,7 @@ class Healing:
 
     def _sync(self, order: api.SyncGroup) -> _Sync:
         sources = [server for server in order.sources if server != self._own()]
-        return _Sync(order, GroupSync(sources), trio.Event())
+        return _Sync(order, GroupSync(sources, self._sources.pull_s), trio.Event())
 
     def _enqueue(self, key: Key) -> None:
         self._queue.setdefault(key)
@@ -292,13 +294,14 @@ class Healing:
             self._complained.add(about)
             _log.warning("group %d: server %d as a source: %s", job.order.group, server, error)
 
-    async def _call(self, server: int, request: Any) -> Any:
+    async def _call(self, job: _Sync, server: int, request: Any) -> Any:
         connection = await self._connect(server)
         if connection is None:
             raise FsError(Code.UNREACHABLE, f"server {server} is not known here")
         begun_s, timeout_s = trio.current_time(), self._call_s
         try:
-            reply = await connection.call(request, timeout_s=timeout_s)
+            with self._sources.calling(server, type(request), job.core):
+                reply = await connection.call(request, timeout_s=timeout_s)
         except FsError as error:
             if error.code is Code.TIMEOUT:  # all share one line, which may be so slow that none would ever arrive
                 self._call_s = min(max(self._call_s, 2 * timeout_s), SYNC_CALL_S_MAX)
@@ -313,14 +316,14 @@ class Healing:
         heir = self._table.sole_heir(action.server, order.group, order.groups, order.pg_epoch)
         if isinstance(action, AskDigest):
             question = api.GroupDigests(order.groups, (order.group,), action.server)
-            digests = (await self._call(action.server, question)).body.digests
+            digests = (await self._call(job, action.server, question)).body.digests
             if len(digests) != 1 or digests[0].group != order.group:
                 raise FsError(Code.PROTOCOL, f"digests of {[digest.group for digest in digests]}")
             own = digest_of(self._store, order.group, order.groups)
             job.core.digested(action.server, digests[0], own, trusted=not heir)
             return
         wanted = api.ListGroup(order.groups, order.group, action.after, SYNC_PAGE_BLOCKS, action.server)
-        page = (await self._call(action.server, wanted)).body
+        page = (await self._call(job, action.server, wanted)).body
         alien = [
             found for found in page.blocks
             if group_of(found.block, order.groups) != order.group or len(found.block) != BLOCK_ID_BYTES
@@ -363,7 +366,8 @@ class Healing:
             job.core.pulled(whole, (), refused)
             return
         await self._pacer.spend(sum(each.stored for each in pull.blocks))
-        reply = await self._call(pull.server, api.Get(tuple(api.BlockRange(each.block) for each in pull.blocks)))
+        request = api.Get(tuple(api.BlockRange(each.block) for each in pull.blocks))
+        reply = await self._call(job, pull.server, request)
         if not len(reply.body.codes) == len(reply.data) == len(pull.blocks):
             raise FsError(Code.PROTOCOL, f"{len(reply.data)} frames for {len(pull.blocks)} blocks")
         check = partial(_verified, pull, reply.body.codes, reply.data)
