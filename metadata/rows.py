@@ -35,6 +35,9 @@ from metadata.state.records import Group
 Read = Mapping[int, frozenset[int]]
 """Who has everything that these others had when it asked them, all after the group's last change."""
 
+Spell = tuple[float, bool]
+"""Since when a server's process was heard without a break, and whether it still is."""
+
 OUT = "out"
 DRAINING = "draining"
 
@@ -52,6 +55,7 @@ class View:
     cramped: Collection[int] = ()
     spare_bytes: Mapping[int, int] = field(default_factory=dict)
     pg_epoch: int = 0
+    spells: Mapping[int, Spell] = field(default_factory=dict)
 
     @property
     def write_quorum(self) -> int:

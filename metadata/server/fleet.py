@@ -16,6 +16,7 @@ import msgspec
 from metadata.api import ServerRecord, VolumeStat
 from metadata.balance import ideal
 from metadata.placement import WEIGHTED, Candidate, Table, group_count, write_quorum
+from metadata.rows import Spell
 from metadata.state.command import SetTable, TableItem
 from node.wire.limits import (
     CAPACITY_BYTES_MAX, FIRST_HEARD_S, HEAL_CRAMPED_SHARE, HEAL_FILL_SHARE, SERVER_SILENT_S, TABLE_ITEMS_MAX,
@@ -74,6 +75,11 @@ class Fleet:
     def arrivals(self) -> set[tuple[int, float]]:
         """Who is alive, and since when."""
         return {(server, beat.came_s) for server, beat in self.beats.items() if beat.alive}
+
+    def spells(self) -> dict[int, Spell]:
+        """Of all that were heard. A server's is another one whenever it has come, gone or started anew: its disk may be
+        another one then, or an older one."""
+        return {server: (beat.came_s, beat.alive) for server, beat in self.beats.items()}
 
     def forget(self, server: int) -> None:
         """What was heard of a server counts no more."""

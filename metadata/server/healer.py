@@ -8,7 +8,7 @@ does not answer holds up that round only: it is left out of the next ones, and t
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from metadata.api import ChangeServer, HealingReply, ServerRecord, SetStrategy, StartScrub
 from metadata.placement import STRATEGIES, WEIGHTED, group_of
+from metadata.rows import Spell
 from metadata.server.duty import CallServer, RaftGroup, repeat
 from metadata.server.fleet import GONE, Fleet
 from metadata.server.healing import Healing, Volume
@@ -62,6 +63,7 @@ class Healer:
         self._asked: set[tuple[int, float]] = set()  # the arrivals when the last round began
         self._compared: set[tuple[int, float]] = set()  # those of them that have answered in some round
         self._key: object = None  # what the last decision was made of
+        self._planned: Mapping[int, Spell] = {}  # the servers when orders were planned last
         self._rounds = 0
         self._reports = 0
         self._earlier: dict[str, float] = {}  # the totals when this leadership began
@@ -198,18 +200,18 @@ class Healer:
         fleet = self._fleet()
         view = self.healing.view(volume, fleet, self._now_s())
         candidates = self.healing.candidates(volume, fleet)
-        key = (volume.pg_epoch, volume.servers, sorted(view.silent), candidates, self._reports, self._rounds)
+        servers = volume.servers, sorted(view.silent), view.spells, candidates
+        key = (volume.pg_epoch, servers, self._reports, self._rounds)
         if key == self._key:
             return
         change = self.healing.table_change(volume, view, candidates)
         if change is not None:
-            gone = [set(volume.groups[item.group].servers).difference(item.servers) for item in change.items]
             await self._propose(change)
-            self.losses.left_unread([server for servers in gone for server in servers if not view.living(server)])
             volume = self.volume
         else:
             self._key = key
-        self.healing.plan_orders(volume, view, self.losses.groups, self.losses.away)
+        self.healing.plan_orders(volume, view, self.losses.groups, self.losses.away, self.losses.pg_epoch)
+        self._planned = view.spells
 
     async def _propose(self, change: SetTable) -> None:
         if change.beyond:
@@ -229,6 +231,8 @@ class Healer:
         """What a server is told with the answer to its heartbeat."""
         if self._term != self._group.term:
             return ()
+        if self._fleet().spells() != self._planned:  # the next plan may be long in coming, as while the log is full
+            self.healing.orders.drop({}, len(self._machine.groups), self._machine.pg_epoch)
         return self.healing.orders.orders_for(server, len(self._machine.groups))
 
     # --- commands --------------------------------------------------------------------------------------------

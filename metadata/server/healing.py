@@ -3,6 +3,10 @@
 The rules of one row are in ``metadata.rows``, those of shares in ``metadata.balance``. Here they are applied to all
 groups with what heartbeats, reports and digests tell. Pure: time comes in; entries and orders come out. What is
 remembered begins with a leadership and ends with it; whatever must not be forgotten is in the rows themselves.
+
+A former member drops a group only on evidence that its row has all that files need of it: the row has read it, or a
+whole search (``server.losses``) has missed nothing there. Evidence holds for the row and the servers as they were
+(``_standing``). It ends when the row changes, or one of them comes, goes or starts anew.
 """
 
 from __future__ import annotations
@@ -16,11 +20,11 @@ from metadata.api import HealingReply, ServerHealing, ServerRecord
 from metadata.balance import Move, slots
 from metadata.placement import Candidate
 from metadata.rows import (
-    DRAINING, OUT, Read, View, joined, live_copies, readings, settled, stand_in, vacancies, waiters, withdrawn,
+    DRAINING, OUT, Read, Spell, View, joined, live_copies, readings, settled, stand_in, vacancies, waiters, withdrawn,
 )
 from metadata.server.census import Census
 from metadata.server.fleet import Fleet, candidate_of
-from metadata.server.orders import OrderBook
+from metadata.server.orders import Key, OrderBook
 from metadata.server.relief import Relief
 from metadata.server.room import Room
 from metadata.server.shares import Draws, Reasons, Shares
@@ -53,8 +57,10 @@ class Healing:
         self._noout_s = noout_s
         self._again_s = HEAL_AGAIN_ASKS * ask_s
         self._reconcile: dict[int, float] = {}  # groups whose members shall read from each other, since when
-        self._consulted: set[tuple[int, int]] = set()  # server and group: a former member that its row has read
-        self._left_read: set[tuple[int, int]] = set()  # likewise: it was there when it left, and so was read
+        # By former member and group: how they stood when the row has read it, as a stranger and as a leaving member
+        self._consulted: dict[Key, object] = {}
+        self._left_read: dict[Key, object] = {}
+        self._spells: Mapping[int, Spell] = {}  # when the reports were looked at last
         self._reasons = Reasons()
         self._draws = Draws()
         self._widened_s = now_s  # when sources that were left out were last tried again
@@ -106,7 +112,7 @@ class Healing:
         full = {server for server in servers if fleet.alive(server) and not fleet.takes(server)}
         spare_bytes = {server: fleet.spare_bytes(server) for server in servers}
         cramped = set(filter(fleet.cramped, servers))
-        return View(volume.replicas, servers, silent, full, cramped, spare_bytes, fleet.pg_epoch())
+        return View(volume.replicas, servers, silent, full, cramped, spare_bytes, fleet.pg_epoch(), fleet.spells())
 
     @staticmethod
     def candidates(volume: Volume, fleet: Fleet) -> list[Candidate]:
@@ -123,6 +129,7 @@ class Healing:
         """The next change of rows that is due: what reports allow, substitutes, relief and moves for balance."""
         if view.pg_epoch > volume.pg_epoch:
             return self._overtake(volume, view)
+        self._forget_restarted(view)
         self._reasons.tidy(volume.groups)
         shares = self._shares(volume, view, candidates)
         changed: dict[int, Group] = {}
@@ -131,9 +138,10 @@ class Healing:
             after = settled(group, view, read, shares.preference(number), volume.pg_epoch + 1)
             if after is not None:
                 changed[number] = after
-                gone = {(server, number) for server in group.servers if server not in after.servers}
-                self._left_read -= gone
-                self._left_read |= {key for key in gone if view.living(key[0])}
+                for server in set(group.servers).difference(after.servers):
+                    self._left_read.pop((server, number), None)
+                    if view.living(server):
+                        self._left_read[server, number] = _standing(server, after, view)
         self._withdraw(volume, view, shares, changed)
         self._welcome(volume, view, changed, {server for server, known in view.servers.items() if known.note == "lost"})
         held_up = self._held_up(volume, view)
@@ -143,6 +151,12 @@ class Healing:
         changed |= relief.rows(but=changed, held_up=held_up)
         self._balance(volume, view, shares, changed)
         return _change(volume, changed) if changed else None
+
+    def _forget_restarted(self, view: View) -> None:
+        """Reports of reading hold for the processes that took part."""
+        if come := {one for one, (_, alive) in view.spells.items() - self._spells.items() if alive}:
+            self.orders.forget(come)
+        self._spells = view.spells
 
     def _overtake(self, volume: Volume, view: View) -> SetTable | None:
         """The state is of a backup, and groups have moved since. Everybody joins the rows of what he has, and then the
@@ -272,19 +286,31 @@ class Healing:
             self._widened_s = now_s
             self.orders.widen()
 
-    def plan_orders(self, volume: Volume, view: View, lacking: Collection[int], away: Collection[int]) -> None:
-        """Set what every server is to read and to drop. ``lacking``: groups whose rows have lost blocks. ``away``:
-        servers that rows may have left unread since that was looked into, or that could not be asked for it."""
+    def plan_orders(
+        self, volume: Volume, view: View, lacking: Collection[int], away: Collection[int], searched_epoch: int
+    ) -> None:
+        """Set what every server is to read and to drop. ``lacking``: groups whose rows have lost blocks, as a search
+        tells that began at the table of ``searched_epoch``. ``away``: servers that have come or gone since then."""
+        self._forget_restarted(view)
         strangers = {(server, n) for server, n in self.census.strangers(volume.groups) if server in view.servers}
-        # Where a row changes, the member that has read may be gone, with all that it had got
-        self._consulted = {key for key in self._consulted & strangers if not volume.groups[key[1]].changing}
-        self._left_read &= strangers
+        self._consulted = {key: then for key, then in self._consulted.items() if key in strangers}
+        self._left_read = {key: then for key, then in self._left_read.items() if key in strangers}
         unread: dict[int, set[int]] = {}
-        for server, number in strangers - self._consulted:
+        drops = {}
+        for key in sorted(strangers):
+            server, number = key
             group = volume.groups[number]
+            standing = _standing(server, group, view)
+            members = filter(view.living, group.servers)  # others may never be back to be searched
+            searched = group.changed <= searched_epoch and not any(one in away for one in (server, *members))
             known = all(view.living(member) and self.census.current(member) for member in group.servers)
-            if not known or number in lacking or self.census.damaged_in(number, group):
+            whole = known and number not in lacking and not self.census.damaged_in(number, group)
+            # One that has left in order waits for no search, which may take hours: it is read once more instead
+            proven = searched or self._left_read.get(key, standing) == standing
+            if not (whole and proven) and self._consulted.get(key) != standing:
                 unread.setdefault(number, set()).add(server)
+            elif (searched or key in self._left_read) and not group.changing and view.servers[server].note != "lost":
+                drops[key] = group.changed
         wanted = []
         for number, group in enumerate(volume.groups):
             read = self.orders.read_by(number, group.changed, group.servers)
@@ -298,22 +324,15 @@ class Healing:
         # urgent only the first time
         wanted.sort(key=lambda item: (min(item[0], volume.replicas), self.orders.seniority(item[2], item[1])))
         self.orders.want([(server, number, epoch, sources) for _, number, server, epoch, sources in wanted])
-        drops = {}
-        for server, number in sorted(strangers) if view.pg_epoch <= volume.pg_epoch else ():
-            members = filter(view.living, volume.groups[number].servers)  # others may never be back to be searched
-            missed = any(one in away for one in (server, *members))
-            unsearched = missed and (server, number) not in self._left_read
-            needed = unsearched or server in unread.get(number, ()) or view.servers[server].note == "lost"
-            if not volume.groups[number].changing and not needed:
-                drops[server, number] = volume.groups[number].changed
-        self.orders.drop(drops, len(volume.groups), volume.pg_epoch)
+        self.orders.drop(drops if view.pg_epoch <= volume.pg_epoch else {}, len(volume.groups), volume.pg_epoch)
 
     def _consult(
         self, number: int, group: Group, view: View, read: Read, strangers: set[int]
     ) -> dict[int, tuple[int, ...]]:
         """Who reads from whom, so that a row that is not whole gets what former members have before they drop it. One
         that was away when it left was not read, and may have the only good copy."""
-        self._consulted |= {(one, number) for sources in read.values() for one in strangers & sources}
+        for one in strangers & set().union(*[read[member] for member in read if view.living(member)]):
+            self._consulted[one, number] = _standing(one, group, view)
         there = [one for one in strangers if one not in view.silent and view.servers[one].note != "lost"]
         members = [server for server in group.servers if view.living(server)] if there else []
         return {server: (*there, *(other for other in members if other != server)) for server in members}
@@ -416,6 +435,11 @@ def _succeeded(record: ServerRecord, volume: Volume, fleet: Fleet) -> bool:
     namesakes = [one.server for one in volume.servers if one.name == record.name and one.state != OUT]
     rivals = [one for one in namesakes if one < record.server or (one > record.server and record.note != "drained")]
     return any(map(fleet.alive, rivals))
+
+
+def _standing(former: int, group: Group, view: View) -> object:
+    """What must be as it was for a row to be known to have what it has read from a former member."""
+    return group, view.spells.get(former), [(view.spells.get(member), view.living(member)) for member in group.servers]
 
 
 def _change(volume: Volume, changed: Mapping[int, Group]) -> SetTable:

@@ -10,8 +10,10 @@ moves without its quarantine, so those outside the row are asked for it too; the
 former member (``server.healing``).
 
 A member of a row that lives and does not answer holds up no other row. What only it may have is in doubt: that is not
-counted, but all else is done as for what is lost, so that no former member drops it unread. What only a member
-that is away may have is in doubt too: it may be given up, and be out of the row, before the search comes there again.
+counted, but all else is done as for what is lost, so that no former member drops it unread.
+
+A pass tells of the rows and servers as they were when it began, and of no others. Former members wait for one that
+holds for their row (``pg_epoch``, ``away``), so there is no rest until the last one holds for all.
 
 A pass over a large volume takes hours, so the count goes into the log. It stands, for the next leader too, until a pass
 that has had all its answers finds fewer.
@@ -20,12 +22,13 @@ that has had all its answers finds fewer.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 from metadata.api import ServerRecord
 from metadata.placement import group_of
+from metadata.rows import Spell
 from metadata.server.duty import CallServer, RaftGroup
 from metadata.server.fleet import Fleet
 from metadata.state.command import CommandKind, CountLosses
@@ -43,8 +46,8 @@ class _Pass:
     """What one pass through the references has shown, so far."""
 
     found: Counter[int] = field(default_factory=Counter)  # lost blocks, by group; 0: only doubts
-    away: set[int] = field(default_factory=set)  # who was silent meanwhile
-    unasked: set[tuple[int, int]] = field(default_factory=set)  # such a one, and a group of which only it may have some
+    pg_epoch: int = -1  # of the table when it began
+    spells: Mapping[int, Spell] = field(default_factory=dict)  # of the servers, likewise
     sure: bool = True  # it has had all its answers
     failures: Counter[int] = field(default_factory=Counter)  # by server, since it has last answered
     after: bytes = b""  # where it goes on
@@ -52,9 +55,9 @@ class _Pass:
 
 
 class Losses:
-    """Counts in passes. One begins with a leadership, when a chunk server comes or goes, when more or fewer blocks may
-    be ``damaged`` on all of their row, as long as anything is lost, and else after a rest that grows with the
-    volume."""
+    """Counts in passes. One begins with a leadership, when a chunk server comes or goes, when rows change, when more or
+    fewer blocks may be ``damaged`` on all of their row, as long as anything is lost, and else after a rest that grows
+    with the volume."""
 
     def __init__(
         self, group: RaftGroup, machine: Machine, fleet: Callable[[], Fleet], call: CallServer,
@@ -67,7 +70,7 @@ class Losses:
         self._now_s = now_s
         self._damaged = damaged
         self._term = -1
-        self._servers: object = None  # as they were when the last pass began
+        self._seen: object = None  # how things stood when the last pass began
         self._rests_until_s = 0.0
         self._last = _Pass(sure=False)  # that was whole
         self._this = _Pass()
@@ -82,45 +85,36 @@ class Losses:
 
     @property
     def groups(self) -> Collection[int]:
-        """The groups of those, and of blocks in doubt. Not for one that is back and still a member, as all are soon
-        after an election: it is ``away`` until it was asked, which holds up drops and brings no garbage back."""
-        alive, table, unasked = self._fleet().alive, self._machine.table, self._last.unasked | self._this.unasked
-        doubted = {number for server, number in unasked if not alive(server) or server not in table[number]}
-        return self._last.found.keys() | self._this.found.keys() | doubted
+        """The groups of those, and of blocks in doubt. Of a member that is away it is assumed that it has all."""
+        return self._last.found.keys() | self._this.found.keys()
+
+    @property
+    def pg_epoch(self) -> int:
+        """Of the table when this leader's last whole pass began, -1: there was none. Later rows were not searched."""
+        return self._last.pg_epoch if self._term == self._group.term else -1
 
     @property
     def away(self) -> Collection[int]:
-        """The servers that were silent since the last whole pass began: it has not shown that rows can do without,
-        nor what their own rows have. For a new leader any may have been."""
-        if self._term != self._group.term:
-            return {record.server for record in self._machine.servers()}
-        return self._last.away | self._this.away
-
-    def left_unread(self, servers: Iterable[int]) -> None:
-        """Rows have just gone on without these: they are ``away`` until a pass that begins later is whole.
-
-        The search cannot tell that by itself. It may have waited for an answer all the time that they were silent, or
-        have found them back, and still in their rows, while the log was taking the change."""
-        self._this.away.update(servers)
+        """The servers that have come, gone or started anew since that pass began: it has not shown what they have, nor
+        that rows can do without."""
+        before = self._last.spells if self._term == self._group.term else {}
+        return {server for server, _ in before.items() ^ self._fleet().spells().items()}
 
     async def turn(self) -> None:
         """Look at the next page, unless it is time to rest. Raises FsError where that page is to be taken again."""
         if self._term != self._group.term:
-            self._last, self._this = _Pass(sure=False), _Pass(away=set(self.away))
-            self._term, self._servers = self._group.term, None
+            self._last, self._this = _Pass(sure=False), _Pass()
+            self._term, self._seen = self._group.term, None
         if self.count != self._machine.lost_blocks:
             with suppress(FsError):  # a log without room stops no search
                 await self._group.propose(CommandKind.COUNT_LOSSES, CountLosses(self.count))
-        fleet, now_s, records = self._fleet(), self._now_s(), self._machine.servers()
-        self._this.away.update([one.server for one in records if fleet.silent(one.server, now_s)])
         if not self._this.pages:
-            servers = [(record.server, record.note, fleet.alive(record.server)) for record in records]
-            seen = servers, self._damaged()
-            if seen == self._servers and now_s < self._rests_until_s and not any(map(fleet.alive, self.away)):
+            pg_epoch, spells = self._machine.pg_epoch, self._fleet().spells()
+            seen = pg_epoch, spells, [(one.server, one.note) for one in self._machine.servers()], self._damaged()
+            if seen == self._seen and self._now_s() < self._rests_until_s:
                 return
-            self._last.away |= self._this.away
-            self._this.away.difference_update([server for server, _, alive in servers if alive])
-            self._servers, self._rests_until_s = seen, 0.0
+            self._this.pg_epoch, self._this.spells = pg_epoch, spells
+            self._seen, self._rests_until_s = seen, 0.0
         page = self._machine.blocks(self._this.after, LOSS_PAGE_BLOCKS)
         lost = await self._lost_among([block for block, references in page if references])
         for block, certainly in lost.items():
@@ -159,9 +153,6 @@ class Losses:
             theirs = [block for block, row in rows.items() if record.server in row]
             if theirs and not alive(record.server):
                 self._this.sure = False
-                self._this.away.add(record.server)  # it need not be silent: a new leader has not heard everybody yet
-                for number in {group_of(block, len(table)) for block in theirs}:
-                    self._this.unasked.update([(server, number) for server in table[number] if not alive(server)])
             try:
                 states = await self._states(record, theirs)
             except FsError:

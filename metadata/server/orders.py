@@ -8,7 +8,7 @@ whose server does not reach some of its sources, by one without these: the other
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from node.wire.limits import HEAL_GROUPS_MAX, HEAL_GROUPS_PER_SERVER_MAX, ORDERS_MAX
@@ -124,6 +124,12 @@ class OrderBook:
             for key, task in tasks.items():
                 if task.done:
                     self.tasks[key] = Task(self._number(), task.epoch, task.sources, repeated=True, in_vain=in_vain)
+
+    def forget(self, servers: Set[int]) -> None:
+        """These may have other disks now: what they have read, and what was read from them, counts no more."""
+        self.tasks = {
+            key: task for key, task in self.tasks.items() if not task.read or servers.isdisjoint({key[0], *task.read})
+        }
 
     def widen(self) -> None:
         """Who has got all that he can without some of his sources asks them again. What he has read still counts."""

@@ -28,7 +28,7 @@ from metadata.state.machine import Machine
 from metadata.store.engine_memory import MemoryEngine
 from node.wire.errors import FsError
 from node.wire.limits import HEAL_MOVES_MAX, REPLICAS_MAX, ROW_SERVERS_MAX
-from storage.api import DropGroup, GroupDigest, GroupReport, ServerStatus, SyncGroup
+from storage.api import DropGroup, GroupDigest, GroupReport, Order, ServerStatus, SyncGroup
 from tests.harness import LONG, seed
 
 GIB = 1 << 30
@@ -188,7 +188,7 @@ class World:
         )
         if rows is not None:
             self.apply(CommandKind.SET_TABLE, rows)
-        self.healing.plan_orders(self.volume, self.view, self.lacking, self.unsearched)
+        self.healing.plan_orders(self.volume, self.view, self.lacking, self.unsearched, self.machine.pg_epoch)
         for number in self.random.sample(list(self.servers), len(self.servers)):
             if self.servers[number].up and working and self.servers[number].pg_epoch <= self.machine.pg_epoch:
                 self.work(number)
@@ -203,10 +203,13 @@ class World:
     def digest(self, group: int, blocks: list[Block]) -> GroupDigest:
         return GroupDigest(group, len(blocks), len(blocks) * self.block_bytes, b"%d" % hash(frozenset(blocks)), 0)
 
+    def orders_for(self, number: int) -> tuple[Order, ...]:
+        return self.healing.orders.orders_for(number, len(self.machine.groups))
+
     def work(self, number: int) -> None:
         server = self.servers[number]
         reports = []
-        for order in self.healing.orders.orders_for(number, len(self.machine.groups)):
+        for order in self.orders_for(number):
             if isinstance(order, DropGroup):
                 assert number not in self.machine.groups[order.group].servers
                 server.blocks = {block for block in server.blocks if block[0] != order.group}
@@ -966,7 +969,7 @@ def test_no_command_takes_a_server_away_that_is_needed(action: str, name: str, r
         world.healing.asked_for(action, name, world.volume, world.fleet)
 
 
-@pytest.mark.parametrize("doubt", [None, "unsearched", "row unsearched", "lost", "changing", "backup"])
+@pytest.mark.parametrize("doubt", [None, "unsearched", "row unsearched", "row newer", "lost", "changing", "backup"])
 def test_what_is_outside_its_row_is_dropped_only_beyond_doubt(doubt: str | None) -> None:
     world = World(4, 2)
     row = world.table[0]
@@ -984,7 +987,8 @@ def test_what_is_outside_its_row_is_dropped_only_beyond_doubt(doubt: str | None)
         world.servers[other].pg_epoch += 1
         world.beat()
     away = [stranger] if doubt == "unsearched" else row[:1] if doubt == "row unsearched" else []
-    world.healing.plan_orders(world.volume, world.view, (), away)
+    searched_epoch = world.machine.pg_epoch - (doubt == "row newer")
+    world.healing.plan_orders(world.volume, world.view, (), away, searched_epoch)
     orders = world.healing.orders.orders_for(stranger, len(world.table))
     assert any(isinstance(order, DropGroup) for order in orders) == (doubt is None)
 

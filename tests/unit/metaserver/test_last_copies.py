@@ -1,5 +1,5 @@
-"""A store that was given up returns with the only copies, and its rows let it go unread. Only the search for lost
-blocks keeps it from dropping them. So the whole healer decides here, with that search, over the model's servers."""
+"""A former member has the only copies: it was given up and its rows let it go unread, or they have lost what they read.
+The whole healer decides here, with its search for lost blocks, over the model's servers."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from metadata.server import losses
 from metadata.server.healer import Healer
 from metadata.state.command import CommandKind, SetServerState, SetTable
 from node.wire.errors import Code, FsError
-from node.wire.limits import HEAL_DUTY_S
-from storage.api import LIVE, FindBlocks, FindBlocksReply, GroupDigestsReply, StoredBlock
+from node.wire.limits import HEAL_ASK_S, HEAL_DUTY_S
+from storage.api import LIVE, FindBlocks, FindBlocksReply, GroupDigestsReply, Order, StoredBlock
 from tests.harness import LONG
 from tests.unit.metaserver.test_healing import NOOUT_S, SILENT_S, Block, World
 
 BLOCKS, PAGES = 200, 3
-ALL = range(1, 6)
+ALL, OTHERS = range(1, 6), range(2, 5)
 
 
 def name_of(block: Block) -> bytes:
@@ -48,13 +48,14 @@ class Referring:
 
 
 class Led(World):
-    """Four servers with two copies, and the Raft group of their healer."""
+    """Four servers, and the Raft group of their healer."""
 
     leads = True
 
-    def __init__(self, life: int) -> None:
-        super().__init__(4, 2, random.Random(life))
+    def __init__(self, life: int, replicas: int = 2) -> None:
+        super().__init__(4, replicas, random.Random(life))
         self.one = self.servers[1]
+        self.log_full = False
         self.searching = True  # else the search waits for some answer
         self.committing: Callable[[SetTable], Awaitable[None]] | None = None  # before a change of rows is applied
         whole: Any = self
@@ -64,18 +65,23 @@ class Led(World):
         self.rare = {number for number, _ in self.one.blocks & self.servers[2].blocks}
 
     async def propose(self, kind: CommandKind, body: msgspec.Struct) -> None:
+        if self.log_full:
+            raise FsError(Code.MEMBER_FULL)
         if isinstance(body, SetTable) and self.committing is not None:
             await self.committing(body)
         self.apply(kind, body)
 
     async def call(self, record: ServerRecord, request: Any, data: Sequence[Any] = (), *, timeout_s: float) -> Any:
         server = self.servers.get(record.server)
-        if server is None or not server.up:
+        if server is None or not server.up or not server.tells:
             raise FsError(Code.UNREACHABLE)
         if isinstance(request, FindBlocks):
             found = set(map(name_of, server.blocks)).intersection(request.blocks)
             return FindBlocksReply(tuple([StoredBlock(name, 1, LIVE) for name in found]))
         return GroupDigestsReply(tuple(self.digests(server)))
+
+    def orders_for(self, number: int) -> tuple[Order, ...]:
+        return self.healer.orders_for(number)
 
     async def search(self, pages: int) -> None:
         for _ in range(pages):
@@ -127,11 +133,26 @@ class Led(World):
         await self.turn(after_s=SILENT_S)
         await self.until(lambda: any(1 not in self.table[number] for number in self.rare))
 
+    async def drain(self, condition: Callable[[], object]) -> None:
+        """The first is drained, until then. It is too slow to drop anything."""
+        self.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "draining"))
+        await self.until(condition, working=OTHERS)
+
+    def in_no_row(self) -> bool:
+        return not any(1 in row for row in self.table)
+
+    def put_back_others(self) -> None:
+        """They lose what the first has, and start again before they are overdue."""
+        self.now_s += HEAL_DUTY_S
+        for number in OTHERS:
+            self.servers[number].blocks -= self.one.blocks
+            self.fleet.heard(number, self.fleet.beats[number].status, self.now_s, first=True)
+
     async def end(self) -> None:
         """All are there. The first may drop long before the others have read, but all blocks get their copies."""
-        self.searching, self.committing = True, None
+        self.searching, self.committing, self.log_full = True, None, False
         for server in self.servers.values():
-            server.up = server.gives = True
+            server.up = server.gives = server.tells = True
         for _ in range(3 * PAGES):
             await self.turn(working=[1])
         await self.until(self.whole)
@@ -209,4 +230,60 @@ async def test_also_where_a_member_that_might_have_had_them_is_replaced_and_come
     world.add()
     await world.turn(after_s=NOOUT_S)
     await world.until(lambda: any(set(world.table[number]) == {3, 5} for number in left))
+    await world.end()
+
+
+async def test_one_that_left_in_order_is_read_again_where_its_reader_was_wiped_since() -> None:
+    world = Led(0, replicas=1)
+    await world.drain(world.in_no_row)
+    world.searching = False
+    world.committed -= world.servers[2].blocks - world.one.blocks
+    world.wipe(2)
+    await world.until(lambda: not any(2 in row for row in world.table), working=range(3, 6))
+    await world.end()
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("evidence", ["read", "searched"])
+async def test_what_a_row_had_counts_no_more_when_its_servers_start_anew(replicas: int, evidence: str) -> None:
+    world = Led(0, replicas)
+    await world.drain(world.in_no_row)
+    if evidence == "searched":
+        world.elect()
+    for _ in range(3 * PAGES):
+        await world.turn(working=())
+    world.searching = False
+    world.put_back_others()
+    await world.turn(working=())
+    await world.end()
+
+
+async def test_nor_does_a_report_of_reading_by_which_somebody_was_about_to_leave() -> None:
+    """Comparing them would show that it is out of date, but a server that has just started may not answer yet."""
+    world = Led(0, replicas=1)
+    await world.drain(lambda: any(group.leaving for group in world.machine.groups))
+    world.searching = False
+    for number in OTHERS:
+        world.work(number)
+        world.servers[number].tells = False
+    world.put_back_others()
+    await world.turn(working=())
+    for number in OTHERS:
+        world.servers[number].tells = True
+    await world.turn(working=(), after_s=HEAL_ASK_S)
+    await world.end()
+
+
+async def test_no_drop_is_handed_out_by_a_plan_from_before_the_row_fell_silent() -> None:
+    """While the log takes nothing, the healer does not get as far as a new one."""
+    world = Led(0, replicas=1)
+    await world.drain(world.in_no_row)
+    await world.turn(working=())
+    assert world.orders_for(1)
+    world.log_full = True
+    for number in OTHERS:
+        world.servers[number].up = False
+    with pytest.raises(FsError):
+        await world.turn(working=(), after_s=SILENT_S + 1)
+    assert not world.orders_for(1)
     await world.end()

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from metadata.rows import Spell
 from metadata.server.losses import Losses
 from metadata.state.command import CommandKind, CountLosses
 from metadata.state.records import Group
@@ -42,6 +43,7 @@ class World:
         self.stores = {server: dict.fromkeys(BLOCKS, LIVE) for server in (1, 2)}
         self.logged: set[bytes] = set()
         self.away: set[int] = set()
+        self.came_s: dict[int, float] = {}
         self.asked, self.now_s = 0, 0.0
         self.meanwhile: Callable[[], object] = lambda: None
         whole: Any = self
@@ -53,8 +55,8 @@ class World:
     def alive(self, server: int) -> bool:
         return server not in self.away
 
-    def silent(self, server: int, now_s: float) -> bool:
-        return server in self.away
+    def spells(self) -> dict[int, Spell]:
+        return {server: (self.came_s.get(server, 0.0), self.alive(server)) for server in self.stores}
 
     def blocks(self, after: bytes, limit: int) -> list[tuple[bytes, int]]:
         return [item for item in self.counts.items() if item[0] > after][:limit]
@@ -127,7 +129,7 @@ async def test_a_server_counts_as_away_until_all_was_searched_after_its_return(
     for turn in range(pages_before + pages_away):
         world.away = {2} if turn >= pages_before else set()
         await world.losses.turn()
-    world.away.clear()
+    world.away, world.came_s[2] = set(), 1.0
     world.lose(BLOCKS[0])
     for _ in range(2 * PAGES):
         assert 2 in world.losses.away or world.losses.groups == {0}
@@ -141,34 +143,36 @@ async def test_for_a_new_leader_all_were_away_until_it_has_searched() -> None:
     assert await world.count() == 0 and not world.losses.away
     world.term += 1
     for _ in range(PAGES):
-        assert world.losses.away == {1, 2}
+        assert world.losses.away == {1, 2} and world.losses.pg_epoch < 0
         await world.losses.turn()
     assert not world.losses.away
 
 
 @pytest.mark.parametrize("absent", [1, 2])
-@pytest.mark.parametrize("only_there", [False, True])
-async def test_what_only_an_absent_member_may_have_is_in_doubt_until_it_was_searched_for_again(
-    absent: int, only_there: bool
-) -> None:
-    """Once he is given up, the row looks whole at once. A former member would drop the last copy unread."""
+async def test_what_an_absent_member_was_taken_to_have_is_searched_for_when_it_is_back(absent: int) -> None:
     world = World()
     world.away = {absent}
-    if only_there:
-        del world.stores[3 - absent][BLOCKS[-1]]
-    doubted = {0} if only_there else set()
-    assert await world.count() == 0 and world.losses.groups == doubted
+    world.lose(BLOCKS[-1])
+    assert await world.count() == 0
     asked = world.asked
     assert await world.count() == 0 and world.asked == asked, "it rests all the same"
     world.away = set()
     for _ in range(PAGES):
         assert absent in world.losses.away and not world.losses.groups
-        world.away = {absent}
-        assert world.losses.groups == doubted
-        world.away = set()
         await world.losses.turn()
-    world.away = {absent}
-    assert not world.losses.groups
+    assert not world.losses.away and world.losses.groups == {0}
+
+
+@pytest.mark.parametrize("pages_before", range(1, PAGES + 1))
+async def test_a_pass_tells_of_the_table_that_it_began_with_and_another_follows(pages_before: int) -> None:
+    world = World()
+    for _ in range(pages_before):
+        await world.losses.turn()
+    world.pg_epoch = 2
+    for _ in range(2 * PAGES - pages_before):
+        assert world.losses.pg_epoch < 2
+        await world.losses.turn()
+    assert world.losses.pg_epoch == 2
 
 
 async def test_a_new_leader_doubts_nothing_for_having_heard_the_servers_a_moment_late() -> None:
