@@ -1,0 +1,32 @@
+"""No drop takes the last copy of a block in any of the ``healer_lives``, and each ends whole."""
+
+from __future__ import annotations
+
+import pytest
+
+from metadata.server import fleet, losses
+from tests.harness import LONG
+from tests.seeded import play_schedules, run_seeded
+from tests.unit.metaserver.healer_lives import GROUPS, Life
+
+
+def _live(seed: int, patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(fleet, "group_count", lambda servers: GROUPS)
+    patch.setattr(losses, "LOSS_PAGE_BLOCKS", (2, 8, 16, 64)[seed % 4])
+    life = Life(seed)
+    try:
+        run_seeded(seed, life.live)
+    except BaseException:
+        print(*life.story, sep="\n")
+        raise
+
+
+@pytest.mark.parametrize("seed", [3, 28, 39, 66, 168, 426])
+def test_lives_in_which_weaker_rules_lose_blocks(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """About one in a hundred does. They are to be found anew when the model draws its chances otherwise."""
+    _live(seed, monkeypatch)
+
+
+@pytest.mark.timeout(1800)
+def test_random_lives(monkeypatch: pytest.MonkeyPatch) -> None:
+    play_schedules("last copies", 500 if LONG else 2, lambda seed: _live(seed, monkeypatch))
