@@ -210,7 +210,8 @@ class Healer:
             volume = self.volume
         else:
             self._key = key
-        self.healing.plan_orders(volume, view, self.losses.groups, self.losses.away, self.losses.pg_epoch)
+        losses = self.losses
+        self.healing.plan_orders(volume, view, losses.groups, losses.away, losses.pg_epoch, losses.passes)
         self._planned = view.spells
 
     async def _propose(self, change: SetTable) -> None:

@@ -60,6 +60,7 @@ class Healing:
         # By former member and group: how they stood when the row has read it, as a stranger and as a leaving member
         self._consulted: dict[Key, object] = {}
         self._left_read: dict[Key, object] = {}
+        self._waiting: dict[Key, int] = {}  # likewise: how many passes of the search had ended when it came
         self._spells: Mapping[int, Spell] = {}  # when the reports were looked at last
         self._reasons = Reasons()
         self._draws = Draws()
@@ -287,14 +288,17 @@ class Healing:
             self.orders.widen()
 
     def plan_orders(
-        self, volume: Volume, view: View, lacking: Collection[int], away: Collection[int], searched_epoch: int
+        self, volume: Volume, view: View, lacking: Collection[int], away: Collection[int], searched_epoch: int,
+        passes: int = 0,
     ) -> None:
         """Set what every server is to read and to drop. ``lacking``: groups whose rows have lost blocks, as a search
-        tells that began at the table of ``searched_epoch``. ``away``: servers that have come or gone since then."""
+        tells that began at the table of ``searched_epoch``. ``away``: servers that have come or gone since then.
+        ``passes``: how many such searches have ended."""
         self._forget_restarted(view)
         strangers = {(server, n) for server, n in self.census.strangers(volume.groups) if server in view.servers}
         self._consulted = {key: then for key, then in self._consulted.items() if key in strangers}
         self._left_read = {key: then for key, then in self._left_read.items() if key in strangers}
+        self._waiting = {key: self._waiting.get(key, passes) for key in strangers if key[0] not in view.silent}
         unread: dict[int, set[int]] = {}
         drops = {}
         for key in sorted(strangers):
@@ -305,11 +309,13 @@ class Healing:
             searched = group.changed <= searched_epoch and not any(one in away for one in (server, *members))
             known = all(view.living(member) and self.census.current(member) for member in group.servers)
             whole = known and number not in lacking and not self.census.damaged_in(number, group)
-            # One that has left in order waits for no search, which may take hours: it is read once more instead
-            proven = searched or self._left_read.get(key, standing) == standing
+            # One that has left in order waits for no search, which may take hours: it is read once more instead.
+            # So is one that has waited a whole pass in vain: where a server keeps restarting, none will ever hold
+            by_reading = key in self._left_read or passes > self._waiting.get(key, passes) + 1
+            proven = searched or not by_reading or self._left_read.get(key) == standing
             if not (whole and proven) and self._consulted.get(key) != standing:
                 unread.setdefault(number, set()).add(server)
-            elif (searched or key in self._left_read) and not group.changing and view.servers[server].note != "lost":
+            elif (searched or by_reading) and not group.changing and view.servers[server].note != "lost":
                 drops[key] = group.changed
         wanted = []
         for number, group in enumerate(volume.groups):

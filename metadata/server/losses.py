@@ -74,6 +74,7 @@ class Losses:
         self._rests_until_s = 0.0
         self._last = _Pass(sure=False)  # that was whole
         self._this = _Pass()
+        self.passes = 0  # that were whole
 
     @property
     def count(self) -> int:
@@ -132,6 +133,7 @@ class Losses:
         if not self._this.found:
             self._rests_until_s = self._now_s() + min(self._this.pages * LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX)
         self._last, self._this = self._this, _Pass()
+        self.passes += 1
 
     async def _lost_among(self, blocks: Sequence[bytes]) -> dict[bytes, bool]:
         """Those that nobody has shown, and whether all their row has answered.

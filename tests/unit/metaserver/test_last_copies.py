@@ -287,3 +287,20 @@ async def test_no_drop_is_handed_out_by_a_plan_from_before_the_row_fell_silent()
         await world.turn(working=(), after_s=SILENT_S + 1)
     assert not world.orders_for(1)
     await world.end()
+
+
+@pytest.mark.parametrize("restarting", [1, 2])
+async def test_it_is_read_and_drops_where_a_server_starts_anew_in_every_pass_of_the_search(
+    restarting: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(losses, "LOSS_PAGE_BLOCKS", BLOCKS // 20)
+    world = Led(0)
+    await world.drain(world.in_no_row)
+    for number in OTHERS:
+        world.servers[number].blocks.discard(min(world.one.blocks))
+    world.elect()
+    for _ in range(6):
+        world.fleet.heard(restarting, world.fleet.beats[restarting].status, world.now_s, first=True)
+        for _ in range(16):
+            await world.turn()
+    assert not world.one.blocks
