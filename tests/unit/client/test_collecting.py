@@ -340,16 +340,22 @@ async def test_a_server_that_is_away_keeps_candidates_and_hears_of_them_later() 
         assert not world.machine.candidates(1 << 30)
 
 
+async def with_garbage(blocks: int) -> GcWorld:
+    """So many files of one block each were written and removed."""
+    world = GcWorld()
+    async with world.mount() as volume:
+        for number in range(blocks):
+            await write(volume, b"f", DATA + b"%d" % number)
+            await volume.unlink(ROOT_INO, b"f")
+    return world
+
+
 async def test_a_server_that_falls_silent_within_a_round_and_is_back_for_the_next_hears_of_all(
     monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only its heartbeats were missed, so no call has failed."""
     monkeypatch.setattr("metadata.server.collector.GC_PAGE_BLOCKS", 2)
-    world = GcWorld()
-    async with world.mount() as volume:
-        for number in range(4):
-            await write(volume, b"f", DATA + b"%d" % number)
-            await volume.unlink(ROOT_INO, b"f")
+    world = await with_garbage(4)
     third = world.reals[2]
 
     def silent_after_its_first_delete() -> Fleet:
@@ -411,11 +417,7 @@ async def test_a_server_that_comes_and_goes_and_does_not_delete_holds_up_no_othe
     """As with a disk that hangs again and again. There are more candidates than are taken between two changes."""
     monkeypatch.setattr("metadata.server.collector.GC_PAGE_BLOCKS", 2)
     monkeypatch.setattr("metadata.server.collector.GC_PAGES_PER_ROUND_MAX", 2)
-    world = GcWorld()
-    async with world.mount() as volume:
-        for number in range(12):
-            await write(volume, b"f", DATA + b"%d" % number)
-            await volume.unlink(ROOT_INO, b"f")
+    world = await with_garbage(12)
 
     def flapping() -> Fleet:
         fleet = world.fleet()
