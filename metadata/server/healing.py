@@ -60,7 +60,7 @@ class Healing:
         # By former member and group: how they stood when the row has read it, as a stranger and as a leaving member
         self._consulted: dict[Key, object] = {}
         self._left_read: dict[Key, object] = {}
-        self._waiting: dict[Key, int] = {}  # likewise: how many passes of the search had ended when it came
+        self._waiting: dict[Key, int] = {}  # by the same: how many passes of the search had ended when it came
         self._spells: Mapping[int, Spell] = {}  # when the reports were looked at last
         self._reasons = Reasons()
         self._draws = Draws()

@@ -13,7 +13,8 @@ A member of a row that lives and does not answer holds up no other row. What onl
 counted, but all else is done as for what is lost, so that no former member drops it unread.
 
 A pass tells of the rows and servers as they were when it began, and of no others. Former members wait for one that
-holds for their row (``pg_epoch``, ``away``), so there is no rest until the last one holds for all.
+holds for their row (``pg_epoch``, ``away``), so there is no rest until the last one holds for all; where a whole one
+has ended in vain (``passes``) they are read instead.
 
 A pass over a large volume takes hours, so the count goes into the log. It stands, for the next leader too, until a pass
 that has had all its answers finds fewer.
