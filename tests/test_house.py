@@ -19,7 +19,7 @@ LMDB = ("metadata/store/engine_lmdb.py", "storage/catalog.py", "node/host/lmdbro
 PURE = (
     "node/wire/", "metadata/raft/", "metadata/state/", "metadata/sharing/",
     "metadata/rows.py", "metadata/balance.py", "metadata/placement.py",
-    "storage/table.py", "metadata/server/shares.py",
+    "storage/table.py", "metadata/server/shares.py", "metadata/server/drops.py",
     "metadata/server/healing.py", "metadata/server/orders.py", "metadata/server/census.py",
 )  # fmt: skip
 ALLOWED = set(

@@ -74,7 +74,7 @@ class Fleet:
 
     def arrivals(self) -> set[tuple[int, float]]:
         """Who is alive, and since when."""
-        return {(server, beat.came_s) for server, beat in self.beats.items() if beat.alive}
+        return {(server, came_s) for server, (came_s, alive) in self.spells().items() if alive}
 
     def spells(self) -> dict[int, Spell]:
         """Of all that were heard. A server's is another one whenever it has come, gone or started anew: its disk may be

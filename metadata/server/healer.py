@@ -210,8 +210,7 @@ class Healer:
             volume = self.volume
         else:
             self._key = key
-        losses = self.losses
-        self.healing.plan_orders(volume, view, losses.groups, losses.away, losses.pg_epoch, losses.passes)
+        self.healing.plan_orders(volume, view, self.losses.search)
         self._planned = view.spells
 
     async def _propose(self, change: SetTable) -> None:

@@ -1,12 +1,9 @@
 """Healing as the leader decides it: states of servers, changes of rows, orders to read, what is under-replicated.
 
-The rules of one row are in ``metadata.rows``, those of shares in ``metadata.balance``. Here they are applied to all
-groups with what heartbeats, reports and digests tell. Pure: time comes in; entries and orders come out. What is
-remembered begins with a leadership and ends with it; whatever must not be forgotten is in the rows themselves.
-
-A former member drops a group only on evidence that its row has all that files need of it: the row has read it, or a
-whole search (``server.losses``) has missed nothing there. Evidence holds for the row and the servers as they were
-(``_standing``). It ends when the row changes, or one of them comes, goes or starts anew.
+The rules of one row are in ``metadata.rows``, those of shares in ``metadata.balance``, that of drops in
+``server.drops``. Here they are applied to all groups with what heartbeats, reports and digests tell. Pure: time comes
+in; entries and orders come out. What is remembered begins with a leadership and ends with it; whatever must not be
+forgotten is in the rows themselves.
 """
 
 from __future__ import annotations
@@ -23,8 +20,9 @@ from metadata.rows import (
     DRAINING, OUT, Read, Spell, View, joined, live_copies, readings, settled, stand_in, vacancies, waiters, withdrawn,
 )
 from metadata.server.census import Census
+from metadata.server.drops import Drops, Search
 from metadata.server.fleet import Fleet, candidate_of
-from metadata.server.orders import Key, OrderBook
+from metadata.server.orders import OrderBook
 from metadata.server.relief import Relief
 from metadata.server.room import Room
 from metadata.server.shares import Draws, Reasons, Shares
@@ -57,10 +55,7 @@ class Healing:
         self._noout_s = noout_s
         self._again_s = HEAL_AGAIN_ASKS * ask_s
         self._reconcile: dict[int, float] = {}  # groups whose members shall read from each other, since when
-        # By former member and group: how they stood when the row has read it, as a stranger and as a leaving member
-        self._consulted: dict[Key, object] = {}
-        self._left_read: dict[Key, object] = {}
-        self._waiting: dict[Key, int] = {}  # by the same: how many passes of the search had ended when it came
+        self._drops = Drops(self.census)
         self._spells: Mapping[int, Spell] = {}  # when the reports were looked at last
         self._reasons = Reasons()
         self._draws = Draws()
@@ -140,9 +135,7 @@ class Healing:
             if after is not None:
                 changed[number] = after
                 for server in set(group.servers).difference(after.servers):
-                    self._left_read.pop((server, number), None)
-                    if view.living(server):
-                        self._left_read[server, number] = _standing(server, after, view)
+                    self._drops.left(server, number, after, view)
         self._withdraw(volume, view, shares, changed)
         self._welcome(volume, view, changed, {server for server, known in view.servers.items() if known.note == "lost"})
         held_up = self._held_up(volume, view)
@@ -287,36 +280,14 @@ class Healing:
             self._widened_s = now_s
             self.orders.widen()
 
-    def plan_orders(
-        self, volume: Volume, view: View, lacking: Collection[int], away: Collection[int], searched_epoch: int,
-        passes: int = 0,
-    ) -> None:
-        """Set what every server is to read and to drop. ``lacking``: groups whose rows have lost blocks, as a search
-        tells that began at the table of ``searched_epoch``. ``away``: servers that have come or gone since then.
-        ``passes``: how many such searches have ended."""
+    def plan_orders(self, volume: Volume, view: View, search: Search) -> None:
+        """Set what every server is to read and to drop."""
         self._forget_restarted(view)
-        strangers = {(server, n) for server, n in self.census.strangers(volume.groups) if server in view.servers}
-        self._consulted = {key: then for key, then in self._consulted.items() if key in strangers}
-        self._left_read = {key: then for key, then in self._left_read.items() if key in strangers}
-        self._waiting = {key: self._waiting.get(key, passes) for key in strangers if key[0] not in view.silent}
+        to_read, to_drop = self._drops.decide(volume.groups, view, search)
+        drops = {(server, number): volume.groups[number].changed for server, number in to_drop}
         unread: dict[int, set[int]] = {}
-        drops = {}
-        for key in sorted(strangers):
-            server, number = key
-            group = volume.groups[number]
-            standing = _standing(server, group, view)
-            members = filter(view.living, group.servers)  # others may never be back to be searched
-            searched = group.changed <= searched_epoch and not any(one in away for one in (server, *members))
-            known = all(view.living(member) and self.census.current(member) for member in group.servers)
-            whole = known and number not in lacking and not self.census.damaged_in(number, group)
-            # One that has left in order waits for no search, which may take hours: it is read once more instead.
-            # So is one that has waited a whole pass in vain: where a server keeps restarting, none will ever hold
-            by_reading = key in self._left_read or passes > self._waiting.get(key, passes) + 1
-            proven = searched or not by_reading or self._left_read.get(key) == standing
-            if not (whole and proven) and self._consulted.get(key) != standing:
-                unread.setdefault(number, set()).add(server)
-            elif (searched or by_reading) and not group.changing and view.servers[server].note != "lost":
-                drops[key] = group.changed
+        for server, number in to_read:
+            unread.setdefault(number, set()).add(server)
         wanted = []
         for number, group in enumerate(volume.groups):
             read = self.orders.read_by(number, group.changed, group.servers)
@@ -338,7 +309,7 @@ class Healing:
         """Who reads from whom, so that a row that is not whole gets what former members have before they drop it. One
         that was away when it left was not read, and may have the only good copy."""
         for one in strangers & set().union(*[read[member] for member in read if view.living(member)]):
-            self._consulted[one, number] = _standing(one, group, view)
+            self._drops.consulted(one, number, group, view)
         there = [one for one in strangers if one not in view.silent and view.servers[one].note != "lost"]
         members = [server for server in group.servers if view.living(server)] if there else []
         return {server: (*there, *(other for other in members if other != server)) for server in members}
@@ -441,11 +412,6 @@ def _succeeded(record: ServerRecord, volume: Volume, fleet: Fleet) -> bool:
     namesakes = [one.server for one in volume.servers if one.name == record.name and one.state != OUT]
     rivals = [one for one in namesakes if one < record.server or (one > record.server and record.note != "drained")]
     return any(map(fleet.alive, rivals))
-
-
-def _standing(former: int, group: Group, view: View) -> object:
-    """What must be as it was for a row to be known to have what it has read from a former member."""
-    return group, view.spells.get(former), [(view.spells.get(member), view.living(member)) for member in group.servers]
 
 
 def _change(volume: Volume, changed: Mapping[int, Group]) -> SetTable:

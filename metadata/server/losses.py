@@ -7,14 +7,14 @@ time, and asks for each. It counts them; ``fusefs fsck`` names the files. Damage
 What is only in quarantine, as after the only member was put back from a backup, is brought back by a touch; so is what
 is damaged everywhere else. One that comes too late does no harm: the collector's next sweep lists the block. A group
 moves without its quarantine, so those outside the row are asked for it too; the row reads from them then, as from any
-former member (``server.healing``).
+former member (``server.drops``).
 
 A member of a row that lives and does not answer holds up no other row. What only it may have is in doubt: that is not
 counted, but all else is done as for what is lost, so that no former member drops it unread.
 
 A pass tells of the rows and servers as they were when it began, and of no others. Former members wait for one that
-holds for their row (``pg_epoch``, ``away``), so there is no rest until the last one holds for all; where a whole one
-has ended in vain (``passes``) they are read instead.
+holds for their row (``Search.covers``), so there is no rest until the last one holds for all; where a whole one has
+ended in vain they are read instead.
 
 A pass over a large volume takes hours, so the count goes into the log. It stands, for the next leader too, until a pass
 that has had all its answers finds fewer.
@@ -30,6 +30,7 @@ from dataclasses import dataclass, field
 from metadata.api import ServerRecord
 from metadata.placement import group_of
 from metadata.rows import Spell
+from metadata.server.drops import Search
 from metadata.server.duty import CallServer, RaftGroup
 from metadata.server.fleet import Fleet
 from metadata.state.command import CommandKind, CountLosses
@@ -75,7 +76,7 @@ class Losses:
         self._rests_until_s = 0.0
         self._last = _Pass(sure=False)  # that was whole
         self._this = _Pass()
-        self.passes = 0  # that were whole
+        self._passes = 0  # that were whole
 
     @property
     def count(self) -> int:
@@ -101,6 +102,11 @@ class Losses:
         that rows can do without."""
         before = self._last.spells if self._term == self._group.term else {}
         return {server for server, _ in before.items() ^ self._fleet().spells().items()}
+
+    @property
+    def search(self) -> Search:
+        """All that the rule for drops goes by, as of now."""
+        return Search(self.pg_epoch, self.away, self.groups, self._passes)
 
     async def turn(self) -> None:
         """Look at the next page, unless it is time to rest. Raises FsError where that page is to be taken again."""
@@ -134,7 +140,7 @@ class Losses:
         if not self._this.found:
             self._rests_until_s = self._now_s() + min(self._this.pages * LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX)
         self._last, self._this = self._this, _Pass()
-        self.passes += 1
+        self._passes += 1
 
     async def _lost_among(self, blocks: Sequence[bytes]) -> dict[bytes, bool]:
         """Those that nobody has shown, and whether all their row has answered.

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from metadata.placement import STRATEGIES, WEIGHTED, Table, choose, crowding_of
 from metadata.rows import View
+from metadata.server.drops import Search
 from metadata.server.fleet import Fleet, candidate_of
 from metadata.server.healing import Healing, Volume
 from metadata.state.check import check
@@ -188,7 +189,7 @@ class World:
         )
         if rows is not None:
             self.apply(CommandKind.SET_TABLE, rows)
-        self.healing.plan_orders(self.volume, self.view, self.lacking, self.unsearched, self.machine.pg_epoch)
+        self.healing.plan_orders(self.volume, self.view, Search(self.machine.pg_epoch, self.unsearched, self.lacking))
         for number in self.random.sample(list(self.servers), len(self.servers)):
             if self.servers[number].up and working and self.servers[number].pg_epoch <= self.machine.pg_epoch:
                 self.work(number)
@@ -988,7 +989,7 @@ def test_what_is_outside_its_row_is_dropped_only_beyond_doubt(doubt: str | None)
         world.beat()
     away = [stranger] if doubt == "unsearched" else row[:1] if doubt == "row unsearched" else []
     searched_epoch = world.machine.pg_epoch - (doubt == "row newer")
-    world.healing.plan_orders(world.volume, world.view, (), away, searched_epoch)
+    world.healing.plan_orders(world.volume, world.view, Search(searched_epoch, away))
     orders = world.healing.orders.orders_for(stranger, len(world.table))
     assert any(isinstance(order, DropGroup) for order in orders) == (doubt is None)
 
