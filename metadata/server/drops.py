@@ -2,7 +2,7 @@
 
 Only on evidence that its row has all that files need of it: the row has read it, or a whole search (``server.losses``)
 has missed nothing there. Evidence holds for the row and the servers as they were (``_standing``). It ends when the row
-changes, or one of them comes, goes or starts anew. The rule is ``Drops._verdict``.
+changes, or one of them comes, goes or starts anew, or damage is found there. The rule is ``Drops._verdict``.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ class Drops:
         """A member leaves, and the row will be ``after``. One that lives does so only when it was read."""
         self._left_read.pop((former, number), None)
         if view.living(former):
-            self._left_read[former, number] = _standing(former, after, view)
+            self._left_read[former, number] = self._standing(former, number, after, view)
 
     def consulted(self, former: int, number: int, group: Group, view: View) -> None:
         """A living member has read all of the group that a former one has."""
-        self._consulted[former, number] = _standing(former, group, view)
+        self._consulted[former, number] = self._standing(former, number, group, view)
 
     def decide(self, groups: Sequence[Group], view: View, search: Search) -> tuple[list[Key], list[Key]]:
         """Of all who hold a group outside its row: whom the row is to read, and who is to drop it. The others wait."""
@@ -63,7 +63,7 @@ class Drops:
 
     def _verdict(self, key: Key, group: Group, view: View, search: Search) -> Literal["read", "wait", "drop"]:
         former, number = key
-        standing = _standing(former, group, view)
+        standing = self._standing(former, number, group, view)
         consulted = self._consulted.get(key) == standing
         if not consulted and not self._seems_whole(number, group, view, search):
             return "read"
@@ -84,7 +84,8 @@ class Drops:
         has waited a whole pass in vain: where a server keeps restarting, none will ever hold."""
         return key not in self._left_read and search.passes <= self._waiting.get(key, search.passes) + 1
 
-
-def _standing(former: int, group: Group, view: View) -> object:
-    """What must be as it was for a row to be known to have what it has read from a former member."""
-    return group, view.spells.get(former), [(view.spells.get(member), view.living(member)) for member in group.servers]
+    def _standing(self, former: int, number: int, group: Group, view: View) -> object:
+        """What must be as it was for a row to be known to have what it has read from a former member. A reader pulls
+        nothing that it takes itself to have, so a copy that turns out damaged later was not read."""
+        members = [(view.spells.get(member), view.living(member)) for member in group.servers]
+        return group, view.spells.get(former), members, self._census.damaged_in(number, group)

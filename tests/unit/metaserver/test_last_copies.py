@@ -17,9 +17,12 @@ from metadata.server.healer import Healer
 from metadata.state.command import CommandKind, SetServerState, SetTable
 from node.wire.errors import Code, FsError
 from node.wire.limits import HEAL_ASK_S, HEAL_DUTY_S
-from storage.api import LIVE, FindBlocks, FindBlocksReply, GroupDigestsReply, Order, StoredBlock
+from storage.api import (
+    LIVE, DropGroup, FindBlocks, FindBlocksReply, GroupDigestsReply, ListBlocksReply, ListDamaged, Order, StoredBlock,
+)
+from storage.entry import State
 from tests.harness import LONG
-from tests.unit.metaserver.test_healing import NOOUT_S, SILENT_S, Block, World
+from tests.unit.metaserver.test_healing import NOOUT_S, SILENT_S, Block, FakeServer, World
 
 BLOCKS, PAGES = 200, 3
 ALL, OTHERS = range(1, 6), range(2, 5)
@@ -29,6 +32,17 @@ def name_of(block: Block) -> bytes:
     """In the order of names each page has blocks of all groups."""
     group, number = block
     return (number >> 12 << 16 | group).to_bytes(8, "big")
+
+
+def found_on(server: FakeServer, request: FindBlocks) -> FindBlocksReply:
+    states = dict.fromkeys(map(name_of, server.damaged), int(State.DAMAGED))
+    states |= dict.fromkeys(map(name_of, server.blocks), LIVE)
+    return FindBlocksReply(tuple([StoredBlock(name, 1, states[name]) for name in request.blocks if name in states]))
+
+
+def damaged_on(server: FakeServer) -> ListBlocksReply:
+    names = sorted(map(name_of, server.damaged - server.blocks))
+    return ListBlocksReply(tuple([StoredBlock(name, 1, State.DAMAGED) for name in names]), False)
 
 
 class Referring:
@@ -76,8 +90,9 @@ class Led(World):
         if server is None or not server.up or not server.tells:
             raise FsError(Code.UNREACHABLE)
         if isinstance(request, FindBlocks):
-            found = set(map(name_of, server.blocks)).intersection(request.blocks)
-            return FindBlocksReply(tuple([StoredBlock(name, 1, LIVE) for name in found]))
+            return found_on(server, request)
+        if isinstance(request, ListDamaged):
+            return damaged_on(server)
         return GroupDigestsReply(tuple(self.digests(server)))
 
     def orders_for(self, number: int) -> tuple[Order, ...]:
@@ -271,6 +286,25 @@ async def test_nor_does_a_report_of_reading_by_which_somebody_was_about_to_leave
     for number in OTHERS:
         world.servers[number].tells = True
     await world.turn(working=(), after_s=HEAL_ASK_S)
+    await world.end()
+
+
+async def test_a_reading_does_not_cover_damage_that_is_found_after_it() -> None:
+    """Who reads pulls nothing that it has, rotten or not."""
+    world = Led(0)
+    await world.drain(world.in_no_row)
+    block = min(world.one.blocks)
+    row = [world.servers[number] for number in world.table[block[0]]]
+    world.searching, row[1].tells = False, False  # so the row reads the former member
+    for _ in range(20):
+        await world.turn(working=OTHERS)
+    assert any(isinstance(order, DropGroup) and order.group == block[0] for order in world.orders_for(1))
+    for server in row:
+        server.tells = True
+        server.blocks.remove(block)
+        server.damaged.add(block)
+    for _ in range(2):
+        await world.turn(working=(), after_s=HEAL_ASK_S)
     await world.end()
 
 
