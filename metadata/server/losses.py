@@ -51,6 +51,7 @@ class _Pass:
     pg_epoch: int = -1  # of the table when it began
     spells: Mapping[int, Spell] = field(default_factory=dict)  # of the servers, likewise
     sure: bool = True  # it has had all its answers
+    rotten: bool = False  # a block has only damaged copies on its row: a former member may yet drop a good one
     failures: Counter[int] = field(default_factory=Counter)  # by server, since it has last answered
     after: bytes = b""  # where it goes on
     pages: int = 0
@@ -58,8 +59,8 @@ class _Pass:
 
 class Losses:
     """Counts in passes. One begins with a leadership, when a chunk server comes or goes, when rows change, when more or
-    fewer blocks may be ``damaged`` on all of their row, as long as anything is lost, and else after a rest that grows
-    with the volume."""
+    fewer blocks may be ``damaged`` on all of their row, as long as anything is so or is lost, and else after a rest
+    that grows with the volume."""
 
     def __init__(
         self, group: RaftGroup, machine: Machine, fleet: Callable[[], Fleet], call: CallServer,
@@ -137,7 +138,7 @@ class Losses:
     def _end_pass(self) -> None:
         if self._this.found.total() > self._last.found.total():
             log.error("files need blocks that no server has; `fusefs fsck` names them", blocks=self._this.found.total())
-        if not self._this.found:
+        if not self._this.found and not self._this.rotten:
             self._rests_until_s = self._now_s() + min(self._this.pages * LOSS_REST_PER_PAGE_S, LOSS_REST_S_MAX)
         self._last, self._this = self._this, _Pass()
         self._passes += 1
@@ -186,6 +187,7 @@ class Losses:
                 log.warning("files need blocks that are in quarantine", server=record.server, blocks=len(wanted))
                 with suppress(FsError):  # as above
                     await self._call(record, Touch(wanted, machine.gc_epoch, pg_epoch), timeout_s=HEAL_CALL_S)
+        self._this.rotten |= not lost.isdisjoint(damaged)
         return {block: mute.isdisjoint(rows[block]) for block in lost - damaged}
 
     async def _states(self, record: ServerRecord, blocks: Sequence[bytes]) -> dict[bytes, int]:

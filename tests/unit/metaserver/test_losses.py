@@ -329,3 +329,20 @@ async def test_what_is_damaged_on_all_of_its_row_comes_out_of_quarantine() -> No
     world.stores[3] = dict.fromkeys(BLOCKS[:2], QUARANTINED)
     assert await world.count() == 0, "damaged copies are for the census to count"
     assert [world.stores[3][block] for block in BLOCKS[:2]] == [LIVE, QUARANTINED]
+
+
+async def test_also_where_a_former_member_drops_it_just_after_it_was_asked() -> None:
+    """Its order has come before the damage was known. A rest may be as long as the quarantine."""
+    world = World()
+    world.stores[3] = {BLOCKS[0]: LIVE}
+    world.damaged = 2
+    world.stores[1][BLOCKS[0]] = world.stores[2][BLOCKS[0]] = State.DAMAGED
+    await world.count()
+    world.stores[3][BLOCKS[0]] = QUARANTINED
+    await world.count()
+    assert world.stores[3][BLOCKS[0]] == LIVE
+    world.stores[1][BLOCKS[0]] = LIVE
+    await world.count()
+    asked = world.asked
+    await world.count()
+    assert world.asked == asked, "it rests once the row has a good copy"
