@@ -126,10 +126,14 @@ class OrderBook:
                     self.tasks[key] = Task(self._number(), task.epoch, task.sources, repeated=True, in_vain=in_vain)
 
     def forget(self, servers: Set[int]) -> None:
-        """These may have other disks now: what they have read, and what was read from them, counts no more."""
+        """These may have other disks now: what they have read, and what was read from them, counts no more. Who is
+        still reading from them begins again, as he may have their lists already."""
         self.tasks = {
             key: task for key, task in self.tasks.items() if not task.read or servers.isdisjoint({key[0], *task.read})
         }
+        for task in self.tasks.values():
+            if not task.done and not servers.isdisjoint(task.asked):
+                task.order, task.pulled = self._number(), 0
 
     def widen(self) -> None:
         """Who has got all that he can without some of his sources asks them again. What he has read still counts."""

@@ -18,7 +18,8 @@ from metadata.state.command import CommandKind, SetServerState, SetTable
 from node.wire.errors import Code, FsError
 from node.wire.limits import HEAL_ASK_S, HEAL_DUTY_S
 from storage.api import (
-    LIVE, DropGroup, FindBlocks, FindBlocksReply, GroupDigestsReply, ListBlocksReply, ListDamaged, Order, StoredBlock,
+    LIVE, DropGroup, FindBlocks, FindBlocksReply, GroupDigestsReply, GroupReport, ListBlocksReply, ListDamaged, Order,
+    StoredBlock, SyncGroup,
 )
 from storage.entry import State
 from tests.harness import LONG
@@ -286,6 +287,28 @@ async def test_nor_does_a_report_of_reading_by_which_somebody_was_about_to_leave
     for number in OTHERS:
         world.servers[number].tells = True
     await world.turn(working=(), after_s=HEAL_ASK_S)
+    await world.end()
+
+
+async def test_nor_does_a_reading_in_the_middle_of_which_its_source_has_started_anew() -> None:
+    """It has run on an older copy of its disk, and gets the right one. The reader has its list by then, and pulls from
+    others for a long time."""
+    world = Led(0, replicas=1)
+    await world.drain(world.in_no_row)
+    block = min(world.one.blocks)
+    (reader,) = world.table[block[0]]
+    world.servers[9] = FakeServer("the right disk", {block}, up=False)
+    for number in (1, reader):
+        world.servers[number].blocks.remove(block)
+    world.elect()
+    await world.until(lambda: world.orders_for(reader), working=())
+    (order,) = world.orders_for(reader)
+    assert isinstance(order, SyncGroup) and order.sources == (1,)
+    world.one.blocks |= world.servers.pop(9).blocks
+    world.fleet.heard(1, world.fleet.beats[1].status, world.now_s + HEAL_DUTY_S, first=True)
+    await world.turn(working=())
+    report = GroupReport(order.order, order.group, order.groups, order.pg_epoch, True, 0, 0, 0, 0, 0, b"", 0, ())
+    world.healer.reported(reader, [report])
     await world.end()
 
 
