@@ -402,6 +402,7 @@ class ScrubReport(msgspec.Struct, frozen=True, array_like=True, tag=3):
     damaged: int  # blocks found damaged in this pass
     passes: int  # finished so far
     bytes_per_s: int
+    begun_s: int = 0  # by the server's clock: a pass that is begun anew keeps its number
 
 
 Report = Union[GroupReport, DropReport, ScrubReport]

@@ -84,8 +84,8 @@ def scrub(context: click.Context, cluster: str, key: Path | None, rate: int | No
                 continue
             server = found.record.server
             taken = found.scrub_order == reply.scrub_order
-            if taken:
-                passes.setdefault(server, found.scrub_pass)
+            if taken:  # a restart on a full disk may take the count of passes back
+                passes[server] = min(found.scrub_pass, passes.get(server, found.scrub_pass))
             if not taken or found.scrub_passes < passes[server]:
                 waiting += 1
                 left += max(found.scrub_total_bytes - found.scrub_done_bytes, 0) if taken else found.stored_bytes

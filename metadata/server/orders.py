@@ -66,7 +66,7 @@ class OrderBook:
         self._drops: dict[Key, DropGroup] = {}
         self._scrub: Scrub | None = None
         self.scrubs: dict[int, ScrubReport] = {}
-        self._scrubbing: dict[int, int] = {}  # server -> the number of the pass that it has begun for that order
+        self._scrubbing: dict[int, ScrubReport] = {}  # by server: of the pass that it has begun for that order
         self.pulled = 0  # blocks, in this leadership
 
     def _number(self) -> int:
@@ -176,8 +176,8 @@ class OrderBook:
             if isinstance(report, ScrubReport):
                 self.scrubs[server] = report
                 if report.order == self.scrub_order:
-                    self._scrubbing.setdefault(server, report.number)
-                elif report.number < self._scrubbing.get(server, 0):
+                    self._scrubbing.setdefault(server, report)
+                elif server in self._scrubbing and _earlier(report, self._scrubbing[server]):
                     del self._scrubbing[server]  # it was restarted, and could not commit that, as on a full disk
             elif isinstance(report, DropReport):
                 order = self._drops.get((server, report.group))
@@ -235,3 +235,8 @@ class OrderBook:
     def under_way(self) -> int:
         """Orders to read that were given and are not done."""
         return sum(task.given and not task.done for task in self.tasks.values())
+
+
+def _earlier(report: ScrubReport, ordered: ScrubReport) -> bool:
+    """Whether a server tells of a pass from before the ordered one, such as that which the order has broken off."""
+    return report.number < ordered.number or (report.number == ordered.number and report.begun_s != ordered.begun_s)

@@ -47,7 +47,7 @@ class Scrubbing:
         state = self._scrubber.state
         report = api.ScrubReport(
             self._begun, state.passes + (state.place != (0, 0)),
-            state.done_bytes, self._scrubber.total_bytes, state.damaged, state.passes, self._bytes_per_s,
+            state.done_bytes, self._scrubber.total_bytes, state.damaged, state.passes, self._bytes_per_s, state.begun_s,
         )
         return report if report != self._told else None
 

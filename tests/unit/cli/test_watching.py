@@ -16,8 +16,10 @@ from node.host.cluster import save_cluster
 from tests.unit.cli.test_status import CONFIG, record
 
 
-def told(groups: int = 0, *, changing: int = 0, stuck: int = 0, order: int = 0, passes: int = 0, **state: Any) -> Any:
-    found = ServerHealing(record(1, **state), groups, 0.0, 0, scrub_order=order, scrub_pass=1, scrub_passes=passes)
+def told(
+    groups: int = 0, *, changing: int = 0, stuck: int = 0, order: int = 0, at: int = 1, passes: int = 0, **state: Any
+) -> Any:
+    found = ServerHealing(record(1, **state), groups, 0.0, 0, scrub_order=order, scrub_pass=at, scrub_passes=passes)
     return HealingReply((found,), 0, changing, 0, 0, 0, 0, scrub_order=order, stuck=stuck)
 
 
@@ -36,6 +38,7 @@ DRAIN = "server drain {} storage-1"
         (DRAIN, [told(5, state="draining")], 3, 1),  # nobody is there to take them
         (DRAIN, [told(5, changing=5, state="draining"), told(5)], 1, 1),
         ("scrub {}", [told(5, order=1), told(5), told(5, order=9, alive=False), told(5, order=9, passes=1)], 0, 2),
+        ("scrub {}", [told(5, order=1, at=2, passes=1), told(5, order=1), told(5, order=1, passes=1)], 0, 1),
         ("scrub {}", [told(5, order=1, state="suspect", alive=False)], 3, 1),
     ],
 )

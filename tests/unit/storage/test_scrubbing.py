@@ -446,11 +446,13 @@ async def test_an_order_is_not_told_of_before_its_pass_has_begun(monkeypatch: py
     assert late is not None and (late.order, late.number) == (1, 2)
 
 
+@pytest.mark.parametrize("in_a_pass", [False, True])
 @pytest.mark.parametrize("first_life", ["like the others", "killed at once", "on a full disk"])
 async def test_an_ordered_pass_goes_on_through_restarts_and_is_not_begun_again(
-    first_life: str, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    first_life: str, in_a_pass: bool, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A pass may take weeks, and the leader keeps the order for as long as it leads. No life here is long enough."""
+    """A pass may take weeks, and the leader keeps the order for as long as it leads. No life here is long enough.
+    ``in_a_pass``: the order finds an earlier one under way, whose number it takes."""
     async def here(work: Callable[[], int]) -> int:
         return work()
 
@@ -476,6 +478,13 @@ async def test_an_ordered_pass_goes_on_through_restarts_and_is_not_begun_again(
     disk, catalog, book = FaultDisk(), MemoryCatalog(), OrderBook(1)
     names = fill(store := open_store(disk, catalog), 60)
     scrub(store)
+    if in_a_pass:
+        clock = Clock()
+        clock.now_s -= 3600
+        earlier = Scrubber(store, clock=clock)
+        earlier.restart()
+        while earlier.statistics()["verified"] < len(names) // 2:
+            earlier.step()
     store.checkpoint()
     book.scrub(20_000)
     if first_life == "killed at once":
