@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import random
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -23,15 +24,16 @@ from metadata.state.command import CommandKind, SetServerState, SetTable, encode
 from metadata.state.records import Group
 from node.wire.errors import Code, FsError
 from storage.api import (
-    LIVE, DropGroup, DropReport, FindBlocks, FindBlocksReply, GroupDigestsReply, GroupReport, Report, ServerStatus,
-    StoredBlock, SyncGroup,
+    LIVE, QUARANTINED, DropGroup, DropReport, FindBlocks, FindBlocksReply, GroupDigestsReply, GroupReport, ListDamaged,
+    Report, ServerStatus, StoredBlock, SyncGroup, Touch,
 )
 from tests.unit.metaserver.test_healing import Block, FakeServer, World
-from tests.unit.metaserver.test_last_copies import Referring, name_of
+from tests.unit.metaserver.test_last_copies import Referring, damaged_on, found_on, name_of
 
 GROUPS, BLOCKS = 4, 24
 NOOUT_S = 8.0
 FAULTS_S, HEALING_S = 80.0, 600.0
+PLANNED_S = 20.0  # from an answer to the plan that goes by it: the rest of the round, and a slow log
 SPANS_S = ((0, 3), (3, 10), (3, 10), (10, 18), (18, 35))  # overdue after 10 s, out after 18
 
 
@@ -231,8 +233,12 @@ class Life(World):
         job.done = True
         process.reports.append(DropReport(order.order, order.group, order.groups, order.pg_epoch, 0))
         self.tell(f"{number} drops group {order.group}")
-        last = dropped.difference(self.stored(), *[one.blocks for one in self.destroyed if one.noticed_s > job.given_s])
+        last = dropped - self.stored() - self.excused(number, job)
         assert not last, f"server {number} has dropped the last copies of {len(last)} blocks of group {order.group}"
+
+    def excused(self, number: int, job: Job) -> set[Block]:
+        """The blocks of which this drop may take the last copies."""
+        return set().union(*[one.blocks for one in self.destroyed if one.noticed_s > job.given_s])
 
     def stored(self) -> set[Block]:
         return set().union(*[server.blocks for server in self.servers.values()])
@@ -374,6 +380,58 @@ class Life(World):
             server.blocks == {block for block in stored if number in groups[block[0]].servers}
             for number, server in self.servers.items()
         )
+
+
+class RottingLife(Life):
+    """Copies also turn out damaged, and what is dropped goes into quarantine. From there it must come back if its row
+    has no good copy: so the drops that are excused lose nothing either."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.quarantine: defaultdict[int, set[Block]] = defaultdict(set)
+        self.told_s: dict[tuple[int, Block], float] = {}  # when the leader has learned of a damaged copy
+
+    async def befall(self, fault: str, number: int, span_s: float) -> None:
+        strays = [b for one, server in self.servers.items() for b in server.blocks if one not in self.table[b[0]]]
+        block = self.random.choice(sorted(strays or self.committed))
+        for one in self.table[block[0]] if self.random.random() < 0.3 else ():
+            if one in self.servers and block in self.servers[one].blocks and self.random.random() < 0.9:
+                self.tell(f"a block of group {block[0]} is damaged on {one}")
+                self.servers[one].blocks.remove(block)
+                self.servers[one].damaged.add(block)
+                self.told_s[one, block] = math.inf
+        await super().befall(fault, number, span_s)
+
+    async def call(self, record: ServerRecord, request: Any, data: Sequence[Any] = (), *, timeout_s: float) -> Any:
+        server, kept = self.servers.get(record.server, FakeServer("")), self.quarantine[record.server]
+        reply: Any = None
+        if isinstance(request, FindBlocks):
+            names = set(map(name_of, kept - server.blocks - server.damaged)).intersection(request.blocks)
+            found = found_on(server, request).blocks
+            reply = FindBlocksReply((*found, *[StoredBlock(name, 1, QUARANTINED) for name in sorted(names)]))
+        answer = await super().call(record, request, data, timeout_s=timeout_s)
+        if isinstance(request, ListDamaged):
+            for key in [(record.server, block) for block in server.damaged]:
+                self.told_s[key] = min(self.told_s[key], trio.current_time())
+            return damaged_on(server)
+        if isinstance(request, Touch):
+            server.blocks |= {block for block in kept if name_of(block) in request.blocks}
+        return reply or answer
+
+    def _drop(self, number: int, process: Process, job: Job) -> None:
+        server = self.servers[number]
+        before = set(server.blocks)
+        super()._drop(number, process, job)
+        self.quarantine[number] |= before - server.blocks
+
+    def excused(self, number: int, job: Job) -> set[Block]:
+        """Also what has come out of quarantine, maybe after the row has read this server: it comes out once more."""
+        unknown = {block for (_, block), told_s in self.told_s.items() if told_s + PLANNED_S > job.given_s}
+        return super().excused(number, job) | unknown | self.quarantine[number]
+
+    def whole(self) -> bool:
+        stored = self.stored()
+        return super().whole() and all(self.quarantine[n] - self.servers[n].damaged <= stored for n in self.servers)
 
 
 ABSENCES = ("stopped", "cut off", "given up", "put back", "wiped")

@@ -7,13 +7,13 @@ import pytest
 from metadata.server import fleet, losses
 from tests.harness import LONG
 from tests.seeded import play_schedules, run_seeded
-from tests.unit.metaserver.healer_lives import GROUPS, Life
+from tests.unit.metaserver.healer_lives import GROUPS, Life, RottingLife
 
 
-def _live(seed: int, patch: pytest.MonkeyPatch) -> None:
+def _live(seed: int, patch: pytest.MonkeyPatch, kind: type[Life] = Life) -> None:
     patch.setattr(fleet, "group_count", lambda servers: GROUPS)
     patch.setattr(losses, "LOSS_PAGE_BLOCKS", (2, 8, 16, 64)[seed % 4])
-    life = Life(seed)
+    life = kind(seed)
     try:
         run_seeded(seed, life.live)
     except BaseException:
@@ -30,3 +30,8 @@ def test_lives_in_which_weaker_rules_lose_blocks(seed: int, monkeypatch: pytest.
 @pytest.mark.timeout(1800)
 def test_random_lives(monkeypatch: pytest.MonkeyPatch) -> None:
     play_schedules("last copies", 500 if LONG else 2, lambda seed: _live(seed, monkeypatch))
+
+
+@pytest.mark.timeout(1800)
+def test_random_lives_with_rot_and_quarantine(monkeypatch: pytest.MonkeyPatch) -> None:
+    play_schedules("rotten copies", 300 if LONG else 2, lambda seed: _live(seed, monkeypatch, RottingLife))
