@@ -39,6 +39,12 @@ class Known:
 
     states: set[str] = field(default_factory=lambda: {"absent"})  # absent, live, quarantined
     epoch: int = 0  # acknowledged at least
+    torn: bool = False  # a put was broken off: while it is absent, a scan of everything may find it damaged
+
+    def deleted(self) -> set[str]:
+        """The states after a deletion that is executed. What is damaged is forgotten at once."""
+        damaged = self.torn and "absent" in self.states
+        return ({"quarantined"} if "live" in self.states else set()) | ({"absent"} if damaged else set())
 
 
 class Life(RuleBasedStateMachine):
@@ -79,15 +85,16 @@ class Life(RuleBasedStateMachine):
                 assert "absent" in known.states
                 known.states = {"absent"}
         elif operation.code == 0:
-            assert "live" in known.states
+            assert known.deleted()
             assert operation.epoch >= known.epoch, "deleted although it was touched later"
-            known.states = {"quarantined"}
+            known.states = known.deleted()
         elif operation.code == Code.MISSING_BLOCK:
             known.states -= {"live"}
             assert known.states
         else:
             assert operation.code == Code.STALE_EPOCH
-            known.states = {"live"}
+            known.states &= {"live", "absent"} if known.torn else {"live"}
+            assert known.states
 
     @rule(wanted=operation_lists, steps=st.integers(0, 3), seed=st.integers(0, 1 << 30))
     def lose_power_while_committing(self, wanted: list[tuple[Kind, int, int]], steps: int, seed: int) -> None:
@@ -98,6 +105,7 @@ class Life(RuleBasedStateMachine):
         except PowerLoss:
             for operation in operations:  # any prefix of what it would have written may be there
                 known = self.known[operation.block]
+                known.torn |= operation.kind == Kind.DATA
                 if operation.kind == Kind.DATA or (operation.kind == Kind.TOUCH and known.states != {"absent"}):
                     known.states = known.states | {"live"}
                 elif operation.kind == Kind.DELETE and "live" in known.states and operation.epoch >= known.epoch:
@@ -157,6 +165,9 @@ class Life(RuleBasedStateMachine):
     def start(self) -> None:
         self.store = open_store(self.disk, self.catalog, segment_bytes=40_000, commit_entries=5)
         assert not self.store.recovery.damaged or self.store._at.epoch_floor > 0
+        for known in self.known.values() if self.store.recovery.damaged else ():
+            if "quarantined" in known.states:  # a record that is gone may have brought it back
+                known.states = known.states | {"live"}
 
     @invariant()
     def everything_acknowledged_is_there(self) -> None:
@@ -188,3 +199,17 @@ class Life(RuleBasedStateMachine):
 
 TestLife = Life.TestCase
 TestLife.settings = settings(max_examples=EXAMPLES, stateful_step_count=25, deadline=None)
+
+
+def test_a_life_with_a_torn_record_before_a_whole_one() -> None:
+    """Few random lives come to this. The catalog that is made anew takes the record for damage."""
+    life = Life()
+    life.begin()
+    life.lose_power_while_committing([(Kind.DATA, 3, 1), (Kind.DATA, 0, 1)], steps=1, seed=0)
+    life.commit([(Kind.DATA, 1, 1), (Kind.DELETE, 1, 1)])
+    life.forget_the_catalog()
+    assert life.store.recovery.hit == {NAMES[3]}
+    life.everything_acknowledged_is_there()
+    life.commit([(Kind.DELETE, 3, 5)])
+    assert life.store.find(NAMES[3]) is None
+    life.everything_acknowledged_is_there()
