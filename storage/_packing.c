@@ -58,24 +58,35 @@ static size_t put(const char *piece, size_t length, uint64_t index, char *entry,
     return stored;
 }
 
+/* Write the checksums of the pages in these bytes, the first one with this seed. */
+static void sum_pages(const char *pages, size_t length, size_t page_bytes, uint64_t seed, char *target)
+{
+    for (size_t at = 0; at < length; at += page_bytes, target += sizeof(uint64_t)) {
+        uint64_t checksum = XXH3_64bits_withSeed(pages + at, Py_MIN(length - at, page_bytes), seed++);
+        memcpy(target, &checksum, sizeof checksum);
+    }
+}
+
 static PyObject *pack(PyObject *module, PyObject *arguments)
 {
     Py_buffer plain, head, salt;
-    Py_ssize_t piece_bytes;
+    Py_ssize_t piece_bytes, page_bytes;
+    unsigned long long seed;
     PyObject *frame = NULL;
 
     (void)module;
-    if (!PyArg_ParseTuple(arguments, "y*y*y*n", &plain, &head, &salt, &piece_bytes))
+    if (!PyArg_ParseTuple(arguments, "y*y*y*nnK", &plain, &head, &salt, &piece_bytes, &page_bytes, &seed))
         return NULL;
-    size_t length = (size_t)plain.len, step = (size_t)piece_bytes;
-    if (!length || piece_bytes <= 0 || piece_bytes > INT32_MAX) {
+    size_t length = (size_t)plain.len, step = (size_t)piece_bytes, page = (size_t)page_bytes;
+    if (!length || piece_bytes <= 0 || piece_bytes > INT32_MAX || page_bytes < 0 || (page && step % page)) {
         PyErr_SetString(PyExc_ValueError, "nothing to pack, or into impossible pieces");
         goto done;
     }
     size_t count = (length - 1) / step + 1;
     size_t start = (size_t)head.len + sizeof(uint64_t), end = start + count * ENTRY_BYTES;
+    size_t raw_end = end + length, sums_bytes = page ? ((length - 1) / page + 1) * sizeof(uint64_t) : 0;
     char *salted = PyMem_Malloc((size_t)salt.len + count * ENTRY_BYTES);
-    frame = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(end + length));
+    frame = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(raw_end + sums_bytes + sizeof(uint64_t)));
     if (!salted || !frame) {
         Py_CLEAR(frame);
         PyErr_NoMemory();
@@ -84,9 +95,16 @@ static PyObject *pack(PyObject *module, PyObject *arguments)
         uint64_t checksum;
         Py_BEGIN_ALLOW_THREADS
         for (size_t index = 0; index < count; index++) {
-            size_t at = index * step, left = length - at;
-            end += put((const char *)plain.buf + at, left < step ? left : step, index,
-                       target + start + index * ENTRY_BYTES, target + end);
+            size_t at = index * step, here = Py_MIN(length - at, step);
+            const char *piece = (const char *)plain.buf + at;
+            end += put(piece, here, index, target + start + index * ENTRY_BYTES, target + end);
+            if (page && raw_end - end == length - at - here) /* all are raw so far, and this one is in the cache */
+                sum_pages(piece, here, page, seed + at / page, target + raw_end + at / page * sizeof(uint64_t));
+        }
+        if (page && end == raw_end) {
+            checksum = XXH3_64bits_withSeed(target + end, sums_bytes, 0);
+            memcpy(target + end + sums_bytes, &checksum, sizeof checksum);
+            end += sums_bytes + sizeof checksum;
         }
         memcpy(salted, salt.buf, (size_t)salt.len);
         memcpy(salted + salt.len, target + start, count * ENTRY_BYTES);
@@ -163,7 +181,8 @@ static PyObject *unpack(PyObject *module, PyObject *arguments)
 
 static PyMethodDef methods[] = {
     {"pack", pack, METH_VARARGS,
-     "pack(plaintext, head, salt, piece_bytes): head, the checksum of salt and table, the table and the pieces."},
+     "pack(plaintext, head, salt, piece_bytes, page_bytes, seed): head, the checksum of salt and table, the table and the "
+     "pieces; where all are raw, and page_bytes is not 0, the checksums of the pages and their seal."},
     {"unpack", unpack, METH_VARARGS,
      "unpack(stored, table, first, length, piece_bytes): so many bytes of plaintext, from the beginning of piece first, "
      "where stored begins; None where a piece is damaged."},

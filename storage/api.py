@@ -16,10 +16,11 @@ from storage.block import encode as encode_block
 from storage.block import name as name_block
 from storage.block import partial as partial_block
 from storage.block import verify as verify_block
+from storage.block import without_sums
 from storage.entry import State
 from storage.order import group_of
 from storage.order import key_of as order_key
-from storage.shortcircuit import SegmentReader
+from storage.shortcircuit import SegmentReader, by_pages
 from storage.table import GroupRow, Place, PlacementTable, TableDifference, place_of
 
 __all__ = [
@@ -31,7 +32,7 @@ __all__ = [
     "MemberAddress", "Order", "Place", "PlacementTable", "Put", "PutReply", "Report", "Scrub", "ScrubReport",
     "SegmentReader", "ServerAddress", "ServerStatus", "StoredBlock", "Suspect", "SuspectReply", "SyncGroup",
     "TableDifference", "Touch", "TouchReply", "Unconfirmed", "ListDamaged", "LIVE", "QUARANTINED", "GetMembers",
-    "Members",
+    "Members", "by_pages",
 ]
 
 
@@ -277,12 +278,20 @@ class Locate(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Located(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Where an encoded block of ``length`` bytes of plaintext lies. ``stored`` 0: it is not here, or damaged."""
+    """Where an encoded block of ``length`` bytes of plaintext lies. ``stored`` 0: it is not here, or damaged.
+    ``summed``: the checksums of its pages follow those bytes."""
 
     segment: int = 0
     offset: int = 0
     stored: int = 0
     length: int = 0
+    summed: bool = False
+
+    @classmethod
+    def at(cls, segment: int, offset: int, stored: int, length: int) -> Located:
+        """Of a block that takes ``stored`` bytes with all that follows it."""
+        end = without_sums(stored, length)
+        return cls(segment, offset, end, length, end < stored)
 
 
 class LocateReply(msgspec.Struct, frozen=True, array_like=True):

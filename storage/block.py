@@ -4,7 +4,7 @@ A block is up to ``BLOCK_BYTES_MAX`` bytes of plaintext, named by its BLAKE3. En
 pieces, and the pieces. Each piece holds 64 KiB of plaintext (the last one the rest), lz4 or raw, lz4 only when it saves
 a sixteenth. The checksum of the header covers the table and the name of the block, and the table holds that of each
 piece. So any run of pieces can be verified without the others (a *partial* block: the same header and table, fewer
-pieces), and a frame of one block never passes for another.
+pieces), and a frame of one block never passes for another. A whole one of raw pieces may be followed by ``pagesums``.
 
 Whatever bytes come in, these functions raise FsError (CORRUPT_BLOCK, PROTOCOL or INVALID) or return what was encoded,
 and never allocate more than the plaintext that was asked for and one piece. They hold no state and may be called from
@@ -23,8 +23,9 @@ from blake3 import blake3
 from xxhash import xxh3_64_intdigest
 
 from node.wire.errors import Code, FsError
-from node.wire.limits import BLOCK_BYTES_MAX, BLOCK_STORED_BYTES_MAX, PIECE_BYTES
+from node.wire.limits import BLOCK_BYTES_MAX, BLOCK_STORED_BYTES_MAX, PIECE_BYTES, SUMMED_PAGE_BYTES
 from node.wire.types import BLOCK_ID_BYTES, BlockId, Buffer
+from storage import pagesums
 
 MAGIC = b"fsBk"
 VERSION = 1
@@ -39,7 +40,7 @@ TABLE_BYTES_MAX = HEADER.size + PIECES_MAX * ENTRY.size
 _SMALL_START = HEADER.size + ENTRY.size  # of the only piece
 _TABLES = [struct.Struct("<" + "IQ" * count) for count in range(PIECES_MAX + 1)]
 
-assert TABLE_BYTES_MAX + BLOCK_BYTES_MAX <= BLOCK_STORED_BYTES_MAX
+assert TABLE_BYTES_MAX + BLOCK_BYTES_MAX + pagesums.size(BLOCK_BYTES_MAX) <= BLOCK_STORED_BYTES_MAX
 
 
 try:
@@ -66,7 +67,27 @@ def encode(plaintext: Buffer) -> tuple[BlockId, bytes]:
     pieces = -(-length // PIECE_BYTES)
     head = HEADER.pack(MAGIC, VERSION, HASH_BLAKE3, 0, pieces, length, 0)[:-CHECKSUM.size]
     salt = _salt(block_id, length)
-    return block_id, (_pack if packing is None else packing.pack)(plaintext, head, salt, PIECE_BYTES)
+    pack, page_bytes = _pack if packing is None else packing.pack, SUMMED_PAGE_BYTES if pagesums.size(length) else 0
+    return block_id, pack(plaintext, head, salt, PIECE_BYTES, page_bytes, pagesums.seed(block_id))
+
+
+def with_sums(encoded: Buffer, block_id: bytes, length: int) -> Buffer:
+    """Return a whole, verified block of this length with the checksums of its pages, where it can have them."""
+    start = _start(length)
+    if not pagesums.size(length) or memoryview(encoded).nbytes != start + length:
+        return encoded
+    return b"".join((encoded, pagesums.sealed(memoryview(encoded)[start:], pagesums.seed(block_id))))
+
+
+def without_sums(stored: int, length: int) -> int:
+    """Return where the pieces end in a whole block of this length, whose encoded form has ``stored`` bytes."""
+    end = _start(length) + length
+    return end if stored == end + pagesums.size(length) else stored
+
+
+def _start(length: int) -> int:
+    """Where the pieces begin in a block of this length."""
+    return HEADER.size + -(-length // PIECE_BYTES) * ENTRY.size
 
 
 def decode(
@@ -99,8 +120,8 @@ def partial(encoded: Buffer, block_id: bytes, offset: int, length: int) -> bytes
 def place_raw(stored: int, length: int, offset: int, count: int) -> Optional[tuple[int, int]]:
     """Return the byte range in the encoded form of the pieces that cover ``count`` bytes from ``offset`` of a block of
     this length, where its stored length alone says that all pieces are raw; None where the table has to be asked."""
-    start = HEADER.size + _TABLES[-(-length // PIECE_BYTES)].size
-    if stored != start + length:
+    start = _start(length)
+    if without_sums(stored, length) != start + length:
         return None
     return start + offset - offset % PIECE_BYTES, start + min(length, -(-(offset + count) // PIECE_BYTES) * PIECE_BYTES)
 
@@ -150,15 +171,35 @@ def read_pieces(
     return Pieces(table, first, covered, found)
 
 
+def read_pages(
+    block_id: bytes, length: int, offset: int, count: int, sums: Optional[bytes] = None
+) -> Steps[Optional[tuple[Buffer, bytes]]]:
+    """Find the verified plaintext of ``count`` bytes from ``offset`` of a block of this length that has ``pagesums``,
+    and all those ``sums``, which may be known. None where they do not fit: then the pieces have to tell."""
+    end, start = end_of(block_id, length, offset, count), _start(length)
+    first, at = offset // SUMMED_PAGE_BYTES, offset - offset % SUMMED_PAGE_BYTES
+    size = min(end + -end % SUMMED_PAGE_BYTES, length) - at
+    if sums is None:
+        pages, found = yield [(size, start + at), (pagesums.size(length), start + length)]
+        sums = bytes(found)
+    else:
+        (pages,) = yield [(size, start + at)]
+    computed = pagesums.compute(pages, pagesums.seed(block_id) + first)
+    if len(pages) != size or not sums.startswith(computed, first * pagesums.SUM.size):
+        return None
+    return memoryview(pages)[offset - at : end - at].toreadonly(), sums
+
+
 def read_encoded(
     read: Callable[[int, int], bytes], hint: Callable[[int, int], None], block_id: bytes, stored: int, length: int,
     offset: int, count: int,
 ) -> bytes:
     """Return the encoded block, or the encoded partial block that covers ``count`` bytes from ``offset`` (0: to its
     end) of a block of this length, of which ``read`` gives (length, offset) of the encoded form. ``hint`` is told, in
-    the same way, what will be read in a moment. The table is verified where not all is read, pieces are not."""
+    the same way, what will be read in a moment. The table is verified where not all is read, pieces are not. It comes
+    without ``pagesums``, which earlier releases would take for damage."""
     if as_a_whole(stored, length, offset, count):
-        return read(stored, 0)
+        return read(without_sums(stored, length), 0)
     return take(read_pieces(block_id, stored, length, offset, count), read, hint).encoded()
 
 
@@ -191,7 +232,10 @@ def verify(encoded: Buffer, block_id: bytes, raw_length: int) -> None:
     table = PieceTable(encoded, block_id).expected(raw_length)
     if table.first or table.count != table.pieces:
         _corrupt(block_id, "is not whole")
-    Pieces(table, 0, table.pieces, memoryview(encoded).cast("B")[table.start :]).plain(0, 0)
+    view, (start, end) = memoryview(encoded).cast("B"), table.place(0, table.pieces)
+    if end < len(view) and not pagesums.is_sealed(view[end:]):
+        _corrupt(block_id, "has damaged checksums of its pages")
+    Pieces(table, 0, table.pieces, view[start:end]).plain(0, 0)
 
 
 def _small(encoded: Buffer, block_id: bytes, length: int) -> Optional[bytes]:
@@ -257,7 +301,7 @@ class PieceTable:
         if length < BLOCK_BYTES_MAX or stored.count(PIECE_BYTES) != count:  # else all are raw and as long as can be
             stored = tuple([self._check(index) for index in range(first, first + count)])
         self._offsets: list[int] = list(accumulate(stored, initial=start))
-        if not prefix and size != self._offsets[-1]:
+        if not prefix and without_sums(size, length) != self._offsets[-1]:
             _corrupt(block_id, f"has {size} bytes encoded, its table says {self._offsets[-1]}")
 
     def _check(self, index: int) -> int:
@@ -376,9 +420,9 @@ def _part(plain: Buffer, start: int, length: int) -> Buffer:
     return plain if len(plain) == length else memoryview(plain)[start : start + length]
 
 
-def _pack(plaintext: Buffer, head: bytes, salt: bytes, piece_bytes: int) -> bytes:
+def _pack(plaintext: Buffer, head: bytes, salt: bytes, piece_bytes: int, page_bytes: int, seed: int) -> bytes:
     """What ``_packing.pack`` does: join the beginning of a header, its checksum, the table and the pieces. A piece is
-    raw unless lz4 saves a sixteenth."""
+    raw unless lz4 saves a sixteenth. Where all are, and ``page_bytes`` is not 0, ``pagesums`` follow."""
     view = memoryview(plaintext).cast("B")
     table: list[bytes] = []
     pieces: list[Buffer] = []
@@ -390,6 +434,8 @@ def _pack(plaintext: Buffer, head: bytes, salt: bytes, piece_bytes: int) -> byte
         stored = len(packed) | LZ4_FLAG if smaller else len(piece)
         table.append(ENTRY.pack(stored, xxh3_64_intdigest(pieces[-1], index)))
     checksum = CHECKSUM.pack(xxh3_64_intdigest(b"".join((salt, *table))))
+    if page_bytes and sum(map(len, pieces)) == len(view):
+        pieces.append(pagesums.sealed(view, seed))
     return b"".join((head, checksum, *table, *pieces))
 
 

@@ -14,14 +14,21 @@ from typing import TYPE_CHECKING, Optional
 
 from node.host.disk import SystemFile
 from node.wire.errors import Code, FsError
-from node.wire.limits import SHORT_CIRCUIT_FILES_MAX
+from node.wire.limits import SHORT_CIRCUIT_FILES_MAX, SHORT_CIRCUIT_PAGES_BYTES
 from node.wire.types import Buffer
-from storage.block import PieceTable, Steps, as_a_whole, read_pieces, take
+from storage.block import PieceTable, Steps, as_a_whole, read_pages, read_pieces, take
 from storage.records import SEGMENT_HEADER_BYTES, unpack_segment_header
 from storage.segments import segment_name
 
 if TYPE_CHECKING:
     from storage.api import Located
+
+_Known = tuple[Optional[PieceTable], Optional[bytes]]  # of a block: its table, and the checksums of its pages
+
+
+def by_pages(place: Located, length: int) -> bool:
+    """Whether so many bytes of a block are read without the rest of their piece."""
+    return place.summed and 0 < length <= SHORT_CIRCUIT_PAGES_BYTES
 
 
 class SegmentReader:
@@ -39,7 +46,7 @@ class SegmentReader:
         self._files: OrderedDict[int, SystemFile] = OrderedDict()  # the least recently read first
         self._read: set[int] = set()  # since the last ``tidy``
         # Of blocks that were read in part. By name too: a store that is put back from a backup writes its places anew
-        self._tables: OrderedDict[tuple[bytes, int, int], PieceTable] = OrderedDict()
+        self._tables: OrderedDict[tuple[bytes, int, int], _Known] = OrderedDict()
         self._tables_max = 0
 
     def read(self, place: Located, block: bytes, offset: int, length: int) -> Buffer:
@@ -74,12 +81,15 @@ class SegmentReader:
     def _steps(self, place: Located, block: bytes, offset: int, length: int) -> Steps[Buffer]:
         key = block, place.segment, place.offset
         with self._lock:
-            table = self._tables.pop(key, None)  # not put back where what follows fails
-        pieces = yield from read_pieces(block, place.stored, place.length, offset, length, table)
-        plain = pieces.plain(offset, length)
+            table, sums = self._tables.pop(key, (None, None))  # not put back where what follows fails
+        if by_pages(place, length) and (found := (yield from read_pages(block, place.length, offset, length, sums))):
+            plain, sums = found
+        else:
+            pieces = yield from read_pieces(block, place.stored, place.length, offset, length, table)
+            plain, table = pieces.plain(offset, length), pieces.table
         if not as_a_whole(place.stored, place.length, offset, length):
             with self._lock:
-                self._tables[key] = pieces.table
+                self._tables[key] = table, sums
                 if len(self._tables) > self._tables_max:
                     self._tables.popitem(last=False)
         return plain

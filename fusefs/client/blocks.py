@@ -216,13 +216,16 @@ class Blocks:
                 raise fetch.error.anew()
 
     async def part(self, block: bytes, offset: int, length: int, block_length: int, deadline: float) -> Buffer:
-        """Return part of the plaintext of a block; only the pieces that it touches travel."""
+        """Return part of the plaintext of a block; only the pieces that it touches travel, or only its pages."""
         plain = self.cache.get(block)
         if plain is not None:
             return memoryview(plain)[offset : offset + length]
         if length == block_length or block in self._fetches:
             plain = await self.whole(block, block_length, deadline)
             return memoryview(plain)[offset : offset + length]
+        if self.short.reads_pages(block, length):
+            self._count_part(block, block_length)
+            return await self._fetcher.fetch(Wanted(block, offset, length, block_length), deadline)
         start = offset - offset % PIECE_BYTES
         end = min(block_length, start + PIECE_BYTES)
         if offset + length > end:

@@ -24,7 +24,7 @@ from node.wire.limits import (
     SHORT_CIRCUIT_LOOP_BYTES, SHORT_CIRCUIT_PAUSE_S, SHORT_CIRCUIT_READING_MAX, SHORT_CIRCUIT_S, SHORT_CIRCUIT_THREADS,
 )
 from node.wire.types import Buffer
-from storage.api import Locate, Located, LocateReply, SegmentReader
+from storage.api import Locate, Located, LocateReply, SegmentReader, by_pages
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +61,11 @@ class ShortCircuit:
     def knows(self, block: bytes) -> bool:
         """Whether ``read`` will probably have this block."""
         return block in self._places
+
+    def reads_pages(self, block: bytes, length: int) -> bool:
+        """Whether it will probably have so many bytes of it without the rest of their piece."""
+        known = self._places.get(block)
+        return known is not None and by_pages(known[1], length)
 
     def hopes(self, block: bytes) -> bool:
         """Whether it makes sense to ``expect`` this block: it is not known where it lies, and may be here."""

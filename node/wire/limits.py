@@ -21,7 +21,8 @@ XATTRS_TOLD_BYTES = KIB  # where they take no more in an answer, they come with 
 # Blocks
 BLOCK_BYTES_MAX = 1 * MIB  # plaintext of a block, and the size of a file chunk
 PIECE_BYTES = 64 * KIB
-BLOCK_STORED_BYTES_MAX = BLOCK_BYTES_MAX + 4 * KIB  # raw pieces and the piece table
+SUMMED_PAGE_BYTES = 4 * KIB  # a large block of raw pieces has a checksum for each so many bytes, too
+BLOCK_STORED_BYTES_MAX = BLOCK_BYTES_MAX + 4 * KIB  # raw pieces, the piece table and those checksums
 SEGMENT_BYTES_MAX = 256 * MIB
 PUT_BLOCKS_MAX = 1024
 PUT_BYTES_MAX = 4 * BLOCK_STORED_BYTES_MAX
@@ -336,9 +337,10 @@ BLOCK_CACHE_BYTES = 64 * MIB
 READ_AHEAD_BLOCKS = 8
 SHORT_CIRCUIT_BYTES = 12 * MIB  # to know where chunk servers of the mount's host have blocks; half of it for each of:
 PLACE_BYTES = 400  # of memory for one block
-PIECE_TABLE_BYTES = 2048  # and for the pieces of one that is read in part
+PIECE_TABLE_BYTES = 4096  # and for the pieces and pages of one that is read in part
 SHORT_CIRCUIT_THREADS = 4
 SHORT_CIRCUIT_LOOP_BYTES = 256 * KIB  # so much is read and verified without one: the hop would take longer
+SHORT_CIRCUIT_PAGES_BYTES = 32 * KIB  # so much is read by pages, where they have checksums; more by pieces
 SHORT_CIRCUIT_READING_MAX = 16  # at a time; more are asked for
 SHORT_CIRCUIT_S = 0.5  # what a disk may take; then the block is asked for, and the disk is left alone for:
 SHORT_CIRCUIT_PAUSE_S = 10.0
@@ -365,7 +367,7 @@ STOP_MOVING_S_MAX = SURRENDER_MOVING_S_MAX  # for a mount whose data are still o
 SOCKET_PATH_BYTES_MAX = 107
 REASON_BYTES_MAX = 4 * KIB  # shown of the file in which a member has left why it ended
 
-assert BLOCK_BYTES_MAX % PIECE_BYTES == 0
+assert BLOCK_BYTES_MAX % PIECE_BYTES == 0 and PIECE_BYTES % SUMMED_PAGE_BYTES == 0
 assert BLOCK_STORED_BYTES_MAX <= PUT_BYTES_MAX <= MESSAGE_BYTES_MAX
 assert BODY_BYTES_MAX + PUT_BYTES_MAX <= MESSAGE_BYTES_MAX
 assert BODY_BYTES_MAX + GET_BYTES_MAX <= MESSAGE_BYTES_MAX

@@ -22,7 +22,7 @@ from node.wire.limits import (
 )
 from node.wire.types import BLOCK_ID_BYTES
 from storage import api
-from storage.block import verify
+from storage.block import verify, with_sums
 from storage.entry import State
 from storage.order import group_of, is_table_length, key_of
 from storage.records import RECORD_HEADER_BYTES, Kind
@@ -461,6 +461,7 @@ def _verified(pull: Pull, codes: Sequence[int], frames: Sequence[memoryview]) ->
         if not code:
             try:
                 verify(frame, each.block, each.length)
+                operation.payload = with_sums(frame, each.block, each.length)
             except FsError as error:
                 operation.code = error.code
         operations.append(operation)

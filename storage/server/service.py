@@ -446,7 +446,7 @@ class Service:
             entry = self._store.locate(block)
         except FsError:
             return api.Located()
-        return api.Located(entry.segment, entry.offset, entry.stored, entry.plain)
+        return api.Located.at(entry.segment, entry.offset, entry.stored, entry.plain)
 
     def _estimate(self, wanted: api.BlockRange) -> int:
         """Return at most how many bytes the frame for a range will have."""

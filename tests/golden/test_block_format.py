@@ -67,6 +67,15 @@ def test_a_raw_block_is_written_like_this() -> None:
     assert block.encode(RAW) == (blake3(RAW).digest(), (VECTORS / "raw.block").read_bytes())
 
 
+def test_the_checksums_of_pages() -> None:
+    plain = blake3(b"noise").digest(2 * 65_536 + 4097)
+    name, data = block.encode(plain)
+    end, first = 20 + 12 * 3 + len(plain), int.from_bytes(name[:7], "little")
+    assert by_hand(data[:end]) == (0, len(plain), plain)
+    sums = struct.pack("<34Q", *[xxh3_64_intdigest(plain[4096 * n : 4096 * (n + 1)], first + n) for n in range(34)])
+    assert data[end:] == sums + struct.pack("<Q", xxh3_64_intdigest(sums))
+
+
 def test_a_partial_block() -> None:
     data, name = (VECTORS / "partial.block").read_bytes(), blake3(MIXED).digest()
     assert by_hand(data) == (1, len(MIXED), RAW)

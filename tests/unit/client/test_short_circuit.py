@@ -126,6 +126,20 @@ async def test_little_is_read_without_threads_where_the_kernel_does_it(
         assert short.statistics()["places_bytes"] > SIZE // MIB * PIECE_TABLE_BYTES
 
 
+async def test_of_what_does_not_compress_only_pages_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with reading(World(), tmp_path) as (volume, handle, short):
+        lengths, read = list[int](), short.read
+
+        async def counted(block: bytes, offset: int, length: int) -> Buffer | None:
+            lengths.append(length)
+            return await read(block, offset, length)
+
+        monkeypatch.setattr(short, "read", counted)
+        await check(volume, handle, MIB + 200_000, 4096)
+        await check(volume, handle, 2 * MIB + 200_000, 40_000)
+        assert lengths == [4096, 65_536]
+
+
 @pytest.mark.parametrize("bytes_max", [1, 1000, 5000, 10_000])
 async def test_what_is_remembered_keeps_within_its_budget(tmp_path: Path, bytes_max: int) -> None:
     async with reading(World(), tmp_path, bytes_max=bytes_max) as (volume, handle, short):

@@ -267,15 +267,16 @@ class Store(Faults):
         for block in request.blocks:
             encoded = self.blocks.get(block, (b"", 0))[0]
             length = int.from_bytes(encoded[8:12], "little")
-            places.append(storage.Located(number, len(written), len(encoded), length) if encoded else storage.Located())
+            place = storage.Located.at(number, len(written), len(encoded), length)
+            places.append(place if encoded else storage.Located())
             written += encoded
         (self.directory / segment_name(number)).write_bytes(written)
         return storage.LocateReply(str(self.directory), self.identity, tuple(places))
 
     def damage(self, block: bytes) -> None:
-        """Flip a bit in the middle of a block."""
+        """Flip a bit in the last piece of a block."""
         encoded, epoch = self.blocks[block]
-        middle = len(encoded) - 1
+        middle = storage.Located.at(0, 0, len(encoded), int.from_bytes(encoded[8:12], "little")).stored - 1
         self.blocks[block] = encoded[:middle] + bytes([encoded[middle] ^ 1]) + encoded[middle + 1 :], epoch
 
 

@@ -112,7 +112,7 @@ def test_ranges_and_partials(data: st.DataObject) -> None:
     assert len(part) <= pieces * PIECE_BYTES + block.TABLE_BYTES_MAX
     place = block.place_raw(len(encoded), size, offset, len(expected))
     start = block.PieceTable(encoded, name).start
-    assert (place is None) == (len(encoded) != start + size)
+    assert (place is None) == (block.without_sums(len(encoded), size) != start + size)
     assert place is None or encoded[slice(*place)] == part[start:]
     inner = data.draw(st.integers(0, len(expected) - 1))
     assert bytes(block.decode(part, name, offset + inner, 1)) == expected[inner : inner + 1]

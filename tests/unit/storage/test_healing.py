@@ -119,6 +119,16 @@ async def test_what_was_pulled_is_durable() -> None:
     assert {name: again.locate(name).epoch for name in expected} == expected
 
 
+async def test_what_was_pulled_has_the_checksums_of_its_pages() -> None:
+    data = plain(1, 1 << 20)
+    name, encoded = api.encode_block(data)
+    async with chunk_servers(2) as (one, two):
+        await fill(one, [data])
+        await sync_all(two, (1,))
+        entry = two.store.locate(name)
+        assert two.store.journal.segments.read(entry.segment, entry.stored, entry.offset) == encoded
+
+
 async def test_what_others_were_told_of_a_block_is_learnt_with_it() -> None:
     """A deletion of before that touch would otherwise take the copy here."""
     datas = [plain(seed) for seed in range(20)]

@@ -33,7 +33,7 @@ def open_store(path: Path) -> BlockStore:
 
 def place(store: BlockStore, block: bytes) -> api.Located:
     entry = store.locate(block)
-    return api.Located(entry.segment, entry.offset, entry.stored, entry.plain)
+    return api.Located.at(entry.segment, entry.offset, entry.stored, entry.plain)
 
 
 @pytest.fixture

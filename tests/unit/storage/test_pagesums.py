@@ -1,0 +1,128 @@
+"""Checksums of pages: a few KiB of a large block are read without their piece, and are as sure."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Optional
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from node.wire.errors import Code, FsError
+from node.wire.limits import BLOCK_BYTES_MAX, PIECE_BYTES, SHORT_CIRCUIT_PAGES_BYTES, SUMMED_PAGE_BYTES
+from storage import api, block, pagesums
+from storage.segments import segment_name
+from storage.shortcircuit import SegmentReader
+from storage.store import Operation
+from tests.unit.storage.stores import commit, put
+from tests.unit.storage.test_block import mixed, noise, text
+from tests.unit.storage.test_shortcircuit import open_store, place
+
+SIZES = [2 * PIECE_BYTES + 1, 3 * PIECE_BYTES, 5 * PIECE_BYTES + 77, BLOCK_BYTES_MAX - 1, BLOCK_BYTES_MAX]
+PLAIN = noise(3 * PIECE_BYTES + 77)
+NAME, ENCODED = block.encode(PLAIN)
+END = len(ENCODED) - pagesums.size(len(PLAIN))  # of its pieces
+START = END - len(PLAIN)
+
+
+def flipped(data: bytes, at: int) -> bytes:
+    return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
+
+
+def pages(encoded: bytes, offset: int, count: int, name: bytes = NAME) -> Optional[bytes]:
+    steps = block.read_pages(name, len(PLAIN), offset, count)
+    found = block.take(steps, lambda size, at: encoded[at : at + size], lambda *_: None)
+    return None if found is None else bytes(found[0])
+
+
+@pytest.mark.parametrize("size", SIZES)
+def test_with_and_without_the_extension(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    name, encoded = block.encode(noise(size))
+    end = block.without_sums(len(encoded), size)
+    assert len(encoded) - end == pagesums.size(size) > 0
+    assert block.with_sums(encoded[:end], name, size) == block.with_sums(encoded, name, size) == encoded
+    monkeypatch.setattr(block, "packing", None)
+    assert block.encode(noise(size)) == (name, encoded)
+
+
+@pytest.mark.parametrize(
+    "plain",
+    [noise(2 * PIECE_BYTES), text(BLOCK_BYTES_MAX), mixed(BLOCK_BYTES_MAX), noise(15 * PIECE_BYTES) + text(99)],
+    ids=["small", "text", "mixed", "but the last"],
+)
+def test_which_blocks_have_none(plain: bytes) -> None:
+    name, encoded = block.encode(plain)
+    assert block.PieceTable(encoded, name).place(0, -(-len(plain) // PIECE_BYTES))[1] == len(encoded)
+    assert block.with_sums(encoded, name, len(plain)) == encoded
+    assert not api.Located.at(1, 0, len(encoded), len(plain)).summed
+
+
+@given(st.integers(0, len(PLAIN) - 1), st.integers(1, SHORT_CIRCUIT_PAGES_BYTES), st.booleans())
+@settings(max_examples=100, deadline=None)
+def test_little_more_is_read_than_is_wanted(offset: int, count: int, known: bool) -> None:
+    count, asked = min(count, len(PLAIN) - offset), list[int]()
+
+    def read(size: int, at: int) -> bytes:
+        asked.append(size)
+        return ENCODED[at : at + size]
+
+    steps = block.read_pages(NAME, len(PLAIN), offset, count, ENCODED[END:] if known else None)
+    found = block.take(steps, read, lambda *_: None)
+    assert found is not None and (bytes(found[0]), found[1]) == (PLAIN[offset : offset + count], ENCODED[END:])
+    assert asked[0] < count + 2 * SUMMED_PAGE_BYTES and len(asked) == 2 - known
+
+
+def test_no_page_passes_for_another() -> None:
+    one, two = SUMMED_PAGE_BYTES, pagesums.SUM.size
+    assert pages(ENCODED, one, 10) == PLAIN[one : one + 10]
+    assert pages(flipped(ENCODED, START + 2 * one - 1), one, 10) is None
+    assert pages(flipped(ENCODED, END + two), one, 10) is None
+    assert pages(ENCODED, one, 10, block.name(b"another")) is None
+    shifted = ENCODED[:START] + PLAIN[one:] + PLAIN[:one] + ENCODED[END + two :] + bytes(two)
+    assert pages(shifted, 0, 10) is None, "not with its own checksum either"
+    for cut in (START + one, START + one + 5, END, END + two, END + 2 * two - 1):
+        assert pages(ENCODED[:cut], one, 10) is None
+
+
+def test_a_block_is_whole_with_all_of_them_or_none() -> None:
+    for whole in ENCODED, ENCODED[:END]:
+        block.verify(whole, NAME, len(PLAIN))
+        assert bytes(block.decode(whole, NAME)) == PLAIN
+    places = range(END, len(ENCODED))
+    for damaged in [ENCODED + b"\0", *[ENCODED[:at] for at in places[1:]], *[flipped(ENCODED, at) for at in places]]:
+        with pytest.raises(FsError) as failure:
+            block.verify(damaged, NAME, len(PLAIN))
+        assert failure.value.code is Code.CORRUPT_BLOCK
+
+
+def stored(path: Path, operation: Operation) -> tuple[SegmentReader, api.Located, Path]:
+    store = open_store(path)
+    assert commit(store, operation) == [0]
+    assert store.fetch(NAME) == ENCODED[:END], "what is asked for comes as earlier releases expect it"
+    where, reader = place(store, NAME), SegmentReader(str(path / "segments"), store.identity)
+    reader.keep_tables(1)
+    return reader, where, path / "segments" / segment_name(where.segment)
+
+
+@pytest.mark.parametrize("summed", [False, True])
+def test_a_neighbour_in_the_piece_is_looked_at_only_without_them(tmp_path: Path, summed: bool) -> None:
+    operation = put(PLAIN)
+    operation.payload = ENCODED if summed else ENCODED[:END]
+    reader, where, segment = stored(tmp_path, operation)
+    assert (where.stored, where.summed) == (END, summed)
+    assert bytes(reader.read(where, NAME, 5, 10)) == PLAIN[5:15]
+    segment.write_bytes(flipped(segment.read_bytes(), where.offset + START + SUMMED_PAGE_BYTES))
+    if summed:
+        assert bytes(reader.read(where, NAME, 5, 10)) == PLAIN[5:15]
+    for offset in (SUMMED_PAGE_BYTES,) if summed else (5, SUMMED_PAGE_BYTES):
+        with pytest.raises(FsError) as failure:
+            reader.read(where, NAME, offset, 10)
+        assert failure.value.code is Code.CORRUPT_BLOCK
+
+
+def test_where_a_checksum_is_damaged_the_piece_decides(tmp_path: Path) -> None:
+    reader, where, segment = stored(tmp_path, put(PLAIN))
+    segment.write_bytes(flipped(segment.read_bytes(), where.offset + END))
+    for _ in range(2):
+        assert bytes(reader.read(where, NAME, 5, 10)) == PLAIN[5:15]
