@@ -12,6 +12,7 @@ from array import array
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Optional
 
+from storage.block import without_sums
 from storage.entry import Entry, State
 from storage.order import BUCKETS
 
@@ -50,7 +51,8 @@ def _part(block: bytes, entry: Optional[Entry]) -> Row:
     if entry.state == State.DAMAGED:
         return 0, 1, 0, 0, 0, 0
     one, two, three = _WORDS.unpack_from(block, 8)
-    return 1, 0, entry.stored, one, two, three * entry.epoch & _MASK
+    stored = without_sums(entry.stored, entry.plain)  # some copies have them, and lack nothing else
+    return 1, 0, stored, one, two, three * entry.epoch & _MASK
 
 
 def _add(row: Row, other: Row, sign: int = 1) -> Row:
