@@ -79,6 +79,19 @@ def with_sums(encoded: Buffer, block_id: bytes, length: int) -> Buffer:
     return b"".join((encoded, pagesums.sealed(memoryview(encoded)[start:], pagesums.seed(block_id))))
 
 
+def renewed(encoded: Buffer, block_id: bytes, length: int) -> Optional[Buffer]:
+    """Return a block with the checksums of its pages made anew. None where it has none, or other bytes are damaged."""
+    view = memoryview(encoded).cast("B")
+    bare = view[: without_sums(len(view), length)]
+    if len(bare) == len(view):
+        return None
+    try:
+        verify(bare, block_id, length)
+    except FsError:
+        return None
+    return with_sums(bare, block_id, length)
+
+
 def without_sums(stored: int, length: int) -> int:
     """Return where the pieces end in a whole block of this length, whose encoded form has ``stored`` bytes."""
     end = _start(length) + length

@@ -16,15 +16,17 @@ import logging
 import math
 from collections.abc import Callable, Iterator
 from functools import partial
+from typing import Optional
 
 from node.host.disk import FULL, PASSING
 from node.wire.limits import (
     COMPACTION_AGAIN_S, COMPACTION_DEAD, COMPACTION_DEAD_PRESSED, COMPACTION_STEP_BYTES, MIB, STORE_PRESSURE,
 )
 from node.wire.types import BLOCK_ID_BYTES, Buffer
+from storage.block import renewed
 from storage.entry import Entry, State
 from storage.records import (
-    FIRST_OF_GROUP, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Kind, Record, bare, headers, time_of
+    FIRST_OF_GROUP, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Kind, Record, bare, headers, payload_checksum, time_of
 )
 from storage.segments import segment_name
 from storage.store import BlockStore
@@ -236,7 +238,9 @@ class Cleaner:
             payload_at = at + RECORD_HEADER_BYTES
             entry = self._journal.catalog.get(record.block) if record.stored else None
             if entry is not None and entry.state != State.DAMAGED and entry[:2] == (number, payload_at):
-                payload = self._segments.payload(record.block, number, entry.stored, payload_at)
+                payload: Optional[Buffer] = self._segments.payload(record.block, number, entry.stored, payload_at)
+                if payload is None and (payload := self._renewed(record.block, entry)) is not None:
+                    record = record._replace(checksum=payload_checksum(payload))
                 if payload is None:
                     self._store.condemn(record.block, entry, "found by compaction")
                 else:
@@ -247,6 +251,15 @@ class Cleaner:
             if full or seen >= _WALK_RECORDS_MAX or self._clock() > until_s:
                 return batch, True
         return batch, False
+
+    def _renewed(self, block: bytes, entry: Entry) -> Optional[Buffer]:
+        """A block of which only the checksums of pages are damaged, with new ones. Raises only what is PASSING."""
+        try:
+            return renewed(self._segments.read(entry.segment, entry.stored, entry.offset), block, entry.plain)
+        except OSError as error:
+            if error.errno in PASSING:
+                raise
+            return None
 
     def _move(self, batch: list[tuple[Record, Entry, Buffer]]) -> int:
         """Write blocks anew unless they have changed since they were read; return how many bytes that took."""

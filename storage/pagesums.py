@@ -4,7 +4,8 @@ They follow its last piece, so that who wants 4 KiB need not read 64. Each is se
 of its page: it proves by itself that these bytes belong there, without header or table.
 
 They are only a short cut: a block is whole without them, and where one does not fit the piece decides. So nobody has to
-compare them with the pages beforehand. That they are as they were written, a checksum of them all tells: the *seal*.
+compare them with the pages beforehand. That they have arrived as they were sent, a checksum of them all tells: the
+*seal*. Those that rot on a disk are made anew (``block.renewed``).
 """
 
 from __future__ import annotations

@@ -240,6 +240,9 @@ class Scrubber:
             if isinstance(item, Damage):
                 _log.error("segment %s: no record at offset %d", segment_name(number), item.offset)
                 stretches.append((item.offset, offset))
+            elif not item.good and blocks.renewed(payload, item.record.block, item.record.plain):
+                _log.error("segment %s: damaged checksums of pages at offset %d", segment_name(number), item.offset)
+                stretches.append((item.offset, offset))
             elif item.record.stored:
                 damaged += not self._good(number, item, payload)
             if read_bytes >= SCRUB_STEP_BYTES:
@@ -314,6 +317,8 @@ class Scrubber:
         """Read a block without its record. None where it has moved; or is damaged, and counts as that from now on."""
         try:
             payload = self._segments.read(entry.segment, entry.stored, entry.offset)
+            if renewed := blocks.renewed(payload, block, entry.plain):
+                return bytes(renewed)
             blocks.verify(payload, block, entry.plain)
             return payload
         except FileNotFoundError:

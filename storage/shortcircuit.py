@@ -23,7 +23,7 @@ from storage.segments import segment_name
 if TYPE_CHECKING:
     from storage.api import Located
 
-_Known = tuple[Optional[PieceTable], Optional[bytes]]  # of a block: its table, and the checksums of its pages
+_Known = tuple[Optional[PieceTable], Optional[bytes]]  # of a block: its table, or the checksums of its pages
 
 
 def by_pages(place: Located, length: int) -> bool:
@@ -83,10 +83,10 @@ class SegmentReader:
         with self._lock:
             table, sums = self._tables.pop(key, (None, None))  # not put back where what follows fails
         if by_pages(place, length) and (found := (yield from read_pages(block, place.length, offset, length, sums))):
-            plain, sums = found
+            (plain, sums), table = found, None
         else:
             pieces = yield from read_pieces(block, place.stored, place.length, offset, length, table)
-            plain, table = pieces.plain(offset, length), pieces.table
+            plain, table, sums = pieces.plain(offset, length), pieces.table, None
         if not as_a_whole(place.stored, place.length, offset, length):
             with self._lock:
                 self._tables[key] = table, sums

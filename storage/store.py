@@ -500,7 +500,8 @@ class BlockStore:
     def is_whole(self, block: bytes, entry: Entry) -> bool:
         """Read a damaged block again, down to its hash. Raises OSError where the disk does not read it. Any thread."""
         try:
-            blocks.verify(self._segments.read(entry.segment, entry.stored, entry.offset), block, entry.plain)
+            length = blocks.without_sums(entry.stored, entry.plain)  # the next scrub renews those
+            blocks.verify(self._segments.read(entry.segment, length, entry.offset), block, entry.plain)
         except (FsError, FileNotFoundError):
             return False
         return True

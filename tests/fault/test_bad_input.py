@@ -15,6 +15,7 @@ from node.host.exitcodes import Exit
 from node.wire.errors import Code
 from node.wire.limits import PIECE_BYTES
 from storage import api
+from storage.block import without_sums
 from tests.harness import Cluster, need_fuse, rss_anon_bytes, run, seed
 from tests.unit.storage.processes import Cluster as Servers
 from tests.unit.storage.processes import cluster
@@ -30,7 +31,7 @@ def hostile(rng: random.Random) -> tuple[bytes, bytes, int]:
     name, frame = api.encode_block(plain)
     what = rng.randrange(6)
     if what == 0:
-        frame = frame[: rng.randrange(len(frame))]
+        frame = frame[: rng.randrange(without_sums(len(frame), len(plain)))]
     elif what == 1:
         frame += rng.randbytes(rng.choice((1, 70_000)))
     elif what == 2:

@@ -16,6 +16,7 @@ from node.rpc.client import Connection
 from node.wire.errors import Code, FsError
 from node.wire.limits import SYNC_CALL_S, SYNC_PAUSE_S_MAX, SYNC_PAUSE_S_MIN, SYNC_UNASKED_ROUNDS_MAX
 from storage import api
+from storage.block import without_sums
 from storage.entry import Entry, State
 from storage.order import group_of
 from storage.records import Kind
@@ -64,10 +65,10 @@ async def fill(server: ChunkServer, datas: list[bytes], epoch: int = 1) -> None:
 
 
 def flip(server: ChunkServer, block: bytes) -> None:
-    """Damage a block's last stored byte."""
+    """Damage the last byte of a block's pieces."""
     entry = server.store.locate(block)
     file = server.disk.open(segment_name(entry.segment))
-    at = entry.offset + entry.stored - 1
+    at = entry.offset + without_sums(entry.stored, entry.plain) - 1
     file.pwrite([bytes([file.pread(1, at)[0] ^ 0x55])], at)
 
 

@@ -12,11 +12,17 @@ from hypothesis import strategies as st
 from node.wire.errors import Code, FsError
 from node.wire.limits import BLOCK_BYTES_MAX, PIECE_BYTES, SHORT_CIRCUIT_PAGES_BYTES, SUMMED_PAGE_BYTES
 from storage import api, block, pagesums
+from storage.catalog import MemoryCatalog
+from storage.order import group_of
 from storage.segments import segment_name
 from storage.shortcircuit import SegmentReader
 from storage.store import Operation
-from tests.unit.storage.stores import commit, put
+from tests.unit.storage import stores
+from tests.unit.storage.faultdisk import FaultDisk
+from tests.unit.storage.stores import commit, outcome, put
 from tests.unit.storage.test_block import mixed, noise, text
+from tests.unit.storage.test_cleaning import clean, cleaner_of
+from tests.unit.storage.test_scrubbing import fill, flip, scrub
 from tests.unit.storage.test_shortcircuit import open_store, place
 
 SIZES = [2 * PIECE_BYTES + 1, 3 * PIECE_BYTES, 5 * PIECE_BYTES + 77, BLOCK_BYTES_MAX - 1, BLOCK_BYTES_MAX]
@@ -126,3 +132,38 @@ def test_where_a_checksum_is_damaged_the_piece_decides(tmp_path: Path) -> None:
     segment.write_bytes(flipped(segment.read_bytes(), where.offset + END))
     for _ in range(2):
         assert bytes(reader.read(where, NAME, 5, 10)) == PLAIN[5:15]
+
+
+@pytest.mark.parametrize("at", [END - 1, END, len(ENCODED) - 1])
+@pytest.mark.parametrize("finder", ["scrub", "compaction", "start"])
+def test_the_only_copy_outlives_the_rot_of_its_checksums_and_of_nothing_else(finder: str, at: int) -> None:
+    disk = FaultDisk()
+    store = stores.open_store(disk, segment_bytes=1 << 20, quarantine_s=0)
+    garbage = stores.store_all(store, [PLAIN, noise(800_000, 2)])[1]
+    fill(store, 20)
+    entry = store.locate(NAME)
+    flip(disk, entry, at)
+    if finder == "start":
+        store = stores.open_store(disk, MemoryCatalog(), segment_bytes=1 << 20)
+        store.revive([(name, one) for name, one in store.damaged_blocks() if store.is_whole(name, one)])
+    if finder == "compaction":
+        assert commit(store, stores.delete(garbage, 1)) == [0]
+        clean(store, cleaner_of(store)[0])
+        assert entry.segment not in store.journal.segments.numbers or at < END
+    else:
+        assert scrub(store).state.damaged == (at < END and finder == "scrub")
+    assert outcome(store, NAME) == (Code.CORRUPT_BLOCK if at < END else PLAIN)
+    if at >= END:
+        now = store.locate(NAME)
+        assert store.journal.segments.payload(NAME, now.segment, now.stored, now.offset) == ENCODED
+
+
+def test_copies_with_and_without_them_add_up_alike() -> None:
+    """Else the leader would take a full server for one that lacks blocks."""
+    sums = []
+    for payload in ENCODED, ENCODED[:END]:
+        store, operation = stores.open_store(FaultDisk()), put(PLAIN)
+        operation.payload = payload
+        assert commit(store, operation) == [0]
+        sums.append(store.group_sum(group_of(NAME, 4), 4))
+    assert sums[0] == sums[1] and sums[0].stored_bytes == END
