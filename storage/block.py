@@ -79,17 +79,17 @@ def with_sums(encoded: Buffer, block_id: bytes, length: int) -> Buffer:
     return b"".join((encoded, pagesums.sealed(memoryview(encoded)[start:], pagesums.seed(block_id))))
 
 
-def renewed(encoded: Buffer, block_id: bytes, length: int) -> Optional[Buffer]:
-    """Return a block with the checksums of its pages made anew. None where it has none, or other bytes are damaged."""
+def whole_without_sums(encoded: Buffer, block_id: bytes, length: int) -> bool:
+    """Whether a block has checksums of its pages, and all its other bytes are as they should be."""
     view = memoryview(encoded).cast("B")
     bare = view[: without_sums(len(view), length)]
     if len(bare) == len(view):
-        return None
+        return False
     try:
         verify(bare, block_id, length)
     except FsError:
-        return None
-    return with_sums(bare, block_id, length)
+        return False
+    return True
 
 
 def without_sums(stored: int, length: int) -> int:

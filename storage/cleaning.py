@@ -19,11 +19,11 @@ from functools import partial
 from typing import Optional
 
 from node.host.disk import FULL, PASSING
+from node.wire.errors import FsError
 from node.wire.limits import (
     COMPACTION_AGAIN_S, COMPACTION_DEAD, COMPACTION_DEAD_PRESSED, COMPACTION_STEP_BYTES, MIB, STORE_PRESSURE,
 )
 from node.wire.types import BLOCK_ID_BYTES, Buffer
-from storage.block import renewed
 from storage.entry import Entry, State
 from storage.records import (
     FIRST_OF_GROUP, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Kind, Record, bare, headers, payload_checksum, time_of
@@ -239,7 +239,7 @@ class Cleaner:
             entry = self._journal.catalog.get(record.block) if record.stored else None
             if entry is not None and entry.state != State.DAMAGED and entry[:2] == (number, payload_at):
                 payload: Optional[Buffer] = self._segments.payload(record.block, number, entry.stored, payload_at)
-                if payload is None and (payload := self._renewed(record.block, entry)) is not None:
+                if payload is None and (payload := self._verified(record.block, entry)) is not None:
                     record = record._replace(checksum=payload_checksum(payload))
                 if payload is None:
                     self._store.condemn(record.block, entry, "found by compaction")
@@ -252,10 +252,12 @@ class Cleaner:
                 return batch, True
         return batch, False
 
-    def _renewed(self, block: bytes, entry: Entry) -> Optional[Buffer]:
-        """A block of which only the checksums of pages are damaged, with new ones. Raises only what is PASSING."""
+    def _verified(self, block: bytes, entry: Entry) -> Optional[Buffer]:
+        """A block that is whole although its record is not. Raises only what is PASSING."""
         try:
-            return renewed(self._segments.read(entry.segment, entry.stored, entry.offset), block, entry.plain)
+            return self._segments.verified(block, entry)
+        except FsError:
+            return None
         except OSError as error:
             if error.errno in PASSING:
                 raise

@@ -5,7 +5,7 @@ of its page: it proves by itself that these bytes belong there, without header o
 
 They are only a short cut: a block is whole without them, and where one does not fit the piece decides. So nobody has to
 compare them with the pages beforehand. That they have arrived as they were sent, a checksum of them all tells: the
-*seal*. Those that rot on a disk are made anew (``block.renewed``).
+*seal*. Those that rot on a disk are made anew (``Segments.verified``).
 """
 
 from __future__ import annotations

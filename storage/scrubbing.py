@@ -240,7 +240,7 @@ class Scrubber:
             if isinstance(item, Damage):
                 _log.error("segment %s: no record at offset %d", segment_name(number), item.offset)
                 stretches.append((item.offset, offset))
-            elif not item.good and blocks.renewed(payload, item.record.block, item.record.plain):
+            elif not item.good and blocks.whole_without_sums(payload, item.record.block, item.record.plain):
                 _log.error("segment %s: damaged checksums of pages at offset %d", segment_name(number), item.offset)
                 stretches.append((item.offset, offset))
             elif item.record.stored:
@@ -293,7 +293,7 @@ class Scrubber:
         That takes a search of the whole catalog, and a whole segment may be written anew: in one step it would keep the
         disk from writers, and the server from stopping, for minutes."""
         number, read_bytes, after, more = state.place[0], 0, mending.after, False
-        whole: list[tuple[bytes, Entry, bytes]] = []
+        whole: list[tuple[bytes, Entry, Buffer]] = []
         for seen, (block, entry) in enumerate(self._journal.catalog.scan(after)):
             if seen == _SEARCHED_MAX or read_bytes >= SCRUB_STEP_BYTES:
                 more = True
@@ -313,14 +313,10 @@ class Scrubber:
             self._go_on(self.state, mending.then, mending.read_bytes)
         return read_bytes + 1
 
-    def _whole_payload(self, block: bytes, entry: Entry) -> Optional[bytes]:
+    def _whole_payload(self, block: bytes, entry: Entry) -> Optional[Buffer]:
         """Read a block without its record. None where it has moved; or is damaged, and counts as that from now on."""
         try:
-            payload = self._segments.read(entry.segment, entry.stored, entry.offset)
-            if renewed := blocks.renewed(payload, block, entry.plain):
-                return bytes(renewed)
-            blocks.verify(payload, block, entry.plain)
-            return payload
+            return self._segments.verified(block, entry)
         except FileNotFoundError:
             now = self._journal.catalog.get(block)
             if now is None or now[:2] != entry[:2]:
@@ -333,7 +329,7 @@ class Scrubber:
         self._set(replace(self.state, damaged=self.state.damaged + 1))
         return None
 
-    def _rewrite(self, whole: list[tuple[bytes, Entry, bytes]]) -> None:
+    def _rewrite(self, whole: list[tuple[bytes, Entry, Buffer]]) -> None:
         """Write blocks anew whose records are bad though their bytes are not. The next pass finds those again for which
         there is no room."""
         if not whole:

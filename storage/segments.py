@@ -22,6 +22,8 @@ from node.wire.limits import (
     WRITTEN_STEP_BYTES,
 )
 from node.wire.types import Buffer
+from storage import block as blocks
+from storage.entry import Entry
 from storage.records import (
     RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Record, SegmentHeader, payload_checksum, unpack_record,
     unpack_segment_header,
@@ -313,6 +315,14 @@ class Segments:
         record, payload = None if salt is None else unpack_record(data, salt, at), data[RECORD_HEADER_BYTES:]
         good = record is not None and record.block == block and record.checksum == payload_checksum(payload)
         return payload if good else None
+
+    def verified(self, block: bytes, entry: Entry) -> Buffer:
+        """Return a block as it was stored, verified down to its hash: for where its record is in doubt. Checksums of
+        pages are not read but made anew, since it is whole without them. Raises CORRUPT_BLOCK, and as ``read`` does."""
+        length = blocks.without_sums(entry.stored, entry.plain)
+        bare = self.read(entry.segment, length, entry.offset)
+        blocks.verify(bare, block, entry.plain)
+        return bare if length == entry.stored else blocks.with_sums(bare, block, entry.plain)
 
     def read_around(self, number: int, length: int, offset: int) -> bytes:
         """As ``read``, for whoever looks for records: sectors that the disk cannot read are zeros, which are none.

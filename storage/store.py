@@ -500,8 +500,7 @@ class BlockStore:
     def is_whole(self, block: bytes, entry: Entry) -> bool:
         """Read a damaged block again, down to its hash. Raises OSError where the disk does not read it. Any thread."""
         try:
-            length = blocks.without_sums(entry.stored, entry.plain)  # the next scrub renews those
-            blocks.verify(self._segments.read(entry.segment, length, entry.offset), block, entry.plain)
+            self._segments.verified(block, entry)
         except (FsError, FileNotFoundError):
             return False
         return True

@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from node.wire.limits import BLOCK_BYTES_MAX
+from storage import pagesums
 from tests.fault.healing_worker import read_anew
 from tests.fault.hosts import CLOCKWORK
 from tests.fault.test_healing import FAST, PATIENCE_S, healed, restart, servers
@@ -114,7 +116,8 @@ def test_the_only_copy_outlives_a_start_that_cannot_read_its_end(tmp_path: Path)
         made.kill(made.server_pids()["storage-1"])
         shutil.rmtree(data / "catalog")  # or it may know of all blocks already
         (segment,) = (data / "segments").iterdir()
-        loose.write_text(str(segment.stat().st_size - 1))
+        sums_bytes = pagesums.size(BLOCK_BYTES_MAX)  # the last block is whole without those
+        loose.write_text(str(segment.stat().st_size - sums_bytes - 1))
         _start_on_a_bad_disk(made, loose)
         assert made.command("fsck", made.config).returncode == 3
         loose.unlink()

@@ -167,3 +167,21 @@ def test_copies_with_and_without_them_add_up_alike() -> None:
         assert commit(store, operation) == [0]
         sums.append(store.group_sum(group_of(NAME, 4), 4))
     assert sums[0] == sums[1] and sums[0].stored_bytes == END
+
+
+@pytest.mark.parametrize("finder", ["scrub", "compaction"])
+def test_the_only_copy_outlives_a_sector_of_its_checksums_that_the_disk_does_not_read(finder: str) -> None:
+    disk, data = FaultDisk(), noise(BLOCK_BYTES_MAX, 3)
+    store = stores.open_store(disk, segment_bytes=4 << 20, quarantine_s=0)
+    name, *garbage = stores.store_all(store, [data, noise(BLOCK_BYTES_MAX, 2), PLAIN])
+    store.journal.segments.roll()
+    entry = store.locate(name)
+    disk.spoil(segment_name(entry.segment), entry.offset + entry.stored - pagesums.size(len(data)) // 2)
+    if finder == "compaction":
+        assert commit(store, *[stores.delete(one, 1) for one in garbage]) == [0, 0]
+        clean(store, cleaner_of(store)[0])
+    else:
+        assert scrub(store).state.damaged == 0
+    now = store.locate(name)
+    assert store.corrupt_count == 0
+    assert store.journal.segments.payload(name, now.segment, now.stored, now.offset) == block.encode(data)[1]
