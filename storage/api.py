@@ -12,6 +12,7 @@ import msgspec
 
 from node.wire.catalogue import Catalogue, Method
 from storage.block import decode as decode_block
+from storage.block import decode_pages
 from storage.block import encode as encode_block
 from storage.block import name as name_block
 from storage.block import partial as partial_block
@@ -32,7 +33,7 @@ __all__ = [
     "MemberAddress", "Order", "Place", "PlacementTable", "Put", "PutReply", "Report", "Scrub", "ScrubReport",
     "SegmentReader", "ServerAddress", "ServerStatus", "StoredBlock", "Suspect", "SuspectReply", "SyncGroup",
     "TableDifference", "Touch", "TouchReply", "Unconfirmed", "ListDamaged", "LIVE", "QUARANTINED", "GetMembers",
-    "Members", "by_pages",
+    "Members", "by_pages", "decode_pages",
 ]
 
 
@@ -92,11 +93,13 @@ class TouchReply(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BlockRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Bytes ``offset`` up to ``offset + length`` of a block's plaintext; length 0 means all of it."""
+    """Bytes ``offset`` up to ``offset + length`` of a block's plaintext; length 0 means all of it. ``pages``: its
+    pages will do instead of its pieces. Earlier releases do not know that, and answer with the pieces."""
 
     block: bytes
     offset: int = 0
     length: int = 0
+    pages: bool = False
 
 
 class Get(msgspec.Struct, frozen=True, array_like=True):
@@ -109,7 +112,8 @@ class Get(msgspec.Struct, frozen=True, array_like=True):
 class GetReply(msgspec.Struct, frozen=True, array_like=True):
     """``codes[i]``: 0, MISSING_BLOCK or CORRUPT_BLOCK; OVERLOADED where it cannot be read now; STALE_EPOCH where the
     block is not here and need not be, because the server is in its group no more. A frame is an encoded block or
-    encoded partial block; ``storage.block.decode`` checks it and cuts out the range."""
+    encoded partial block; ``storage.block.decode`` checks it and cuts out the range. Where ``pages`` were asked for it
+    may be those: ``decode_pages`` takes either."""
 
     codes: tuple[int, ...]
     table: Optional[TableDifference] = None

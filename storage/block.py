@@ -28,6 +28,7 @@ from node.wire.types import BLOCK_ID_BYTES, BlockId, Buffer
 from storage import pagesums
 
 MAGIC = b"fsBk"
+PAGES_MAGIC = b"fsPg"
 VERSION = 1
 HASH_BLAKE3 = 1
 
@@ -190,8 +191,7 @@ def read_pages(
     """Find the verified plaintext of ``count`` bytes from ``offset`` of a block of this length that has ``pagesums``,
     and all those ``sums``, which may be known. None where they do not fit: then the pieces have to tell."""
     end, start = end_of(block_id, length, offset, count), _start(length)
-    first, at = offset // SUMMED_PAGE_BYTES, offset - offset % SUMMED_PAGE_BYTES
-    size = min(end + -end % SUMMED_PAGE_BYTES, length) - at
+    first, at, size = _pages(length, offset, end)
     if sums is None:
         pages, found = yield [(size, start + at), (pagesums.size(length), start + length)]
         sums = bytes(found)
@@ -201,6 +201,37 @@ def read_pages(
     if len(pages) != size or not sums.startswith(computed, first * pagesums.SUM.size):
         return None
     return memoryview(pages)[offset - at : end - at].toreadonly(), sums
+
+
+def encode_pages(block_id: bytes, length: int, offset: int, count: int) -> Steps[Optional[bytes]]:
+    """As ``read_pages``, for a reader elsewhere: the pages that cover the range, behind their checksums."""
+    first, at, size = _pages(length, offset, end_of(block_id, length, offset, count))
+    found = yield from read_pages(block_id, length, at, size)
+    if found is None:
+        return None
+    pages, sums = found
+    sums = sums[first * pagesums.SUM.size :][: -(-size // SUMMED_PAGE_BYTES) * pagesums.SUM.size]
+    return b"".join((PAGES_MAGIC, sums, pages))
+
+
+def decode_pages(encoded: Buffer, block_id: bytes, offset: int, count: int, length: int) -> Buffer:
+    """Return the verified plaintext of ``count`` bytes from ``offset``, inside one piece of a block of this length,
+    from what ``encode_pages`` has made. Where a partial block has come instead, all of that piece. As ``decode``."""
+    view, end = memoryview(encoded).cast("B"), end_of(block_id, length, offset, count)
+    if view[: len(PAGES_MAGIC)] != PAGES_MAGIC:
+        start = offset - offset % PIECE_BYTES
+        return decode(view, block_id, start, min(PIECE_BYTES, length - start), length)
+    first, at, size = _pages(length, offset, end)
+    pages = view[-size:]
+    if view[len(PAGES_MAGIC) : -size] != pagesums.compute(pages, pagesums.seed(block_id) + first):
+        _corrupt(block_id, f"has damaged pages from {first} on")
+    return pages[offset - at : end - at].toreadonly()
+
+
+def _pages(length: int, offset: int, end: int) -> tuple[int, int, int]:
+    """Of the pages that cover a range in a block of this length: the first one's number, its offset, their size."""
+    at = offset - offset % SUMMED_PAGE_BYTES
+    return at // SUMMED_PAGE_BYTES, at, min(end + -end % SUMMED_PAGE_BYTES, length) - at
 
 
 def read_encoded(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Optional
 
 from node.host.disk import SystemFile
 from node.wire.errors import Code, FsError
-from node.wire.limits import SHORT_CIRCUIT_FILES_MAX, SHORT_CIRCUIT_PAGES_BYTES
+from node.wire.limits import BY_PAGES_BYTES_MAX, SHORT_CIRCUIT_FILES_MAX
 from node.wire.types import Buffer
 from storage.block import PieceTable, Steps, as_a_whole, read_pages, read_pieces, take
 from storage.records import SEGMENT_HEADER_BYTES, unpack_segment_header
@@ -28,7 +28,7 @@ _Known = tuple[Optional[PieceTable], Optional[bytes]]  # of a block: its table, 
 
 def by_pages(place: Located, length: int) -> bool:
     """Whether so many bytes of a block are read without the rest of their piece."""
-    return place.summed and 0 < length <= SHORT_CIRCUIT_PAGES_BYTES
+    return place.summed and 0 < length <= BY_PAGES_BYTES_MAX
 
 
 class SegmentReader:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Optional
@@ -16,8 +17,8 @@ from typing import Optional
 from node.host.disk import FULL, PASSING, Disk
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
-    BLOCK_STORED_BYTES_MAX, CAPACITY_BYTES_MAX, CATALOG_LAG_BYTES_MAX, CATALOG_PENDING_MAX, QUARANTINE_S,
-    SEGMENT_BYTES_MAX, STORE_RESERVE_BYTES, SUSPECTS_KEPT_MAX,
+    BLOCK_STORED_BYTES_MAX, BY_PAGES_BYTES_MAX, CAPACITY_BYTES_MAX, CATALOG_LAG_BYTES_MAX, CATALOG_PENDING_MAX,
+    QUARANTINE_S, SEGMENT_BYTES_MAX, STORE_RESERVE_BYTES, SUSPECTS_KEPT_MAX,
 )
 from node.wire.types import BLOCK_ID_BYTES, Buffer
 from storage import block as blocks
@@ -300,16 +301,17 @@ class BlockStore:
             raise FsError(Code.CORRUPT_BLOCK, f"block {block.hex()} is damaged here")
         return entry
 
-    def fetch(self, block: bytes, offset: int = 0, length: int = 0) -> bytes:
+    def fetch(self, block: bytes, offset: int = 0, length: int = 0, pages: bool = False) -> bytes:
         """Return an encoded block, or the encoded partial block that covers a range; length 0 means to its end.
+        ``pages``: or only the pages that cover it, where they have checksums.
 
-        Every piece in it was verified. Raises MISSING_BLOCK, CORRUPT_BLOCK (then the log names the block and it counts
+        All of it was verified. Raises MISSING_BLOCK, CORRUPT_BLOCK (then the log names the block and it counts
         as damaged from now on), INVALID for a range outside, OVERLOADED where this process cannot read at the moment.
         """
         while True:
             entry = self.locate(block)
             try:
-                frame = self._read(block, entry, offset, length)
+                frame = self._read(block, entry, offset, length, pages)
                 self._totals["fetched"] += 1
                 return frame
             except FsError as error:
@@ -326,13 +328,17 @@ class BlockStore:
                 self.damaged(block, entry, f"read failed: {error}")
                 raise FsError(Code.CORRUPT_BLOCK, f"block {block.hex()} cannot be read: {error}") from error
 
-    def _read(self, block: bytes, entry: Entry, offset: int, length: int) -> bytes:
+    def _read(self, block: bytes, entry: Entry, offset: int, length: int, pages: bool) -> bytes:
         def read(count: int, at: int) -> bytes:
             return self._segments.read(entry.segment, count, entry.offset + at)
 
         def hint(count: int, at: int) -> None:
             self._segments.prefetch(entry.segment, count, entry.offset + at)
 
+        if pages and 0 < length <= BY_PAGES_BYTES_MAX and blocks.without_sums(entry.stored, entry.plain) < entry.stored:
+            with suppress(OSError):  # perhaps only where the checksums lie: the piece decides
+                if found := blocks.take(blocks.encode_pages(block, entry.plain, offset, length), read, hint):
+                    return found
         encoded = blocks.read_encoded(read, hint, block, entry.stored, entry.plain, offset, length)
         return _choose(encoded, blocks.PieceTable(encoded, block), offset, length)
 

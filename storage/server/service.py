@@ -410,7 +410,7 @@ class Service:
         found: list[tuple[int, bytes]] = []
         for wanted in ranges:
             try:
-                found.append((0, self._store.fetch(wanted.block, wanted.offset, wanted.length)))
+                found.append((0, self._store.fetch(wanted.block, wanted.offset, wanted.length, wanted.pages)))
             except FsError as error:
                 found.append((error.code, b""))
         return found

@@ -74,6 +74,9 @@ def test_the_checksums_of_pages() -> None:
     assert by_hand(data[:end]) == (0, len(plain), plain)
     sums = struct.pack("<34Q", *[xxh3_64_intdigest(plain[4096 * n : 4096 * (n + 1)], first + n) for n in range(34)])
     assert data[end:] == sums + struct.pack("<Q", xxh3_64_intdigest(sums))
+    steps = block.encode_pages(name, len(plain), 4097, 4096)
+    pages = block.take(steps, lambda n, at: data[at : at + n], lambda *_: None)
+    assert pages == b"fsPg" + sums[8:24] + plain[4096 : 3 * 4096]
 
 
 def test_a_partial_block() -> None:

@@ -101,7 +101,7 @@ class RealStore(Store):
         codes, frames = [], []
         for wanted in request.ranges:
             try:
-                frames.append(memoryview(self.real.fetch(wanted.block, wanted.offset, wanted.length)))
+                frames.append(memoryview(self.real.fetch(wanted.block, wanted.offset, wanted.length, wanted.pages)))
                 codes.append(0)
             except FsError as error:
                 frames.append(memoryview(b""))

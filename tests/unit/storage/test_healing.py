@@ -201,8 +201,8 @@ async def test_a_source_that_sends_other_bytes(monkeypatch: pytest.MonkeyPatch) 
         real = type(one.store).fetch
         frame = one.store.fetch(names[0])
 
-        def lie(store: Any, block: bytes, offset: int = 0, length: int = 0) -> bytes:
-            return frame if store is one.store else real(store, block, offset, length)
+        def lie(store: Any, *arguments: Any) -> bytes:
+            return frame if store is one.store else real(store, *arguments)
 
         monkeypatch.setattr(type(one.store), "fetch", lie)
         await sync_all(three, (1, 2))

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from node.wire.errors import Code, FsError
-from node.wire.limits import BLOCK_BYTES_MAX, PIECE_BYTES, SHORT_CIRCUIT_PAGES_BYTES, SUMMED_PAGE_BYTES
+from node.wire.limits import BLOCK_BYTES_MAX, BY_PAGES_BYTES_MAX, PIECE_BYTES, SUMMED_PAGE_BYTES
 from storage import api, block, pagesums
 from storage.catalog import MemoryCatalog
 from storage.order import group_of
@@ -64,7 +64,7 @@ def test_which_blocks_have_none(plain: bytes) -> None:
     assert not api.Located.at(1, 0, len(encoded), len(plain)).summed
 
 
-@given(st.integers(0, len(PLAIN) - 1), st.integers(1, SHORT_CIRCUIT_PAGES_BYTES), st.booleans())
+@given(st.integers(0, len(PLAIN) - 1), st.integers(1, BY_PAGES_BYTES_MAX), st.booleans())
 @settings(max_examples=100, deadline=None)
 def test_little_more_is_read_than_is_wanted(offset: int, count: int, known: bool) -> None:
     count, asked = min(count, len(PLAIN) - offset), list[int]()
@@ -185,3 +185,50 @@ def test_the_only_copy_outlives_a_sector_of_its_checksums_that_the_disk_does_not
     now = store.locate(name)
     assert store.corrupt_count == 0
     assert store.journal.segments.payload(name, now.segment, now.stored, now.offset) == block.encode(data)[1]
+
+
+@given(st.integers(0, len(PLAIN) - 1), st.integers(1, BY_PAGES_BYTES_MAX), st.booleans())
+@settings(max_examples=100, deadline=None)
+def test_pages_travel_where_they_have_checksums_and_else_their_piece(offset: int, count: int, summed: bool) -> None:
+    start = offset - offset % PIECE_BYTES
+    piece = PLAIN[start : start + PIECE_BYTES]
+    count = min(count, start + len(piece) - offset)
+    store, operation = stores.open_store(FaultDisk()), put(PLAIN)
+    operation.payload = ENCODED if summed else ENCODED[:END]
+    assert commit(store, operation) == [0]
+    frame = store.fetch(NAME, offset, count, True)
+    assert api.decode_pages(frame, NAME, offset, count, len(PLAIN)) == (PLAIN[offset:][:count] if summed else piece)
+    assert len(frame) < count + 2 * SUMMED_PAGE_BYTES + 100 or not summed
+    assert store.fetch(NAME, offset, count) == block.partial(ENCODED, NAME, offset, count), "not unasked"
+
+
+def test_pages_that_have_travelled_pass_only_as_they_were_sent() -> None:
+    store, page = stores.open_store(FaultDisk()), SUMMED_PAGE_BYTES
+    stores.store_all(store, [PLAIN])
+    frame, head = store.fetch(NAME, page - 5, 10, True), len(block.PAGES_MAGIC) + 2 * pagesums.SUM.size
+    wrong = [flipped(frame, at) for at in (*range(head + 1), head + page, len(frame) - 1)]
+    wrong += [frame[:cut] for cut in (0, 4, head, head + page, 2 * page, 2 * page + 4, len(frame) - 1)]
+    wrong += [frame + b"\0", store.fetch(NAME, 2 * page - 5, 10, True), store.fetch(NAME, 0, 10, True)]
+    for name, one in [(block.name(b"another"), frame), *[(NAME, one) for one in wrong]]:
+        with pytest.raises(FsError) as failure:
+            api.decode_pages(one, name, page - 5, 10, len(PLAIN))
+        assert failure.value.code is Code.CORRUPT_BLOCK
+
+
+@pytest.mark.parametrize("unreadable", [False, True])
+@pytest.mark.parametrize("at", [START, END], ids=["page", "checksum"])
+def test_a_server_sends_no_bad_page_and_needs_no_checksum(at: int, unreadable: bool) -> None:
+    disk = FaultDisk()
+    store = stores.open_store(disk)
+    stores.store_all(store, [PLAIN])
+    entry = store.locate(NAME)
+    if unreadable:
+        disk.spoil(segment_name(entry.segment), entry.offset + at)
+    else:
+        flip(disk, entry, at)
+    if at == END:
+        assert store.fetch(NAME, 5, 10, True) == block.partial(ENCODED, NAME, 5, 10)
+    else:
+        with pytest.raises(FsError):
+            store.fetch(NAME, 5, 10, True)
+    assert store.bad_blocks(1) == (() if at == END else (NAME,))

@@ -71,6 +71,15 @@ async def test_put_and_get(size: int) -> None:
         assert (status.blocks, status.uuid) == (3, server.store.identity)
 
 
+async def test_a_get_of_pages() -> None:
+    data = os.urandom(1 << 20)
+    name = api.name_block(data)
+    async with chunk_servers() as (server,):
+        await send(server.client, [data])
+        (frame,) = (await server.client.call(api.Get((api.BlockRange(name, 500_000, 10, pages=True),)))).data
+    assert len(frame) < 5000 and api.decode_pages(frame, name, 500_000, 10, len(data)) == data[500_000:500_010]
+
+
 async def test_acknowledged_means_durable() -> None:
     """What is on the disk when the reply comes is all that a power cut leaves."""
     async with chunk_servers() as (server,):
