@@ -17,10 +17,11 @@ import trio
 from fusefs.client.codec import Codec
 from fusefs.client.fetching import Fetcher, Logged, Wanted
 from fusefs.client.pace import BYTES_MAX
+from fusefs.client.parts import Parts
 from fusefs.client.placement import Placement
 from metadata.api import Extents, Result
 from node.wire.errors import Code, FsError
-from node.wire.limits import BLOCK_BYTES_MAX, KIB, MIB, PIECE_BYTES, SHORT_CIRCUIT_LOOP_BYTES
+from node.wire.limits import BLOCK_BYTES_MAX, BY_PAGES_BYTES_MAX, KIB, MIB, PIECE_BYTES, SHORT_CIRCUIT_LOOP_BYTES
 from node.wire.types import Buffer
 from storage.api import name_block
 
@@ -34,7 +35,6 @@ FETCHES_AHEAD_MAX, AHEAD_BYTES_MAX = 4096, 256 * MIB  # whole blocks under way; 
 PARTS_MAX = 4  # pieces of one block; then it comes whole: sparse readers lose 4 %, dense ones gain 40 % (measured)
 PARTS_HERE_MAX = 8  # where it lies on this host, because the next piece costs less there
 PIECES_HERE_BYTES = 1 * MIB  # for pieces of blocks on this host, which are kept apart from the cache
-WATCHED_TIMES = 2  # pieces are counted of so many times as many blocks as the cache holds
 
 
 class BlockCache:
@@ -98,9 +98,10 @@ class Blocks:
         self._fetcher = Fetcher(placement, codec, nursery, logged, short_circuit_bytes=short_circuit_bytes)
         self.short = self._fetcher.short
         self._fetches: dict[bytes, _Fetch] = {}
-        self._parts: OrderedDict[bytes, int] = OrderedDict()  # block -> pieces of it that were fetched
         self._pieces_here = BlockCache(min(PIECES_HERE_BYTES, cache_bytes_max // 16) if self.short.on else 0)
         self.cache = BlockCache(cache_bytes_max - self._pieces_here.bytes_max)
+        self._parts = Parts(self.cache.bytes_max // BLOCK_BYTES_MAX + 1)
+        self._stays = False  # the last small read was of a piece that had been read before
 
     def came(self, block: bytes, plain: bytes) -> None:
         """The bytes of a block came with an answer about extents."""
@@ -215,47 +216,52 @@ class Blocks:
             if mine or fetch.error.code is not Code.TIMEOUT or trio.current_time() >= deadline:
                 raise fetch.error.anew()
 
-    async def part(self, block: bytes, offset: int, length: int, block_length: int, deadline: float) -> Buffer:
-        """Return part of the plaintext of a block; only the pieces that it touches travel, or only its pages."""
+    async def part(
+        self, block: bytes, offset: int, length: int, block_length: int, deadline: float, alone: bool = False
+    ) -> Buffer:
+        """Return part of the plaintext of a block; only the pieces that it touches travel, or only its pages.
+        ``alone``: it is all that a read consists of, so no other part of its piece is likely to follow."""
         plain = self.cache.get(block)
         if plain is not None:
+            self._parts.kept()
             return memoryview(plain)[offset : offset + length]
         if length == block_length or block in self._fetches:
             plain = await self.whole(block, block_length, deadline)
             return memoryview(plain)[offset : offset + length]
+        wanted, index = Wanted(block, offset, length, block_length), offset // PIECE_BYTES
         if self.short.reads_pages(block, length):
-            self._count_part(block, block_length)
-            return await self._fetcher.fetch(Wanted(block, offset, length, block_length), deadline)
-        start = offset - offset % PIECE_BYTES
-        end = min(block_length, start + PIECE_BYTES)
-        if offset + length > end:
-            return await self._fetcher.fetch(Wanted(block, offset, length, block_length), deadline)
-        piece = await self._piece(block, start, end - start, block_length, deadline)
-        return memoryview(piece)[offset - start : offset - start + length]
+            self._count_part(block, block_length, index)
+        elif index == (offset + length - 1) // PIECE_BYTES:
+            return await self._of_piece(wanted, index, alone and length <= BY_PAGES_BYTES_MAX, deadline)
+        return await self._fetcher.fetch(wanted, deadline)
 
-    async def _piece(self, block: bytes, start: int, length: int, block_length: int, deadline: float) -> Buffer:
-        """Return one piece, which is kept like a small block. Of those that lie on this host the last few only: the
-        kernel has them too, and memory that was never used costs a sixth of the read."""
-        key = block + (start // PIECE_BYTES).to_bytes(1, "big")
-        cache = self._pieces_here if self.short.knows(block) else self.cache
+    async def _of_piece(self, wanted: Wanted, index: int, pages: bool, deadline: float) -> Buffer:
+        """Return part of one piece. Another host is asked only for its ``pages``, unless readers stay in pieces.
+
+        A piece is kept like a small block. Of those that lie on this host the last few only: the kernel has them too,
+        and memory that was never used costs a sixth of the read."""
+        block, start, here = wanted.block, index * PIECE_BYTES, self.short.knows(wanted.block)
+        key, cache = block + index.to_bytes(1, "big"), self._pieces_here if here else self.cache
         piece = cache.get(key)
+        stays = piece is not None or (not here and self._parts.was_last(block, index))
+        stayed, self._stays = self._stays, stays
         if piece is None:
-            self._count_part(block, block_length)
-            piece = await self._fetcher.fetch(Wanted(block, start, length, block_length), deadline)
+            length = min(PIECE_BYTES, wanted.block_length - start)
+            if not stays:
+                self._count_part(block, wanted.block_length, index)
+            if here or stays or stayed or not pages:
+                piece = await self._fetcher.fetch(Wanted(block, start, length, wanted.block_length), deadline)
+            elif len(piece := await self._fetcher.fetch(wanted._replace(pages=True), deadline)) < length:
+                return piece
             cache.put(key, piece)
-        return piece
+        return memoryview(piece)[wanted.offset - start :][: wanted.length]
 
-    def _count_part(self, block: bytes, block_length: int) -> None:
-        """Where many pieces of a block are read, have the whole of it come. Only where that is soon: among more blocks
-        than can be kept it would be gone before the next piece is wanted."""
-        count = self._parts.pop(block, 0) + 1
-        many = count >= (PARTS_HERE_MAX if self.short.knows(block) else PARTS_MAX)
-        if many and self._affordable([(block, block_length)]):
+    def _count_part(self, block: bytes, block_length: int, index: int) -> None:
+        """Where a block is read often enough to stay in the cache, have the whole of it come."""
+        count = PARTS_HERE_MAX if self.short.knows(block) else PARTS_MAX
+        if self._parts.often(block, index, count) and self._affordable([(block, block_length)]):
+            self._parts.comes(block)
             self._start(block, block_length)
-            return
-        self._parts[block] = count
-        if len(self._parts) > WATCHED_TIMES * (self.cache.bytes_max // BLOCK_BYTES_MAX + 1):
-            self._parts.popitem(last=False)
 
     # --- whole blocks under way -------------------------------------------------------------------------------------
 

@@ -28,7 +28,7 @@ from node.host.sparing import Sparing, and_more
 from node.wire.errors import TRANSIENT, Code, FsError
 from node.wire.limits import LOG_DATA_COMMIT_BYTES, SUSPECTS_MAX
 from node.wire.types import Buffer
-from storage.api import BlockRange, Get, Suspect, name_block
+from storage.api import BlockRange, Get, Suspect, decode_pages, name_block
 
 log = logging.getLogger(__name__)
 
@@ -41,17 +41,19 @@ NAMED_MAX = 4096  # bad copies that were logged and are not logged again
 
 
 class Wanted(NamedTuple):
-    """Part of a block, or all of it."""
+    """Part of a block, or all of it. ``pages``: a small part of one piece, which is asked for without the rest of that.
+    Where the whole piece comes all the same, that is the result."""
 
     block: bytes
     offset: int
     length: int
     block_length: int
+    pages: bool = False
 
     @property
     def range(self) -> BlockRange:
         whole = self.length == self.block_length
-        return BlockRange(self.block) if whole else BlockRange(self.block, self.offset, self.length)
+        return BlockRange(self.block) if whole else BlockRange(self.block, self.offset, self.length, self.pages)
 
 
 class _Race:
@@ -242,9 +244,8 @@ class Fetcher:
             frame = (await self._get(server, (wanted,), deadline))[0]
             if isinstance(frame, FsError):
                 raise frame
-            race.plain = await self._codec.decode(
-                frame, wanted.block, wanted.offset, wanted.length, wanted.block_length
-            )
+            part = frame, wanted.block, wanted.offset, wanted.length, wanted.block_length
+            race.plain = decode_pages(*part) if wanted.pages else await self._codec.decode(*part)
         except FsError as error:
             race.failures[server] = error.anew()
             if not _may_be_logged(wanted, error):

@@ -394,14 +394,14 @@ class Reader:
 
             await together(partial(fetch, 0), partial(fetch, 1))
             return parts
-        return [await self._bytes(segment, deadline) for segment in segments]
+        return [await self._bytes(segment, deadline, len(segments) == 1) for segment in segments]
 
-    async def _bytes(self, segment: Segment, deadline: float) -> Buffer:
+    async def _bytes(self, segment: Segment, deadline: float, alone: bool = False) -> Buffer:
         extent = segment.extent
         if extent is None:
             return bytes(segment.length) if segment.data is None else segment.data
         block, start = extent.block, segment.block_offset
-        return await self._blocks.part(block, start, segment.length, extent.block_length, deadline)
+        return await self._blocks.part(block, start, segment.length, extent.block_length, deadline, alone)
 
     def came(self, block: bytes, plain: bytes) -> None:
         """The bytes of a block that is written here; it may be on no chunk server yet."""

@@ -40,6 +40,7 @@ from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 from storage import api as storage
 from storage.api import partial_block, verify_block
+from storage.block import PieceTable, encode_pages, take
 from storage.records import SegmentHeader
 from storage.segments import segment_name
 from storage.server.tables import KnownTable
@@ -156,6 +157,14 @@ class Member(Faults):
         raise FsError(Code.TIMEOUT, "injected")
 
 
+def _pages(encoded: bytes, wanted: storage.BlockRange) -> Optional[bytes]:
+    try:
+        steps = encode_pages(wanted.block, PieceTable(encoded, wanted.block).length, wanted.offset, wanted.length)
+        return take(steps, lambda count, at: encoded[at : at + count], lambda *_: None)
+    except FsError:
+        return None
+
+
 class Store(Faults):
     """A chunk server."""
 
@@ -173,6 +182,7 @@ class Store(Faults):
         self.known = KnownTable()  # nothing, unless a test tells
         self.known.server = ident
         self.full = False
+        self.knows_pages = True  # as earlier releases do not
 
     def close(self) -> None:
         pass
@@ -253,6 +263,8 @@ class Store(Faults):
             else:
                 codes.append(0)
                 frame = partial_block(encoded, wanted.block, wanted.offset, wanted.length) if wanted.length else encoded
+                if wanted.pages and self.knows_pages:
+                    frame = _pages(encoded, wanted) or frame
             frames.append(memoryview(frame))
         return storage.GetReply(tuple(codes), self.known.news(request.pg_epoch)), frames
 
