@@ -2,7 +2,8 @@
 
 Only on evidence that its row has all that files need of it: the row has read it, or a whole search (``server.losses``)
 has missed nothing there. Evidence holds for the row and the servers as they were (``_standing``). It ends when the row
-changes, or one of them comes, goes or starts anew, or damage is found there. The rule is ``Drops._verdict``.
+changes, or one of them comes, goes or starts anew, or damage is found there, or the former member takes blocks out of
+quarantine. The rule is ``Drops._verdict``.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ class Drops:
         self._consulted: dict[Key, object] = {}  # how they stood when the row has read it as a stranger
         self._left_read: dict[Key, object] = {}  # likewise, as a leaving member
         self._waiting: dict[Key, int] = {}  # how many passes of the search had ended when it came
+        self._revived: set[Key] = set()  # it has what its row lacked, and was not read since
 
     def left(self, former: int, number: int, after: Group, view: View) -> None:
         """A member leaves, and the row will be ``after``. One that lives does so only when it was read."""
@@ -50,6 +52,11 @@ class Drops:
     def consulted(self, former: int, number: int, group: Group, view: View) -> None:
         """A living member has read all of the group that a former one has."""
         self._consulted[former, number] = self._standing(former, number, group, view)
+        self._revived.discard((former, number))
+
+    def revived(self, server: int, number: int) -> None:
+        """A server has taken blocks out of quarantine that the row lacks."""
+        self._revived.add((server, number))
 
     def decide(self, groups: Sequence[Group], view: View, search: Search) -> tuple[list[Key], list[Key]]:
         """Of all who hold a group outside its row: whom the row is to read, and who is to drop it. The others wait."""
@@ -65,7 +72,7 @@ class Drops:
         former, number = key
         standing = self._standing(former, number, group, view)
         consulted = self._consulted.get(key) == standing
-        if not consulted and not self._seems_whole(number, group, view, search):
+        if key in self._revived or not (consulted or self._seems_whole(number, group, view, search)):
             return "read"
         if not search.covers(former, group, view):
             if self._awaits_search(key, search):

@@ -71,7 +71,7 @@ class Healer:
         self._tasks = Tasks()
         self._operator = trio.Lock()  # what one command has proposed is applied before the next is checked
         self.healing = Healing(0, 0.0, noout_s=noout_s)
-        self.losses = Losses(group, machine, fleet, call, now_s, self._damaged_on_all)
+        self.losses = Losses(group, machine, fleet, call, now_s, self._damaged_on_all, self._revived)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Look after things until cancelled."""
@@ -212,6 +212,9 @@ class Healer:
             self._key = key
         self.healing.plan_orders(volume, view, self.losses.search)
         self._planned = view.spells
+
+    def _revived(self, server: int, number: int) -> None:
+        self.healing.revived(server, number, self._machine.groups[number])
 
     async def _propose(self, change: SetTable) -> None:
         if change.beyond:

@@ -314,6 +314,12 @@ class Healing:
         members = [server for server in group.servers if view.living(server)] if there else []
         return {server: (*there, *(other for other in members if other != server)) for server in members}
 
+    def revived(self, server: int, number: int, group: Group) -> None:
+        """A server has taken blocks out of quarantine that the row lacks. It drops them only when it was read anew."""
+        self._drops.revived(server, number)
+        if server not in group.servers:
+            self.orders.outdate(server, number)
+
     # --- for people ------------------------------------------------------------------------------------------
 
     def under_replicated(self, volume: Volume, view: View) -> int:

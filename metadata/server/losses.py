@@ -60,11 +60,11 @@ class _Pass:
 class Losses:
     """Counts in passes. One begins with a leadership, when a chunk server comes or goes, when rows change, when more or
     fewer blocks may be ``damaged`` on all of their row, as long as anything is so or is lost, and else after a rest
-    that grows with the volume."""
+    that grows with the volume. ``revived`` is told of each server and group where blocks were brought back."""
 
     def __init__(
         self, group: RaftGroup, machine: Machine, fleet: Callable[[], Fleet], call: CallServer,
-        now_s: Callable[[], float], damaged: Callable[[], int],
+        now_s: Callable[[], float], damaged: Callable[[], int], revived: Callable[[int, int], None],
     ) -> None:
         self._group = group
         self._machine = machine
@@ -72,6 +72,7 @@ class Losses:
         self._call = call
         self._now_s = now_s
         self._damaged = damaged
+        self._revived = revived
         self._term = -1
         self._seen: object = None  # how things stood when the last pass began
         self._rests_until_s = 0.0
@@ -187,6 +188,8 @@ class Losses:
                 log.warning("files need blocks that are in quarantine", server=record.server, blocks=len(wanted))
                 with suppress(FsError):  # as above
                     await self._call(record, Touch(wanted, machine.gc_epoch, pg_epoch), timeout_s=HEAL_CALL_S)
+                for number in {group_of(block, len(groups)) for block in wanted}:
+                    self._revived(record.server, number)
         self._this.rotten |= not lost.isdisjoint(damaged)
         return {block: mute.isdisjoint(rows[block]) for block in lost - damaged}
 

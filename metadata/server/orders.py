@@ -34,13 +34,14 @@ class Task:
     failed: frozenset[int] = frozenset()  # sources that did not answer, as last reported
     without: frozenset[int] = frozenset()  # sources that are left out for that
     before: frozenset[int] = frozenset()  # sources that were read to their end by the orders that this one replaces
+    outdated: frozenset[int] = frozenset()  # sources that have got more since it was made: they are to be read again
     repeated: bool = False  # one of those has got all that it could
     in_vain: bool = False  # it or one of those did not get on, and no block has come since: a new try is no progress
 
     @property
     def read(self) -> frozenset[int]:
         """The sources that were read to their end."""
-        return self.before | self.asked if self.done else self.before
+        return self.before | (self.asked - self.outdated) if self.done else self.before
 
     @property
     def asked(self) -> frozenset[int]:
@@ -88,7 +89,7 @@ class OrderBook:
         under_way = 0
         for server, group, epoch, sources in wanted:
             task = self.tasks.get((server, group))
-            if task is None or (task.epoch, task.sources) != (epoch, sources):
+            if task is None or (task.epoch, task.sources) != (epoch, sources) or (task.done and task.outdated):
                 task = Task(self._number(), epoch, sources, given=task is not None and task.given and not task.done)
             elif task.failed and not task.done:
                 without = task.without | task.failed if task.asked - task.failed else frozenset()
@@ -134,6 +135,14 @@ class OrderBook:
         for task in self.tasks.values():
             if not task.done and not servers.isdisjoint(task.asked):
                 task.order, task.pulled = self._number(), 0
+
+    def outdate(self, source: int, group: int) -> None:
+        """A server has got blocks that its readers may have passed, and is not to drop them. Who is still reading ends
+        that first: more may come with every heartbeat, for hours."""
+        self._drops.pop((source, group), None)
+        for (_, number), task in self.tasks.items():
+            if number == group and source in task.sources:
+                task.before, task.outdated = task.before - {source}, task.outdated | {source}
 
     def widen(self) -> None:
         """Who has got all that he can without some of his sources asks them again. What he has read still counts."""

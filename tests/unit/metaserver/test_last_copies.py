@@ -17,9 +17,10 @@ from metadata.server.healer import Healer
 from metadata.state.command import CommandKind, SetServerState, SetTable
 from node.wire.errors import Code, FsError
 from node.wire.limits import HEAL_ASK_S, HEAL_DUTY_S
+from node.wire.types import BLOCK_ID_BYTES
 from storage.api import (
-    LIVE, DropGroup, FindBlocks, FindBlocksReply, GroupDigestsReply, GroupReport, ListBlocksReply, ListDamaged, Order,
-    StoredBlock, SyncGroup,
+    LIVE, QUARANTINED, DropGroup, FindBlocks, FindBlocksReply, GroupDigestsReply, GroupReport, ListBlocksReply,
+    ListDamaged, Order, StoredBlock, SyncGroup, Touch,
 )
 from storage.entry import State
 from tests.harness import LONG
@@ -32,7 +33,7 @@ ALL, OTHERS = range(1, 6), range(2, 5)
 def name_of(block: Block) -> bytes:
     """In the order of names each page has blocks of all groups."""
     group, number = block
-    return (number >> 12 << 16 | group).to_bytes(8, "big")
+    return (number >> 12 << 16 | group).to_bytes(8, "big").ljust(BLOCK_ID_BYTES, b"\0")
 
 
 def found_on(server: FakeServer, request: FindBlocks) -> FindBlocksReply:
@@ -182,6 +183,44 @@ class Led(World):
         )
 
 
+class Reviving(Led):
+    """One copy. The first has left its rows, of which one lacks a block that it has, and is about to read it."""
+
+    def __init__(self) -> None:
+        super().__init__(0, replicas=1)
+        self.kept: set[Block] = set()  # in the first one's quarantine
+
+    async def call(self, record: ServerRecord, request: Any, data: Sequence[Any] = (), *, timeout_s: float) -> Any:
+        reply = await super().call(record, request, data, timeout_s=timeout_s)
+        if record.server != 1 or not isinstance(request, (FindBlocks, Touch)):
+            return reply
+        meant = {block for block in self.kept - self.one.blocks if name_of(block) in request.blocks}
+        if isinstance(request, Touch):
+            return self.one.take(meant)
+        return FindBlocksReply((*reply.blocks, *[StoredBlock(name_of(block), 1, QUARANTINED) for block in meant]))
+
+    async def begin(self) -> tuple[int, SyncGroup]:
+        """Return who is to read, and his order."""
+        await self.drain(self.in_no_row)
+        block = min(self.one.blocks)
+        (reader,) = self.table[block[0]]
+        self.servers[reader].blocks.remove(block)
+        self.elect()
+        await self.until(lambda: self.orders_for(reader) and self.healer.losses.count, working=())
+        await self.search(2 * PAGES)
+        self.searching = False
+        (order,) = self.orders_for(reader)
+        assert isinstance(order, SyncGroup) and order.sources == (1,)
+        return reader, order
+
+    async def revive(self, group: int) -> None:
+        """The search comes to a block that is only in quarantine."""
+        self.kept.add((group, 0))
+        self.committed |= self.kept
+        await self.search(2 * PAGES)
+        assert self.kept <= self.one.blocks
+
+
 @pytest.fixture(autouse=True)
 def short_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(losses, "LOSS_PAGE_BLOCKS", BLOCKS // PAGES + 1)
@@ -328,6 +367,28 @@ async def test_a_reading_does_not_cover_damage_that_is_found_after_it() -> None:
         server.damaged.add(block)
     for _ in range(2):
         await world.turn(working=(), after_s=HEAL_ASK_S)
+    await world.end()
+
+
+async def test_nor_what_comes_out_of_quarantine_after_it() -> None:
+    """If that went back there, it would be unreadable for another pass of the search, and gone where space is short."""
+    world = Reviving()
+    _, order = await world.begin()
+    await world.until(lambda: any(one.group == order.group for one in world.orders_for(1)), working=OTHERS)
+    await world.revive(order.group)
+    await world.end()
+
+
+async def test_nor_what_comes_out_in_the_middle_of_it() -> None:
+    """The reader has its list by then. It is not disturbed: more may come with every page of the search."""
+    world = Reviving()
+    reader, order = await world.begin()
+    world.servers[reader].take({block for block in world.one.blocks if block[0] == order.group})
+    await world.revive(order.group)
+    await world.turn(working=(), after_s=HEAL_ASK_S)
+    assert world.orders_for(reader) == (order,)
+    report = GroupReport(order.order, order.group, order.groups, order.pg_epoch, True, 0, 0, 0, 0, 0, b"", 0, ())
+    world.healer.reported(reader, [report])
     await world.end()
 
 

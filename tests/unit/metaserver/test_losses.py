@@ -47,7 +47,9 @@ class World:
         self.asked, self.now_s = 0, 0.0
         self.meanwhile: Callable[[], object] = lambda: None
         whole: Any = self
-        self.losses = Losses(whole, whole, lambda: whole, self.call, lambda: self.now_s, lambda: self.damaged)
+        self.losses = Losses(
+            whole, whole, lambda: whole, self.call, lambda: self.now_s, lambda: self.damaged, lambda *_: None
+        )
 
     def servers(self) -> list[Any]:
         return [SimpleNamespace(server=server, note="") for server in self.stores]

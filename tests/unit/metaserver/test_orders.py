@@ -121,3 +121,5 @@ def test_a_source_that_was_left_out_is_asked_again_while_what_was_read_counts() 
     (order,) = book.orders_for(7, 64)
     assert isinstance(order, SyncGroup) and order.sources == (8, 9)
     assert book.read_by(5, 20, (7, 8)) == {7: {8}}
+    book.outdate(8, 5)
+    assert not book.read_by(5, 20, (7, 8)), "unless that source has got more"
