@@ -166,10 +166,18 @@ def _surplus(complete: list[int], filling: tuple[int, ...], view: View, prefer: 
 
 def _filled(group: Group, server: int, view: View, read: Read) -> bool:
     """Whether a filling member has read from enough complete ones."""
+    if _bereft(group, view):
+        return server in read
     complete = {s for s in group.servers if s not in group.filling}
     able = {s for s in complete if not view.lost(s)}
     needed = min(len(complete) - view.write_quorum + 1, len(able))
     return needed == 0 or (server in read and len(read[server] & able) >= needed)
+
+
+def _bereft(group: Group, view: View) -> bool:
+    """Whether filling members have nobody to read from. They are ordered to all the same: by that they have what they
+    bring along listed again, of which some may have been collected since."""
+    return all(view.lost(server) for server in group.servers if server not in group.filling)
 
 
 def waiters(group: Group, view: View) -> list[int]:
@@ -198,7 +206,9 @@ def readings(group: Group, view: View, reconcile: bool) -> dict[int, tuple[int, 
     wanted: dict[int, tuple[int, ...]] = {}
     all_read = reconcile or bool(group.leaving)
     for server in living:
-        if server in group.filling or (all_read and server not in group.leaving):
+        if server in group.filling and _bereft(group, view):
+            wanted[server] = ()
+        elif server in group.filling or (all_read and server not in group.leaving):
             sources = tuple([source for source in living if source != server])
             if sources:
                 wanted[server] = sources

@@ -339,7 +339,8 @@ class SyncGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Have every block of the group that any of ``sources`` has, with the highest touch epoch among them (rule 16).
 
     Repeat it until the report says ``complete``; another ``order`` number has the work done anew (after damage, say).
-    An order of an older ``pg_epoch`` than one known for the group is ignored. ``sources`` may name the server itself.
+    An order of an older ``pg_epoch`` than one known for the group is ignored. ``sources`` may name the server itself,
+    or nobody.
     """
 
     order: int

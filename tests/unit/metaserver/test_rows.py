@@ -170,3 +170,14 @@ def test_nobody_leaves_while_too_few_others_are_complete_and_living() -> None:
     assert settled(group, life.view, {}, float, 2) is None
     life.gone = {2}
     assert settled(group, life.view, {}, float, 2) == Group(group.servers, 2, (5,), (1,))
+
+
+def test_who_has_nobody_to_read_from_is_complete_only_after_an_order() -> None:
+    """As a disk that is mounted again. By the order it has its blocks listed, which nobody else would."""
+    life = Life(random.Random(0), 1)
+    life.gone = {1}
+    life.notice()
+    group = Group((1, 2), 1, filling=(2,))
+    assert settled(group, life.view, {}, float, 2) is None
+    assert readings(group, life.view, False) == {2: ()}
+    assert settled(group, life.view, {2: frozenset()}, float, 2) == Group(group.servers, 2, (), (1,))

@@ -22,16 +22,20 @@ NAMES = [api.name_block(data) for data in DATAS]
 FILLING = GroupRow(0, 5, (2, 1), (1,))
 
 
-async def sync(one: ChunkServer, row: GroupRow) -> None:
-    """Have the first server read from the second, by an order of epoch 5."""
+async def sync(one: ChunkServer, row: GroupRow, sources: tuple[int, ...] = (2,)) -> None:
+    """Have the first server read, by an order of epoch 5."""
     one.table.take(TableDifference((0, 0), place_of(row.changed), row.changed, 1, (row,)))
     before = one.finished
-    one.healing.take(api.SyncGroup(before + 1, 0, 1, 5, (2,)))
+    one.healing.take(api.SyncGroup(before + 1, 0, 1, 5, sources))
     await until(lambda: one.finished > before)
 
 
-@pytest.mark.parametrize("row", [FILLING, GroupRow(0, 4, (2,))], ids=["known", "behind"])
-async def test_what_it_brings_along_is_listed_again(row: GroupRow, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "row, sources", [(FILLING, (2,)), (GroupRow(0, 4, (2,)), (2,)), (FILLING, ())], ids=["known", "behind", "alone"]
+)
+async def test_what_it_brings_along_is_listed_again(
+    row: GroupRow, sources: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The others have deleted it meanwhile, and the volume has forgotten it."""
     monkeypatch.setattr("storage.server.healing.DROP_BATCH_BLOCKS", 3)
     async with chunk_servers(2) as (one, _):
@@ -39,7 +43,7 @@ async def test_what_it_brings_along_is_listed_again(row: GroupRow, monkeypatch: 
         commit(one.store, delete(NAMES[0], 3))
         confirm_all(one.store)
         before = one.store.listed(b"", 100)
-        await sync(one, row)
+        await sync(one, row, sources)
         assert set(one.store.unconfirmed(3, 100)[0]) == set(NAMES[1:])
         assert one.store.listed(b"", 100) == before, "no touch epoch changes, and nothing leaves quarantine"
 
