@@ -9,7 +9,7 @@ A round has three steps, one after the other:
    that nobody touched them since. Those that all of these servers have deleted are forgotten, by an entry that looks
    again whether they are still candidates. A block that one of them kept stays a candidate and is tried again. What is
    left on one that was out is read by the others when it comes back, and listed by them; where all complete members
-   are out it waits.
+   are out it waits, also for a lost one: that may turn up before it is replaced.
 3. *Advance* the epoch, only where something waits for it. A state from a backup is behind the epochs of chunk
    servers, which would list, and so compact, nothing until it has caught up: it goes beyond theirs at once.
 
@@ -255,7 +255,7 @@ class Collector:
         """Have candidates deleted everywhere, then forget them; return how many were, and how many stay."""
         machine, pg_epoch, term = self._machine, self._machine.pg_epoch, self._group.term
         records = {record.server: record for record in machine.servers() if record.state not in GONE}
-        away = {record.server for record in machine.servers() if record.state in GONE and record.note != "lost"}
+        away = {record.server for record in machine.servers() if record.state in GONE}
         wanted: dict[int, list[bytes]] = {}
         missing: dict[bytes, int] = {}  # how many servers have not deleted it yet
         for block in blocks:

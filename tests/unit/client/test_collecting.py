@@ -61,7 +61,7 @@ async def test_removed_files_are_deleted_two_epochs_later_and_then_nothing_moves
 
 @pytest.mark.parametrize("note", ["", "lost"])
 async def test_what_was_removed_while_all_servers_were_out_is_deleted_when_they_are_back(note: str) -> None:
-    """As when the only one was switched off for some minutes. Nobody waits for one whose data are lost."""
+    """As when the only one was switched off for some minutes. Or was given up, and turns up before it is replaced."""
     world = GcWorld(servers=1, replicas=1)
     async with world.mount() as volume:
         await write(volume, b"f")
@@ -70,12 +70,26 @@ async def test_what_was_removed_while_all_servers_were_out_is_deleted_when_they_
         await volume.syncfs()
     world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "out", note=note))
     await world.collect(5)
-    assert bool(world.machine.candidates(1 << 30)) == (not note)
+    assert world.machine.candidates(1 << 30)
     world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "serving"))
     await world.collect(5)
     assert not world.machine.candidates(1 << 30)
-    if not note:
-        world.check_nothing_stays()
+    world.check_nothing_stays()
+
+
+async def test_nobody_waits_for_a_lost_one_whose_substitute_is_complete() -> None:
+    world = GcWorld(servers=2, replicas=1)
+    move(world, (1,))
+    async with world.mount() as volume:
+        await write(volume, b"f")
+        await volume.unlink(ROOT_INO, b"f")
+        await volume.syncfs()
+    world.apply(CommandKind.SET_SERVER_STATE, SetServerState(1, "out", note="lost"))
+    move(world, (1, 2), (2,))
+    await world.collect(5)
+    move(world, (1, 2))
+    await world.collect(1)
+    assert not world.machine.candidates(1 << 30)
 
 
 @pytest.mark.parametrize("filling", [(), (2,)])
