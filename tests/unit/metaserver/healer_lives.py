@@ -73,6 +73,7 @@ class Life(World):
     """The servers, the log and the faults of one seed."""
 
     leads = True
+    referring = Referring
     nursery: trio.Nursery
 
     def __init__(self, seed: int) -> None:
@@ -80,8 +81,8 @@ class Life(World):
         replicas = chance.choice([1, 1, 2, 2, 3])
         super().__init__(chance.randint(max(replicas, 2), 5), replicas, chance)
         whole: Any = self
-        state: Any = Referring(self)
-        self.healer = Healer(whole, state, lambda: self.fleet, self.call, now_s=trio.current_time, noout_s=NOOUT_S)
+        self.state: Any = self.referring(self)
+        self.healer = Healer(whole, self.state, lambda: self.fleet, self.call, now_s=trio.current_time, noout_s=NOOUT_S)
         self.processes: dict[int, Process] = {}
         self.destroyed: list[Destruction] = []
         self.backups: dict[int, set[Block]] = {}
@@ -173,12 +174,15 @@ class Life(World):
                 await self._heartbeat(number, process)
             await trio.sleep(self.random.uniform(0.5, 2.0))
 
+    def status(self, number: int, process: Process) -> ServerStatus:
+        server = self.servers[number]
+        sizes, state = (len(server.blocks), server.room, len(server.blocks)), "full" if server.full else "serving"
+        return ServerStatus(number, bytes([number]) * 16, server.address, *sizes, state, pg_epoch=process.pg_epoch)
+
     async def _heartbeat(self, number: int, process: Process) -> None:
         server, now_s = self.servers[number], trio.current_time()
-        sizes, state = (len(server.blocks), server.room, len(server.blocks)), "full" if server.full else "serving"
-        status = ServerStatus(number, bytes([number]) * 16, server.address, *sizes, state, pg_epoch=process.pg_epoch)
         self.watch()
-        self.fleet.heard(number, status, now_s, first=process.first)
+        self.fleet.heard(number, self.status(number, process), now_s, first=process.first)
         self.notice(lambda other: other == number or self._record(other).address == server.address)
         self.healer.reported(number, process.reports)
         process.first, process.reports = False, []
@@ -286,14 +290,17 @@ class Life(World):
             await trio.sleep(11)
             await self.ask_for("lost", number)
         await trio.sleep(span_s)
-        while fault == "wiped" and (not self.leads or self.ails("log full")):
-            await trio.sleep(1)
         if fault == "wiped":
+            await self._log_takes()
             del self.servers[number]
             self.apply(CommandKind.SET_SERVER_STATE, SetServerState(number, "out", note="lost"))
             number = self.add(server.address, name=self._record(number).name)
         self.start(number)
         self.tell(f"{number} is back")
+
+    async def _log_takes(self) -> None:
+        while not self.leads or self.ails("log full"):
+            await trio.sleep(1)
 
     async def _elect(self, span_s: float) -> None:
         if self.leads:
@@ -333,6 +340,10 @@ class Life(World):
 
     # --- the whole -------------------------------------------------------------------------------------------
 
+    async def begin(self) -> None:
+        """Start the leader's duties."""
+        await self.nursery.start(self.healer.run)
+
     async def live(self) -> None:
         """Faults of a few kinds, many of them just when rows change; then none, until all is whole."""
         chance = self.random
@@ -342,7 +353,7 @@ class Life(World):
             self.tell(f"{self.replicas} copies on {self.table}")
             for number in self.servers:
                 self.start(number)
-            await self.nursery.start(self.healer.run)
+            await self.begin()
             async with trio.open_nursery() as befalling:
                 if chance.random() < 0.5:
                     self._begin_stranded(befalling)
@@ -390,6 +401,7 @@ class RottingLife(Life):
         super().__init__(seed)
         self.quarantine: defaultdict[int, set[Block]] = defaultdict(set)
         self.told_s: dict[tuple[int, Block], float] = {}  # when the leader has learned of a damaged copy
+        self.back_s: dict[tuple[int, Block], float] = {}  # when it has brought one out of quarantine
 
     async def befall(self, fault: str, number: int, span_s: float) -> None:
         strays = [b for one, server in self.servers.items() for b in server.blocks if one not in self.table[b[0]]]
@@ -399,6 +411,7 @@ class RottingLife(Life):
                 self.tell(f"a block of group {block[0]} is damaged on {one}")
                 self.servers[one].blocks.remove(block)
                 self.servers[one].damaged.add(block)
+                self.quarantine[one].discard(block)  # it had come back from there
                 self.told_s[one, block] = math.inf
         await super().befall(fault, number, span_s)
 
@@ -415,7 +428,10 @@ class RottingLife(Life):
                 self.told_s[key] = min(self.told_s[key], trio.current_time())
             return damaged_on(server)
         if isinstance(request, Touch):
-            server.blocks |= {block for block in kept if name_of(block) in request.blocks}
+            for block in [block for block in kept - server.blocks if name_of(block) in request.blocks]:
+                self.tell(f"a block of group {block[0]} comes out of quarantine on {record.server}")
+                server.blocks.add(block)
+                self.back_s[record.server, block] = trio.current_time()
         return reply or answer
 
     def _drop(self, number: int, process: Process, job: Job) -> None:
@@ -425,9 +441,10 @@ class RottingLife(Life):
         self.quarantine[number] |= before - server.blocks
 
     def excused(self, number: int, job: Job) -> set[Block]:
-        """Also what has come out of quarantine, maybe after the row has read this server: it comes out once more."""
+        """Also what has come out of quarantine when the order was on its way: it comes out once more."""
         unknown = {block for (_, block), told_s in self.told_s.items() if told_s + PLANNED_S > job.given_s}
-        return super().excused(number, job) | unknown | self.quarantine[number]
+        late = {block for (one, block), back_s in self.back_s.items() if one == number and back_s >= job.given_s}
+        return super().excused(number, job) | unknown | late
 
     def whole(self) -> bool:
         stored = self.stored()
