@@ -50,6 +50,7 @@ class _Sync:
     order: api.SyncGroup
     core: GroupSync
     changed: trio.Event
+    renewed: bool = False  # what was brought along has its new records. Without sources the core is complete before
     again: bool = False  # blocks of the group were found damaged meanwhile
     unasked: int = 0  # rounds that have failed since the order last came
     checked: dict[int, bytes] = field(default_factory=dict)  # by source: up to which key our own copies were read
@@ -167,7 +168,7 @@ class Healing:
         return found
 
     def _complete(self, job: Union[_Sync, _Drop]) -> bool:
-        return isinstance(job, _Sync) and job.core.complete and not job.again
+        return isinstance(job, _Sync) and job.renewed and job.core.complete and not job.again
 
     def _report(self, job: Union[_Sync, _Drop]) -> Union[api.GroupReport, api.DropReport]:
         order = job.order
@@ -223,6 +224,7 @@ class Healing:
         """Work until the group is complete, the order is replaced, or a pause is due: then others have their turn."""
         await self._commit(())  # deletions of a drop that this order has replaced show only once they are durable
         await self._renew(key, job)
+        job.renewed = True
         async with trio.open_nursery() as nursery:
             while self._jobs.get(key) is job:
                 job.changed = trio.Event()

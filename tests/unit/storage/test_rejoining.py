@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import pytest
+import trio
 
 from storage import api
 from storage.entry import State
@@ -55,6 +58,28 @@ async def test_that_is_done_once_and_not_by_who_only_catches_up(row: GroupRow, r
         for _ in range(3):
             await sync(one, row)
         assert one.store.statistics()["touched"] == records
+
+
+async def test_who_has_no_source_is_not_complete_before_that_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would be filling no more, so that neither its next order nor a start would do the rest."""
+    async with chunk_servers(1) as (one,):
+        await fill(one, DATAS)
+        begun, go_on, commit_now = trio.Event(), trio.Event(), one.healing._commit
+
+        async def commit_later(operations: Sequence[Operation]) -> None:
+            if operations:
+                begun.set()
+                await go_on.wait()
+            await commit_now(operations)
+
+        monkeypatch.setattr(one.healing, "_commit", commit_later)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(sync, one, FILLING, ())
+            await begun.wait()
+            early = one.reports()
+            go_on.set()
+        told = [report.complete for report in (*early, *one.reports()) if isinstance(report, api.GroupReport)]
+        assert told == [False, True]
 
 
 def test_what_is_deleted_just_before_its_new_record_stays_deleted() -> None:
