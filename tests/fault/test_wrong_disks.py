@@ -76,9 +76,11 @@ def past_pages(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_DIRECT)
 
 
-def test_a_mount_does_not_go_on_with_a_state_that_was_put_back(tmp_path: Path) -> None:
+def test_a_mount_does_not_go_on_with_a_state_that_was_put_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever reaches it fails at once. Pages go a moment later: a sync does not wait for the kernel to drop them."""
     need_fuse()
+    # Commands come from another process: a child of this one would close its files, and wait for the stopped mount
+    monkeypatch.setattr("tests.harness.LONG", False)
     with cluster(tmp_path / "data") as made:
         made.down()
         shutil.copytree(made.directory / "metadata-1", tmp_path / "backup")
