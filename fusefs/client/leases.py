@@ -82,6 +82,7 @@ class Leases:
         self._floor = 0  # answers to what was sent before are not remembered
         self._barred = Marks(BARRED_MAX)  # recalls, and ends of changes
         self._recalled = Marks(BARRED_MAX)
+        self._altered = Marks(BARRED_MAX)  # by mutations of ours that change no name, when they were begun
         self._changing: dict[int, int] = {}  # inode -> how many changes of ours are under way
         self._changing_names: dict[Name, int] = {}
         self._here = Marks(HERE_MAX)  # changes by right of exclusive leases
@@ -176,8 +177,12 @@ class Leases:
         """Whether one of the inodes was recalled after a request was sent."""
         return any(self._recalled.since(ticket.at, ino) for ino in inos)
 
+    def altered_since(self, ticket: Ticket, ino: int) -> bool:
+        """The same of one, or a change of ours to more than its names was begun."""
+        return self._recalled.since(ticket.at, ino) or self._altered.since(ticket.at, ino)
+
     def barred_since(self, ticket: Ticket, inos: Iterable[int]) -> bool:
-        """The same, or the service has answered a change of ours to it."""
+        """As ``recalled_since``, or the service has answered a change of ours to it."""
         return any(self._barred.since(ticket.at, ino) for ino in inos)
 
     def along(self, queries: Sequence[Query], now_s: float, *, own: bool) -> tuple[Query, ...]:
@@ -505,6 +510,7 @@ class Leases:
         if locks:
             self.on_locking(locks)
         change = Change(frozenset(inos), frozenset(names), self.ask(now_s), frozenset(locks))
+        self._altered.note(() if change.names else change.inos, self._count)
         for ino in change.locks:
             self.locks_sent(ino)
         for ino in change.inos:

@@ -269,10 +269,10 @@ class Namespace:
 
     def _last(self, ino: int) -> Callable[[int], Optional[Last]]:
         """Before a removal is sent that means ``ino``. The result tells how the inode was that has been removed;
-        None where that is another one, or somebody may have changed it meanwhile."""
+        None where that is another one, or somebody may have changed it meanwhile: another mount, or this one."""
         leases, now_s = self._session.leases, self._session.now_s()
         last, ticket = self._as_it_is(ino, now_s), leases.ask(now_s)
-        return lambda removed: last if removed == ino and not leases.recalled_since(ticket, (ino,)) else None
+        return lambda removed: last if removed == ino and not leases.altered_since(ticket, ino) else None
 
     async def _learn_anew(self, *inos: int) -> None:
         """Have the sizes of these known again where they are open and this mount's alone: else what is appended to them

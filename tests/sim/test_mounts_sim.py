@@ -50,7 +50,7 @@ def test_what_a_mount_has_removed_is_recalled_where_another_one_changes_it() -> 
     play(567106255)
 
 
-CROWDED = (1492, 30180, 30236, 43756, 43873)  # each has shown something stale once
+CROWDED = (1492, 30180, 30236, 43756, 43873, 2820375889)  # each has shown something stale once
 
 
 @pytest.mark.timeout(7200)
