@@ -41,5 +41,5 @@ class Parts:
         return had + 1 >= count
 
     def comes(self, block: bytes) -> None:
-        """A block comes whole. Until then each further part is ``often``: the line may have had no room for it."""
+        """A block comes whole. Its count is kept until then: the line may have had no room for it when it was due."""
         self._blocks.pop(block, None)
