@@ -11,6 +11,7 @@ from typing import Optional, Union
 import msgspec
 
 from node.wire.catalogue import Catalogue, Method
+from storage.block import by_pages
 from storage.block import decode as decode_block
 from storage.block import decode_pages
 from storage.block import encode as encode_block
@@ -21,7 +22,7 @@ from storage.block import without_sums
 from storage.entry import State
 from storage.order import group_of
 from storage.order import key_of as order_key
-from storage.shortcircuit import SegmentReader, by_pages
+from storage.shortcircuit import SegmentReader
 from storage.table import GroupRow, Place, PlacementTable, TableDifference, place_of
 
 __all__ = [

@@ -23,7 +23,7 @@ from blake3 import blake3
 from xxhash import xxh3_64_intdigest
 
 from node.wire.errors import Code, FsError
-from node.wire.limits import BLOCK_BYTES_MAX, BLOCK_STORED_BYTES_MAX, PIECE_BYTES, SUMMED_PAGE_BYTES
+from node.wire.limits import BLOCK_BYTES_MAX, BLOCK_STORED_BYTES_MAX, BY_PAGES_BYTES_MAX, PIECE_BYTES, SUMMED_PAGE_BYTES
 from node.wire.types import BLOCK_ID_BYTES, BlockId, Buffer
 from storage import pagesums
 
@@ -143,6 +143,11 @@ def place_raw(stored: int, length: int, offset: int, count: int) -> Optional[tup
 def as_a_whole(stored: int, length: int, offset: int, count: int) -> bool:
     """Whether an encoded block is read as a whole for a part: all of it is wanted, or it is small."""
     return stored <= 2 * PIECE_BYTES or (offset == 0 and count in (0, length))
+
+
+def by_pages(count: int, *, summed: bool) -> bool:
+    """Whether so many bytes of a block are read without the rest of their piece. ``summed``: it has ``pagesums``."""
+    return summed and 0 < count <= BY_PAGES_BYTES_MAX
 
 
 def end_of(block_id: bytes, length: int, offset: int, count: int) -> int:

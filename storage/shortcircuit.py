@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Optional
 
 from node.host.disk import SystemFile
 from node.wire.errors import Code, FsError
-from node.wire.limits import BY_PAGES_BYTES_MAX, SHORT_CIRCUIT_FILES_MAX
+from node.wire.limits import SHORT_CIRCUIT_FILES_MAX
 from node.wire.types import Buffer
-from storage.block import PieceTable, Steps, as_a_whole, read_pages, read_pieces, take
+from storage.block import PieceTable, Steps, as_a_whole, by_pages, read_pages, read_pieces, take
 from storage.records import SEGMENT_HEADER_BYTES, unpack_segment_header
 from storage.segments import segment_name
 
@@ -24,11 +24,6 @@ if TYPE_CHECKING:
     from storage.api import Located
 
 _Known = tuple[Optional[PieceTable], Optional[bytes]]  # of a block: its table, or the checksums of its pages
-
-
-def by_pages(place: Located, length: int) -> bool:
-    """Whether so many bytes of a block are read without the rest of their piece."""
-    return place.summed and 0 < length <= BY_PAGES_BYTES_MAX
 
 
 class SegmentReader:
@@ -82,7 +77,8 @@ class SegmentReader:
         key = block, place.segment, place.offset
         with self._lock:
             table, sums = self._tables.pop(key, (None, None))  # not put back where what follows fails
-        if by_pages(place, length) and (found := (yield from read_pages(block, place.length, offset, length, sums))):
+        paged = by_pages(length, summed=place.summed)
+        if paged and (found := (yield from read_pages(block, place.length, offset, length, sums))):
             (plain, sums), table = found, None
         else:
             pieces = yield from read_pieces(block, place.stored, place.length, offset, length, table)

@@ -17,8 +17,8 @@ from typing import Optional
 from node.host.disk import FULL, PASSING, Disk
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
-    BLOCK_STORED_BYTES_MAX, BY_PAGES_BYTES_MAX, CAPACITY_BYTES_MAX, CATALOG_LAG_BYTES_MAX, CATALOG_PENDING_MAX,
-    QUARANTINE_S, SEGMENT_BYTES_MAX, STORE_RESERVE_BYTES, SUSPECTS_KEPT_MAX,
+    BLOCK_STORED_BYTES_MAX, CAPACITY_BYTES_MAX, CATALOG_LAG_BYTES_MAX, CATALOG_PENDING_MAX, QUARANTINE_S,
+    SEGMENT_BYTES_MAX, STORE_RESERVE_BYTES, SUSPECTS_KEPT_MAX,
 )
 from node.wire.types import BLOCK_ID_BYTES, Buffer
 from storage import block as blocks
@@ -335,7 +335,7 @@ class BlockStore:
         def hint(count: int, at: int) -> None:
             self._segments.prefetch(entry.segment, count, entry.offset + at)
 
-        if pages and 0 < length <= BY_PAGES_BYTES_MAX and blocks.without_sums(entry.stored, entry.plain) < entry.stored:
+        if pages and blocks.by_pages(length, summed=blocks.without_sums(entry.stored, entry.plain) < entry.stored):
             with suppress(OSError):  # perhaps only where the checksums lie: the piece decides
                 if found := blocks.take(blocks.encode_pages(block, entry.plain, offset, length), read, hint):
                     return found

@@ -246,12 +246,12 @@ class Blocks:
         stays = piece is not None or (not here and self._parts.was_last(block, index))
         stayed, self._stays = self._stays, stays
         if piece is None:
-            length = min(PIECE_BYTES, wanted.block_length - start)
+            whole = wanted._replace(offset=start, length=min(PIECE_BYTES, wanted.block_length - start))
             if not stays:
                 self._count_part(block, wanted.block_length, index)
-            if here or stays or stayed or not pages:
-                piece = await self._fetcher.fetch(Wanted(block, start, length, wanted.block_length), deadline)
-            elif len(piece := await self._fetcher.fetch(wanted._replace(pages=True), deadline)) < length:
+            sparse = pages and not (here or stays or stayed)
+            piece = await self._fetcher.fetch(wanted._replace(pages=True) if sparse else whole, deadline)
+            if len(piece) < whole.length:  # the pages; a server that has no checksums of them sends their piece
                 return piece
             cache.put(key, piece)
         return memoryview(piece)[wanted.offset - start :][: wanted.length]

@@ -65,7 +65,7 @@ class ShortCircuit:
     def reads_pages(self, block: bytes, length: int) -> bool:
         """Whether it will probably have so many bytes of it without the rest of their piece."""
         known = self._places.get(block)
-        return known is not None and by_pages(known[1], length)
+        return known is not None and by_pages(length, summed=known[1].summed)
 
     def hopes(self, block: bytes) -> bool:
         """Whether it makes sense to ``expect`` this block: it is not known where it lies, and may be here."""
