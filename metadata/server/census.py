@@ -174,3 +174,10 @@ class Census:
             for number in held:
                 if number < len(groups) and server not in groups[number].servers:
                     yield server, number
+
+    def remnants(self, groups: Sequence[Group]) -> Iterable[tuple[int, int]]:
+        """(server, group) where a server has nothing but damaged copies of a group that it is no member of."""
+        for server, damaged in self._damaged.items():
+            for number in damaged:
+                if number < len(groups) and server not in groups[number].servers and not self.blocks(server, number):
+                    yield server, number

@@ -4,6 +4,9 @@ Only on evidence that its row has all that files need of it: the row has read it
 has missed nothing there. Evidence holds for the row and the servers as they were (``_standing``). It ends when the row
 changes, or one of them comes, goes or starts anew, or damage is found there, or the former member takes blocks out of
 quarantine. The rule is ``Drops._verdict``.
+
+For one that has nothing but damaged copies only the search counts. A reading gets none of them, but they may yet turn
+out whole, and no quarantine keeps them.
 """
 
 from __future__ import annotations
@@ -64,8 +67,9 @@ class Drops:
         self._consulted = {key: then for key, then in self._consulted.items() if key in strangers}
         self._left_read = {key: then for key, then in self._left_read.items() if key in strangers}
         self._waiting = {key: self._waiting.get(key, search.passes) for key in strangers if key[0] not in view.silent}
-        verdicts = {key: self._verdict(key, groups[key[1]], view, search) for key in sorted(strangers)}
-        unread = [key for key, verdict in verdicts.items() if verdict == "read"]
+        remnants = {(server, number) for server, number in self._census.remnants(groups) if server in view.servers}
+        verdicts = {key: self._verdict(key, groups[key[1]], view, search) for key in sorted(strangers | remnants)}
+        unread = [key for key, verdict in verdicts.items() if verdict == "read" and key not in remnants]
         return unread, [key for key, verdict in verdicts.items() if verdict == "drop"]
 
     def _verdict(self, key: Key, group: Group, view: View, search: Search) -> Literal["read", "wait", "drop"]:

@@ -234,6 +234,7 @@ class Life(World):
             return
         dropped = _of(server, order.group)
         server.blocks -= dropped
+        server.damaged = {block for block in server.damaged if block[0] != order.group}
         job.done = True
         process.reports.append(DropReport(order.order, order.group, order.groups, order.pg_epoch, 0))
         self.tell(f"{number} drops group {order.group}")

@@ -27,7 +27,7 @@ WEAKER = {
     "a search holds for servers that were away": (Life, 426),
     "a search holds for later rows, or nobody is read instead": (Life, 254),
     "a reading outlasts the processes that took part": (Life, 552),
-    "a reading holds for what leaves quarantine later": (RottingLife, 14),
+    "a reading holds for what leaves quarantine later": (RottingLife, 34),
     "deletion waits one epoch only": (CollectedLife, 66),
     "deletion waits for nobody who is out": (CollectedLife, 714),
 }

@@ -214,6 +214,7 @@ class World:
             if isinstance(order, DropGroup):
                 assert number not in self.machine.groups[order.group].servers
                 server.blocks = {block for block in server.blocks if block[0] != order.group}
+                server.damaged = {block for block in server.damaged if block[0] != order.group}
             elif isinstance(order, SyncGroup) and self.random.random() < 0.8:
                 running = [one for one in order.sources if one in self.servers and self.servers[one].up]
                 giving = [one for one in running if self.servers[one].gives]

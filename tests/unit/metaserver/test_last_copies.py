@@ -392,6 +392,38 @@ async def test_nor_what_comes_out_in_the_middle_of_it() -> None:
     await world.end()
 
 
+async def test_one_that_has_only_damaged_copies_drops_them_too(world: Led) -> None:
+    """Nobody repairs them, so every scrub would tell of them."""
+    await world.drain(world.in_no_row)
+    world.one.damaged, world.one.blocks = world.one.blocks, set()
+    world.elect()
+    await world.until(lambda: not world.one.damaged)
+    await world.turn(after_s=HEAL_ASK_S)
+    assert not any(server.damaged for server in world.healer.progress().servers)
+    await world.end()
+
+
+@pytest.mark.parametrize("in_row", ["lost", "damaged", "lost and not searched", "away"])
+async def test_but_not_while_its_row_may_need_one(in_row: str) -> None:
+    """A reading gets nothing of it, and no quarantine keeps it. But it may turn out whole, as when a file is back."""
+    world = Led(0, replicas=1)
+    await world.drain(world.in_no_row)
+    block = min(world.one.blocks)
+    (member,) = [world.servers[number] for number in world.table[block[0]]]
+    world.one.damaged, world.one.blocks = world.one.blocks, set()
+    world.servers[9] = FakeServer("its missing segment", {block}, up=False)
+    member.blocks.remove(block)
+    if in_row == "damaged":
+        member.damaged.add(block)
+    world.searching, member.up = in_row != "lost and not searched", in_row != "away"
+    world.elect()
+    for _ in range(40):
+        await world.turn(after_s=1.0)
+    assert block in world.one.damaged
+    world.one.blocks |= world.servers.pop(9).blocks
+    await world.end()
+
+
 async def test_no_drop_is_handed_out_by_a_plan_from_before_the_row_fell_silent() -> None:
     """While the log takes nothing, the healer does not get as far as a new one."""
     world = Led(0, replicas=1)
