@@ -398,7 +398,7 @@ class GroupReport(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class DropReport(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """``left`` blocks of the group are not yet in quarantine; 0: done."""
+    """``left`` blocks of the group are not yet in quarantine; 0: done, but for what has come meanwhile."""
 
     order: int
     group: int

@@ -63,6 +63,7 @@ class _Drop:
     order: api.DropGroup
     left: int = 1  # blocks; not 0 before they are counted, which would say done
     refused: bool = False  # by the store, which may be full
+    after: bytes = b""  # where it goes on: what is back from quarantine before that is for another order
 
 
 class Healing:
@@ -420,7 +421,7 @@ class Healing:
                 self._nursery.start_soon(self._drop_later, key, job, self._table.changed)
                 return
             look = partial(
-                self._store.group_blocks, order.group, order.groups, b"", DROP_BATCH_BLOCKS, _DROPPABLE
+                self._store.group_blocks, order.group, order.groups, job.after, DROP_BATCH_BLOCKS, _DROPPABLE
             )
             found = await self._in_thread(look, limiter=self._threads)
             if self._jobs.get(key) is not job:
@@ -435,7 +436,10 @@ class Healing:
             operations = [Operation(Kind.DELETE, block, entry.epoch, outright=True) for block, entry in found]
             await self._commit(operations)
             self._totals["dropped"] += sum(not operation.code for operation in operations)
-            if all(operation.code not in (0, Code.MISSING_BLOCK) for operation in operations):
+            gone = [operation.code in (0, Code.MISSING_BLOCK) for operation in operations]
+            if all(gone):
+                job.after = found[-1][0]
+            elif not any(gone):
                 if not job.refused:  # said once, not at every try
                     _log.error("group %d cannot be dropped: %s", order.group, Code(operations[0].code).name)
                 job.refused = True

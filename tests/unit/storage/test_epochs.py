@@ -11,6 +11,7 @@ import trio.testing
 
 from node.wire.errors import Code, FsError
 from storage import api
+from storage.entry import State
 from tests.unit.storage.cluster import ChunkServer, chunk_servers
 from tests.unit.storage.stores import plain
 from tests.unit.storage.test_healing import until
@@ -282,6 +283,31 @@ async def test_what_is_put_while_a_group_is_dropped_stays() -> None:
         go_on.set()
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert one.store.block_count == len(NAMES)
+
+
+async def test_a_drop_does_not_take_again_what_is_brought_back_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The row has lost it since the order came, and the leader has found it in quarantine."""
+    monkeypatch.setattr("storage.server.healing.DROP_BATCH_BLOCKS", 2)
+    async with chunk_servers() as (one,):
+        tell(one, 1, everywhere(1, 2))
+        await put(one, 1)
+        tell(one, 2, everywhere(2, 3))
+        back: list[bytes] = []
+
+        async def overtaken(*arguments: object, **options: object) -> object:
+            if not back and one.store.quarantined_bytes:
+                back.extend([name for name in NAMES if one.store.locate(name).state == State.QUARANTINED])
+                assert not (await one.client.call(api.Touch(tuple(back), 1, 2))).body.missing
+            return await trio.to_thread.run_sync(*arguments, **options)
+
+        one.healing._in_thread = overtaken
+        one.healing.take(api.DropGroup(1, 0, GROUPS, 2))
+        await until(lambda: one.finished == 1)
+        assert one.reports() == [api.DropReport(1, 0, GROUPS, 2, 0)]
+        assert back and {name for name, _ in one.store.group_blocks(0, GROUPS, b"", len(NAMES))} == set(back)
+        one.healing.take(api.DropGroup(2, 0, GROUPS, 2))
+        await until(lambda: one.finished == 2)
+        assert not one.store.group_sum(0, GROUPS).blocks, "the next order takes it"
 
 
 async def test_a_chain_does_not_go_on_from_one_that_refuses() -> None:
