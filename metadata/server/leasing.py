@@ -21,6 +21,7 @@ from metadata.server.handover import Handover
 from metadata.server.node import Node
 from metadata.sharing.awaited import MOVED, Awaited
 from metadata.sharing.followed import Followed
+from metadata.sharing.forecast import forecast
 from metadata.sharing.rollcall import RollCall
 from metadata.state.machine import Machine, Outcome
 from node.host.logging import get_logger
@@ -372,6 +373,13 @@ class Leasing:
             table.debts.wait(debts, self._park(call, partial(then, told=True)))
             return True
         return False
+
+    def proposed(self, request: api.Submit, concerned: Concerned) -> None:
+        """A mutation that is of no journal is on its way into the log: recall meanwhile what it is going to change.
+        Of several operations only the first is foreseen: the others depend on it."""
+        if self.table.sharers(concerned.inos, request.session):
+            for recall in self.table.vacate(forecast(request.ops[0], self._machine.child), request.session):
+                self._send(*recall)
 
     def excludes(self, inos: Sequence[int], session: int) -> None:
         """Have the shared locks of these brought that others have granted by themselves."""

@@ -156,6 +156,7 @@ class Service:
         except FsError:
             table.unpend(request.session, about.inos, about.locked)
             raise
+        self.leasing.proposed(request, about)
 
     def _submitted(self, call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
         """Answer a Submit when nobody sees any more what was before it, nor before what it depends on."""

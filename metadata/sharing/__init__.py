@@ -1,7 +1,7 @@
 """Who gets an inode that several sessions want, and when. All of it is pure and in the leader's memory.
 
 Nothing here can make a mount show anything old: that is for ``metadata.leases`` alone. These can only withhold a lease,
-make a shared one of what could have been exclusive, or let a request wait before anything is done about it.
+recall one sooner, make a shared one of what could have been exclusive, or let a request wait before anything is done.
 
 ============== ====================================================== ==========================================
 module         what it notices                                        what follows
@@ -12,6 +12,7 @@ module         what it notices                                        what follo
 ``turns``      several change names in a directory; turns are long    nobody has a lease on it; each has it all
 ``timeslices`` several change an inode as fast as they can            they wait for turns, and own it in these
 ``precedence`` changes have overtaken a question that waited          they wait until it is answered
+``forecast``   a mutation that is proposed will probably succeed      what it changes is recalled meanwhile
 ``rollcall``   a holder of what is claimed has been silent            the claim waits until he has answered
 ============== ====================================================== ==========================================
 """

@@ -99,9 +99,9 @@ def test_an_answer_waits_for_recalls_of_what_it_depends_on(case: str) -> None:
             asked = other.submit(api.Rename(ROOT_INO, b"top", bottom, b"top"))
         elif case == "clone":
             source, target = await changer.make(ROOT_INO, b"s", FILE), await changer.make(ROOT_INO, b"t", FILE)
-            hold(source)
             waiting = changer.submit(api.SetAttr(source, size=5))
             asked = other.submit(api.CloneRange(source, 0, target, 0, 5))
+            hold(source)  # when both are proposed: else it is recalled at once, and the clone waits outside the log
         else:
             hold(held := await changer.make(ROOT_INO, b"a"))
             waiting = changer.submit(api.Make(held, b"f", FILE, 0, 0))
