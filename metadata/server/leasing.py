@@ -184,7 +184,7 @@ class Leasing:
             return
         table.slices.stir()
         if outcome.touched:
-            self._awaited.changed(outcome.touched)
+            self._awaited.changed(outcome.touched, but=_replaced(outcome))
             self._followed.changed(outcome.touched, outcome.session, self._node.running_s)
             made = _made(outcome)
             settled = outcome.settled if outcome.journal else (*outcome.settled, *made)
@@ -554,6 +554,12 @@ def _made(outcome: Outcome) -> list[int]:
     """The inodes that an entry has brought into being: nobody can show an older view of them."""
     results = outcome.reply.results if isinstance(outcome.reply, api.SubmitReply) else ()
     return [result.attr.ino for result in results if type(result) is api.Made and not result.existed]
+
+
+def _replaced(outcome: Outcome) -> int:
+    """The inode that the rename has replaced with which an entry begins; 0: none."""
+    first = outcome.reply.results[0] if isinstance(outcome.reply, api.SubmitReply) else None
+    return first.replaced if isinstance(first, api.Renamed) else 0
 
 
 def spoken_of(queries: Sequence[api.Query], results: Sequence[api.Result]) -> list[int]:

@@ -62,7 +62,8 @@ class Awaited:
             last = self._unchanged[ino]
             last.looked_at |= last.by != by
 
-    def changed(self, inos: Iterable[int]) -> None:
-        """These were changed."""
+    def changed(self, inos: Iterable[int], but: int = 0) -> None:
+        """These were changed. ``but`` this one was only replaced by the next, as a file is that is published anew."""
         for ino in filter(self._unchanged.__contains__, inos):
-            del self._unchanged[ino]
+            if ino != but:
+                del self._unchanged[ino]

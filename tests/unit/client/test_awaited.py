@@ -82,16 +82,18 @@ def test_files_that_come_in_turns_with_their_markers_stay_their_writers() -> Non
     with_two_mounts(scene)
 
 
-def test_what_is_renamed_for_who_looks_is_recalled_beside_him() -> None:
+@pytest.mark.parametrize("replaces", [False, True])
+def test_what_is_renamed_for_who_looks_is_recalled_beside_him(replaces: bool) -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         for name in NAMES[:6]:
             await first.mknod(ROOT_INO, name, 0o100644, 0, 0, 0)
         await watched(truth, first, second)
         waits = []
         for name in NAMES[:6]:
-            await first.rename(ROOT_INO, name, ROOT_INO, name + b".ready")
-            waits.append(await recalls_of_a_look(truth, second, name + b".ready"))
-            assert not second.leased.alone((await second.lookup(ROOT_INO, name + b".ready")).ino)
+            ready = b"ready" if replaces else name + b".ready"
+            await first.rename(ROOT_INO, name, ROOT_INO, ready)
+            waits.append(await recalls_of_a_look(truth, second, ready))
+            assert not second.leased.alone((await second.lookup(ROOT_INO, ready)).ino)
         assert waits == [1] * IN_A_ROW + [0] * (6 - IN_A_ROW)
 
     with_two_mounts(scene)
