@@ -3,8 +3,8 @@
 A lease says: this session is told before anybody is told otherwise. A mutation is applied first; then every other
 session that holds a lease on an inode it touched is recalled, and until all of them have acknowledged (or their
 leases have run out) neither the mutation is answered nor is anybody shown the inode. So for everyone the change
-happens at the moment in which the last old view is gone. (To recall sooner as well is always safe:
-``metadata.sharing.forecast``.)
+happens at the moment in which the last old view is gone. (Most are recalled once before, so that none is left by
+then: ``foresee``.)
 
 The session that made the change serves its old view until the answer reaches it. So what it touched stays
 *unsettled* until it shows, by ``Settled`` or the ``lowest_unacked`` of a later request, that it has the answer; whoever
@@ -294,6 +294,13 @@ class LeaseTable:
             if last is not None and last[0] != by and ino not in affected.get(last[0], ()):
                 affected.setdefault(last[0], []).append(ino)
         return [self.recall(session, tuple(mine)) for session, mine in affected.items()]
+
+    def foresee(self, inos: Sequence[int], by: int) -> list[Recall]:
+        """A mutation that was just proposed will probably change these: recall them now. Not behind another's, which
+        may make it fail. Nor a delegation: for that a silent session is fenced, which no guess may bring about."""
+        if any(other != by for ino in inos for other in self._pending.get(ino, ())):
+            return []
+        return self.vacate([ino for ino in inos if not self.delegations.holders(ino)], by)
 
     def contend(self, directories: Iterable[int], by: int, now_s: float) -> None:
         """A session is about to change names in these. Where several do that in turns, none of them gets anything out

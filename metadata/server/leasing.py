@@ -378,7 +378,7 @@ class Leasing:
         """A mutation that is of no journal is on its way into the log: recall meanwhile what it is going to change.
         Of several operations only the first is foreseen: the others depend on it."""
         if self.table.sharers(concerned.inos, request.session):
-            for recall in self.table.vacate(forecast(request.ops[0], self._machine.child), request.session):
+            for recall in self.table.foresee(forecast(request.ops[0], self._machine.entry), request.session):
                 self._send(*recall)
 
     def excludes(self, inos: Sequence[int], session: int) -> None:

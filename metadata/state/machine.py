@@ -255,8 +255,12 @@ class Machine:
 
     def child(self, parent: int, name: bytes) -> int:
         """What a name means; 0: nothing."""
+        return self.entry(parent, name)[0]
+
+    def entry(self, parent: int, name: bytes) -> tuple[int, int]:
+        """The same with the type bits of its mode."""
         entry = self._shard.names.entry(parent, name) if parent > 0 and 0 < len(name) <= NAME_BYTES_MAX else None
-        return 0 if entry is None else entry[0]
+        return (0, 0) if entry is None else (entry[0], entry[1] << 12)
 
     def locked(self, inos: Iterable[int], but: int = 0) -> tuple[int, ...]:
         """Those of these inodes on which anybody holds or wants a lock, who is not session ``but``."""
