@@ -20,6 +20,7 @@ from metadata.api import TIME_NOW, AttrResult, GetAttr, SetAttr
 from node.wire.limits import GROUP_BYTES_MAX, JOURNAL_STILL_S, LOG_DATA_ENTRY_BYTES
 
 CARRIED_BYTES_MAX = LOG_DATA_ENTRY_BYTES // 2  # of all open files: they must fit into one entry, with what is synced
+HEAD_START_TURNS = 2  # of the loop: the journal needs one, and tasks of one turn run in any order
 
 
 class Closing:
@@ -137,6 +138,13 @@ class Closing:
         if file.watched:  # somebody is likely to look at it next, and would have to wait until it has arrived
             self._journal.hurry()
         return True
+
+    @staticmethod
+    async def head_start() -> None:
+        """Let the journal send a watched file that was just closed, before the program goes on and tells others of it:
+        a look that overtook it would cost a recall. Waits for no answer, nor for a batch that is on its way."""
+        for _ in range(HEAD_START_TURNS):
+            await trio.lowlevel.cancel_shielded_checkpoint()
 
     def seal(self, file: File, *, carry: bool = False) -> bool:
         """Put the dirty bytes of a file into the journal; False where they must be written back otherwise. ``carry``:

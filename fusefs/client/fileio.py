@@ -179,6 +179,8 @@ class FileIO:
         self._writeback.check_closing(handle)
         if handle.flags & os.O_ACCMODE:
             self._writeback.losses.tell_closer(file.ino)
+        if file.watched and file.journaled:
+            await self._closing.head_start()
 
     async def sync(self, handle: Handle) -> None:
         """As ``flush``, with what was done to the file on other mounts."""

@@ -301,6 +301,20 @@ def test_who_closes_a_file_that_others_will_look_at_gives_it_back(shown: bool) -
     with_two_mounts(scene)
 
 
+def test_it_is_on_its_way_when_the_close_returns_and_no_answer_was_waited_for() -> None:
+    """Else the look of whoever is told of the file at once would overtake it, and have it recalled."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 1000.0
+        handle, _ = await written_where_another_looks(first, second)
+        began_s, calls = trio.current_time(), first._session._leader.calls
+        await first.flush(handle)
+        assert first._session._leader.calls == calls + 1 and trio.current_time() == began_s
+
+    for _ in range(12):  # tasks run in any order
+        with_two_mounts(scene)
+
+
 def test_what_is_given_back_is_not_shown_before_it_was_brought() -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         table = truth.leasing.table
