@@ -168,7 +168,8 @@ class Flushing:
     async def _serve_whole(self, file: File, request: Flush) -> tuple[Result, ...]:
         if file.dead is not None:
             raise file.dead.anew()
-        if file.removed and not file.handles and file.ledger.last and await self._committer.gone(file, self.step(file)):
+        left = file.removed and not file.handles and (file.ledger.last or not file.journaled)
+        if left and await self._committer.gone(file, self.step(file)):
             self._unwritten.drop(file)  # only now is it sure that no other mount has it open
         if self._committer.doubts(file):
             await self._committer.settle(file, self.step(file))

@@ -234,18 +234,18 @@ class Holds:
     # --- letting go ---------------------------------------------------------------------------------------------
 
     def _gone(self, ino: int, last: Optional[Last] = None) -> None:
-        """Nobody here can open the inode from now on. What is dirty in it goes, but for what the journal brings to
-        those who may have it open elsewhere."""
+        """Nobody here can open the inode from now on. What is dirty in it is still brought, for as long as somebody may
+        have it open elsewhere."""
         self._released[ino] = last
         self._unwritten.losses.forget(ino)
         if len(self._released) > RELEASED_MAX:
             self._released.popitem(last=False)
         file = self._files.get(ino)
-        if file is not None and file.dirty and (file.needless or not file.journaled):
-            self._unwritten.drop(file)
-            self._files.settle(file)
-        elif file is not None and file.dirty:
-            file.removed = True  # should the journal fail to bring it, it is tried only while others have it open
+        if file is not None and file.dirty:
+            file.removed = True
+            if file.needless:
+                self._unwritten.drop(file)
+                self._files.settle(file)
 
     def _release(self, ino: int, last: Optional[Last] = None) -> None:
         self._gone(ino, last)

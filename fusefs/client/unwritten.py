@@ -120,16 +120,21 @@ class Unwritten:
             log.warning("inode %d: %d bytes are not written back: %s", file.ino, file.dirty.bytes, error)
             file.ledger.record(error)
             if not file.handles and error.code in _LASTING:
-                self.lose(file, error)
+                self._give_up(file, error)
         self.wake()
 
     def orphaned(self, file: File) -> None:
         """Sync: the last handle is closed and bytes are dirty still. The timer goes on trying where that can help. What
         is on its way was written since that error, or is tried again: ``failed`` hears of it if that is in vain."""
         error = file.ledger.last
-        if file.removed and not file.journaled:
+        if error is not None and error.code in _LASTING and not (file.journaled or file.running):
+            self._give_up(file, error)
+
+    def _give_up(self, file: File, error: FsError) -> None:
+        """Of a removed file there is nothing to tell where a call has failed for it, or nobody has it open any more."""
+        if file.removed and (file.ledger.heard or file.ledger.offered or error.code is Code.STALE):
             self.drop(file)
-        elif error is not None and error.code in _LASTING and not (file.journaled or file.running):
+        else:
             self.lose(file, error)
 
     def lose(self, file: File, error: FsError) -> None:

@@ -240,7 +240,8 @@ def test_who_wants_something_else_does_not_wait_for_it() -> None:
     with_two_mounts(scene)
 
 
-def test_bytes_of_a_file_that_was_removed_while_they_found_no_server_are_not_tried_for_ever() -> None:
+@pytest.mark.parametrize("between_attempts", [False, True])
+def test_bytes_of_a_removed_file_that_find_no_server_are_not_tried_for_ever(between_attempts: bool) -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         await change_here(first, b"before")
         truth.nursery.start_soon(look_after, truth)
@@ -253,6 +254,8 @@ def test_bytes_of_a_file_that_was_removed_while_they_found_no_server_are_not_tri
         await first.flush(handle)
         await first.release(handle)
         first._session.leases.unseen = lambda ino: False  # as of a file that was there
+        while between_attempts and handle.file.journaled:
+            await trio.sleep(0.1)
         await first.unlink(ROOT_INO, b"f")
         await trio.sleep(4 * REQUEST_TIMEOUT_S)
         await first.syncfs()
@@ -260,8 +263,11 @@ def test_bytes_of_a_file_that_was_removed_while_they_found_no_server_are_not_tri
     with_two_mounts(scene)
 
 
+@pytest.mark.parametrize("between_attempts", [False, True])
 @pytest.mark.parametrize("looks_after_s", [0.0, 110.0])
-def test_bytes_of_a_removed_file_still_come_for_another_mount_that_has_it_open(looks_after_s: float) -> None:
+def test_bytes_of_a_removed_file_still_come_for_another_mount_that_has_it_open(
+    looks_after_s: float, between_attempts: bool
+) -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         await change_here(first, b"before")
         truth.nursery.start_soon(look_after, truth)
@@ -277,13 +283,15 @@ def test_bytes_of_a_removed_file_still_come_for_another_mount_that_has_it_open(l
         await first.write(handle, 0, DATA)
         await first.flush(handle)
         await first.release(handle)
-        await first.unlink(ROOT_INO, b"f")
 
         async def come_back() -> None:
             await trio.sleep(100)
             chunk_servers(truth, away=False)
 
         truth.nursery.start_soon(come_back)
+        while between_attempts and handle.file.journaled:
+            await trio.sleep(0.1)
+        await first.unlink(ROOT_INO, b"f")
         await trio.sleep(looks_after_s)
         while True:
             try:
