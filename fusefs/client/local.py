@@ -20,6 +20,7 @@ from fusefs.client.batching import SAME, Growth
 from fusefs.client.facts import ABSENT, NO_END, Layout, Record, extents_in
 from fusefs.client.journal import Journal
 from fusefs.client.leases import Leases
+from fusefs.client.marks import Marks
 from metadata import api
 from metadata.api import Attr, Extent, acl
 from metadata.extents import CHUNK, clip, covered, erase
@@ -42,12 +43,14 @@ class Local:
     """Executes operations on owned inodes. ``now_ns`` stamps them. With ``sync_names`` none that changes a name."""
 
     def __init__(
-        self, leases: Leases, journal: Journal, now_s: Callable[[], float], now_ns: Callable[[], int], sync_names: bool
+        self, leases: Leases, journal: Journal, edits: Marks, now_s: Callable[[], float], now_ns: Callable[[], int],
+        sync_names: bool,
     ) -> None:
         self._sync_names = sync_names
         self._leases = leases
         self._facts = leases.facts
         self._journal = journal
+        self._edits = edits
         self._now_s = now_s
         self._now_ns = now_ns
         self.done = 0
@@ -415,6 +418,7 @@ class Local:
         self.done += 1
         self._leases.changed(inos)
         self._facts.worked(inos)
+        self._edits.note(inos, self._journal.newest + 1)
         self._journal.add(op, now, inos, growth)
 
 

@@ -80,7 +80,7 @@ class Questions(Registration):
     ) -> tuple[api.Result, ...]:
         """An answer has all that was done here before it was asked for. What is done meanwhile need not be in it, or
         it would never come while a program goes on; but nothing is remembered of the inodes that it is late for."""
-        again, drained = 0, False
+        again, drained, behind = 0, False, 0
         held_inos = tuple(named(queries)) if held else ()
         only, reading = NO_FILE if held_inos else None, partial(self._reading, queries, own, delegate)
         while True:
@@ -103,15 +103,20 @@ class Questions(Registration):
             about = resolved(queries, results)
             late = merge.older(ticket, results) if merge else older(self.leases, self.journal, ticket, about, results)
             if late and (not drained or self.leases.dropped_since(ticket)):
-                deadline, drained = await self.behind_journal(deadline), True
+                drained, behind = True, self.journal.newest
+                deadline = await self.behind_journal(deadline)
                 continue
             if late:
                 self.leases.arrived(filter(lambda ino: self.journal.concerns((ino,)), late))
                 results = renewed(results, set(late), self._newest)
             again += 1
             written = () if self.leases.calm(ticket) else filter(self.written, subjects(about, results))
-            if not held and again <= ASKED_AGAIN_MAX and self.leases.barred_since(ticket, written):
-                continue  # it would be shown with bytes that were written after a change which it lacks
+            if not held and again <= ASKED_AGAIN_MAX:
+                if self.leases.barred_since(ticket, written):
+                    continue  # it would be shown with bytes that were written after a change which it lacks
+                if any([self._lacks(ino, behind) for ino in late]):  # the same, of a change made here
+                    drained = False
+                    continue
             believed = self._learn(ticket, about, reply, held and self.leases.on)
             if not believed and held and self.before(deadline) and await self.recalls.kept_out(held_inos):
                 continue
@@ -127,6 +132,11 @@ class Questions(Registration):
         """In place of attributes that a change made here has overtaken. They may lack even bytes that were written
         before the question, and are dirty no more: of two answers the later one may be looked at first."""
         return self.leases.attr(attr.ino, self.now_s()) or self._brought.committed(attr)
+
+    def _lacks(self, ino: int, behind: int) -> bool:
+        """Whether a written file was changed otherwise too after that entry of the journal, and ``_newest`` cannot tell
+        how."""
+        return self.written(ino) and self.edits.since(behind, ino) and self.leases.attr(ino, self.now_s()) is None
 
     def _reading(self, queries: tuple[api.Query, ...], own: bool, delegate: bool) -> api.Read:
         on, term, covered = self.leases.on, self.leases.term, self.leases.covers(self.now_s())

@@ -22,7 +22,8 @@ from fusefs.client.exclusive import Exclusive
 from fusefs.client.handing import Handing
 from fusefs.client.journal import LONGER_S, Channel, Journal
 from fusefs.client.leader import PAUSE_S_MAX, PAUSE_S_MIN, Leader
-from fusefs.client.leases import Leases, Ticket
+from fusefs.client.leases import BARRED_MAX, Leases, Ticket
+from fusefs.client.marks import Marks
 from fusefs.client.options import ClientOptions
 from fusefs.client.recalls import Recalls
 from fusefs.client.window import Window
@@ -65,6 +66,7 @@ class Registration(ABC):
         self.leases = Leases(on=options.leases, lease_s=LEASE_S, bytes_max=options.lease_bytes_max)
         self.journal = Journal(self._channel())
         self.journal.enabled = options.leases and options.local_names
+        self.edits = Marks(BARRED_MAX)  # operations other than writes that were made here, by number in the journal
         self.handing = Handing(self.leases, nursery, self._hand)
         self.exclusive = Exclusive(self)
         self.recalls = Recalls(self.leases, members, nursery, self.exclusive.recalled, self.now_s)

@@ -122,9 +122,8 @@ class Volume:
         self._unwritten = unwritten = Unwritten(committer, options.dirty_bytes_max)
         self._holds = Holds(self._session, self._files, unwritten, nursery)
         self._prefetch = Prefetch(self._session, nursery, coming, trails, self._neighbours.above)
-        self._local = Local(
-            self._session.leases, self._session.journal, self._session.now_s, now_ns, options.sync_names
-        )
+        session = self._session
+        self._local = Local(session.leases, session.journal, session.edits, session.now_s, now_ns, options.sync_names)
         turns = Turns(options.request_timeout_s)
         self._closing = closing = Closing(self._session, self._files, self._local, unwritten, turns, now_ns)
         flushing = Flushing(self._files, committer, unwritten, nursery, options.request_timeout_s, closing.erasing)

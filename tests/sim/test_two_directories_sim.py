@@ -311,6 +311,10 @@ def test_each_look_shows_what_the_directories_were_meanwhile() -> None:
     play_many("two directories", scene)
 
 
+def test_a_late_answer_does_not_show_the_mode_of_before_a_chmod_with_the_size_of_a_later_write() -> None:
+    play(890587609, scene)
+
+
 @pytest.mark.parametrize("rule", ["fresh", "merges"])
 def test_it_is_noticed_where_any_answer_is_remembered(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Leases, rule, lambda *_: True)

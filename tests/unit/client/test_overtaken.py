@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -242,6 +243,30 @@ async def test_a_look_ends_though_each_answer_is_overtaken(during: type, autojum
         assert len(sizes) < 9, "it was asked for until the changes ended"
         world.member.before.clear()
         assert (await volume.getattr(attr.ino)).size == sizes[-1]
+
+
+async def test_no_look_shows_an_old_mode_with_the_size_of_a_later_write(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        home, handle, attr = await linked(volume)
+        await volume.release(handle)
+        await volume.syncfs()
+        facts, states = volume._session.leases.facts, [(0o600, 1)]
+        facts.drop(home)
+
+        async def change(request: object) -> None:
+            mode, size = states[-1]
+            if isinstance(request, api.Read) and isinstance(request.queries[0], api.Lookup) and size == 1:
+                await volume.setattr(attr.ino, mode=mode + 1)
+                states.append((mode + 1, size))
+                if len(states) == 3:
+                    await volume.write(await volume.open(attr.ino, os.O_WRONLY), size, b"x")
+                    states.append((mode + 1, size + 1))
+                    facts.recall(attr.ino)  # as when the service is asked to remove its other name
+
+        world.member.after.append(change)
+        shown = await volume.lookup(home, b"f")
+        assert (stat.S_IMODE(shown.mode), shown.size) in states and len(states) == 4
 
 
 @pytest.mark.parametrize("synced", [False, True])
