@@ -110,7 +110,9 @@ async def test_no_more_bytes_than_a_window_come_of_files_that_are_larger(monkeyp
         assert sum([len(request.ranges) for request in world.store.gets[gets:]]) == namesakes.RUN_MIN + 1
 
 
-async def test_files_that_somebody_cannot_give_back_hold_up_one_question_only(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_files_that_somebody_cannot_give_back_hold_up_one_question_only(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
     world = await jobs(PATHS[0])
     async with world.mount() as volume:
         read = volume._session.read
