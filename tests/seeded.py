@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import os
 import random
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
@@ -14,6 +16,8 @@ import trio
 import trio.testing
 
 from tests import harness
+
+EACH_S = float(os.environ.get("EACH_S") or math.inf)  # for a search through schedules, by the wall clock
 
 T = TypeVar("T")
 
@@ -39,12 +43,23 @@ def replayable(seed: int) -> Iterator[None]:
         raise
 
 
+def seeds(first: int, count: int) -> Iterator[int]:
+    """So many from the first on, but no more once EACH_S is over, which is printed: all searches of the long mode
+    together take many hours, and a little of each finds more than the whole of the first."""
+    until_s = time.monotonic() + EACH_S
+    for played in range(count):
+        if played and time.monotonic() > until_s:
+            print(f"EACH_S is over after {played} of {count} schedules")
+            return
+        yield first + played
+
+
 def play_schedules(name: str, schedules: int, play: Callable[[int], Optional[Mapping[str, int]]]) -> Counter[str]:
     """Play so many, each ``replayable``; print and return the sum of what they count. A short run is to notice changes,
     not to search: it plays the same ones each time."""
     base = harness.seed(name) if harness.LONG or os.environ.get("SEED") else 0
     counts: Counter[str] = Counter()
-    for number in range(base, base + schedules):
+    for number in seeds(base, schedules):
         with replayable(number):
             counts.update(play(number))
     print(dict(counts))

@@ -15,7 +15,7 @@ from metadata.server.leasing import Leasing
 from node.wire.errors import FsError
 from tests.harness import LONG, seed
 from tests.noticing import search
-from tests.seeded import replayable
+from tests.seeded import replayable, seeds
 from tests.sim import crowds, mounts_world, test_moves_sim, test_one_file_sim, test_two_directories_sim
 from tests.sim.beliefs import watched
 from tests.sim.checkers import Violation
@@ -82,7 +82,7 @@ def play(kind: str, number: int) -> None:
 @pytest.mark.parametrize("kind", PLAYS)
 def test_mounts_believe_only_what_the_leader_records(kind: str) -> None:
     base = seed("beliefs")
-    for number in range(base, base + SCHEDULES):
+    for number in seeds(base, SCHEDULES):
         with replayable(number):
             play(kind, number)
 

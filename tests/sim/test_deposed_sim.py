@@ -16,7 +16,7 @@ from node.wire.limits import SESSION_RENEW_S
 from node.wire.types import ROOT_INO
 from tests.harness import LONG, seed
 from tests.noticing import search
-from tests.seeded import play_schedules, replayable
+from tests.seeded import play_schedules, replayable, seeds
 from tests.sim.checkers import Violation
 from tests.sim.deposed import Steady, split
 from tests.sim.test_beliefs_sim import PLAYS
@@ -35,7 +35,7 @@ def play(number: int) -> None:
 @pytest.mark.timeout(3600)
 def test_a_deposed_leader_shows_nothing_old() -> None:
     base = seed("deposed")
-    for number in range(base, base + SCHEDULES):
+    for number in seeds(base, SCHEDULES):
         with replayable(number):
             play(number)
 

@@ -23,7 +23,7 @@ from node.wire.types import ROOT_INO
 from storage.store import EPOCH_MAX
 from tests.harness import LONG, seed
 from tests.noticing import search
-from tests.seeded import run_seeded
+from tests.seeded import run_seeded, seeds
 from tests.sim.gc_world import BEHIND_MAX, GcWorld, RealStore
 
 SCHEDULES = 400 if LONG else 1
@@ -225,7 +225,7 @@ def simulate(number: int, minutes: int = MINUTES, *, log_data: bool | None = Non
 @pytest.mark.timeout(7200)
 def test_nothing_referenced_is_lost_and_nothing_else_stays() -> None:
     first = seed("gc")
-    for number in range(first, first + SCHEDULES):
+    for number in seeds(first, SCHEDULES):
         try:
             simulate(number)
         except Exception:

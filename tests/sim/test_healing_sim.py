@@ -29,7 +29,7 @@ from storage.records import Kind
 from storage.server.service import Service
 from tests.harness import LONG, seed
 from tests.noticing import search
-from tests.seeded import run_seeded
+from tests.seeded import run_seeded, seeds
 from tests.sim.chunk_server import FULL, Chunk, Line
 from tests.sim.gc_world import BEHIND_MAX
 from tests.sim.healing_world import LATE_S, NOOUT_S, SILENT_S, HealingWorld
@@ -289,7 +289,7 @@ def quiet() -> Iterator[None]:
 @pytest.mark.timeout(3600)
 def test_nothing_referenced_is_lost_and_nothing_else_stays_for_hours() -> None:
     first = seed("healing sim")
-    for number in range(first, first + SCHEDULES):
+    for number in seeds(first, SCHEDULES):
         try:
             done = simulate(number)
         except Exception:

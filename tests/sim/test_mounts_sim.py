@@ -20,7 +20,7 @@ from metadata.leases import LeaseTable
 from metadata.server.leasing import Leasing
 from tests.harness import LONG, seed
 from tests.noticing import search
-from tests.seeded import replayable
+from tests.seeded import replayable, seeds
 from tests.sim.checkers import Violation
 from tests.sim.mounts_kernel import Kernel
 from tests.sim.mounts_world import play
@@ -41,7 +41,7 @@ def play_all(numbers: Iterable[int], **how: bool) -> Counter[str]:
 @pytest.mark.timeout(7200)
 def test_nothing_stale_is_read_where_mounts_change_things_by_themselves() -> None:
     base = seed("mounts")
-    counts = play_all(range(base, base + SCHEDULES))
+    counts = play_all(seeds(base, SCHEDULES))
     print(dict(counts))
     assert counts["local"] > 100 and counts["crossed"] > 0, counts
 
@@ -56,13 +56,14 @@ CROWDED = (1492, 30180, 30236, 43756, 43873, 2820375889)  # each has shown somet
 @pytest.mark.timeout(7200)
 def test_nothing_stale_is_read_where_all_want_the_same_files() -> None:
     base = seed("crowded")
-    play_all((*CROWDED, *range(base, base + (SCHEDULES if LONG else 0))), crowded=True)
+    play_all(CROWDED, crowded=True)
+    play_all(seeds(base, SCHEDULES if LONG else 0), crowded=True)
 
 
 @pytest.mark.timeout(7200)
 def test_nothing_stale_is_read_where_leaders_come_and_go_all_the_time() -> None:
     base = seed("unruly")
-    play_all(range(base, base + SCHEDULES // 4), unruly=True)
+    play_all(seeds(base, SCHEDULES // 4), unruly=True)
 
 
 def test_a_schedule_is_its_seeds() -> None:

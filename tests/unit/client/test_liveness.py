@@ -24,6 +24,7 @@ from metadata.api import RENAME_EXCHANGE, RENAME_NOREPLACE
 from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 from tests.harness import LONG, seed
+from tests.seeded import seeds
 from tests.sim.troubles import judged
 
 from .test_leases import Link, Truth
@@ -180,6 +181,6 @@ async def play(schedule: int, kind: type[Program], elections: bool) -> None:
 def test_nobody_waits_in_a_circle(kind: type[Program], elections: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(codec, "THREAD_BYTES_MIN", 1 << 30)  # the clock would jump ahead of a thread
     first = seed("liveness") if LONG or os.environ.get("SEED") else 0
-    for schedule in range(first, first + (SCHEDULES if kind is Program else max(1, SCHEDULES // 6))):
+    for schedule in seeds(first, SCHEDULES if kind is Program else max(1, SCHEDULES // 6)):
         print(f"this schedule alone: SEED={schedule}")
         judged(schedule, play, schedule, kind, elections)

@@ -23,7 +23,7 @@ from node.wire.limits import CHUNK_EXTENTS_MAX, MIB
 from node.wire.types import ROOT_INO
 from storage.api import Put
 from tests.harness import LONG, seed
-from tests.seeded import run_seeded
+from tests.seeded import run_seeded, seeds
 
 from .world import Gate, World, contents, own_directory, submits
 
@@ -122,7 +122,7 @@ async def live(number: int) -> None:
 @pytest.mark.timeout(3600)
 def test_a_file_is_what_some_of_the_calls_that_failed_would_have_made_it() -> None:
     first = seed("lost answers")
-    for number in range(first, first + LIVES):
+    for number in seeds(first, LIVES):
         print(f"SEED={number}")
         run_seeded(number, live, number)
 

@@ -14,7 +14,7 @@ from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
 from node.wire.errors import Code, FsError
 from tests.harness import LONG, seed
-from tests.seeded import run_seeded
+from tests.seeded import run_seeded, seeds
 
 from .test_leases import Truth
 from .world import always, contents, own_directory
@@ -115,6 +115,6 @@ async def live(number: int) -> None:
 
 @pytest.mark.timeout(3600)
 def test_what_a_write_has_taken_is_stored_or_its_loss_is_told() -> None:
-    for number in range(first := seed("told"), first + LIVES):
+    for number in seeds(seed("told"), LIVES):
         print(f"SEED={number}")
         run_seeded(number, live, number)

@@ -31,7 +31,7 @@ from metadata.store.scan import segment_numbers, segment_path
 from node.host.cluster import Member
 from node.wire.errors import Code, FatalDiskError, FsError
 from tests.harness import LONG, seed
-from tests.seeded import run_seeded
+from tests.seeded import run_seeded, seeds
 from tests.unit.metaserver.moody import INJECTED, MoodyDisk
 from tests.unit.metaserver.world import Running, Session, World, make, without_a_thread, world
 
@@ -375,7 +375,7 @@ def live(number: int, path: Path) -> None:
 @pytest.mark.timeout(3600 if LONG else 300)
 def test_lives(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     first = seed("lives of members")
-    for number in range(first, first + LIVES):
+    for number in seeds(first, LIVES):
         capsys.readouterr()  # only the story of the last one is of interest
         print(f"SEED={number}")
         live(number, tmp_path / "cluster")

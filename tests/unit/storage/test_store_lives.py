@@ -26,6 +26,7 @@ from storage.scrubbing import Scrubber
 from storage.segments import segment_name
 from storage.store import Operation
 from tests.harness import LONG, seed
+from tests.seeded import seeds
 from tests.unit.storage.faultdisk import SECTOR, FaultDisk, FaultFile, PowerLoss
 from tests.unit.storage.stores import commit, delete, open_store, outcome, plain, put, touch
 from tests.unit.storage.test_cleaning import Clock, check_tally, clean, confirm_all
@@ -283,7 +284,7 @@ class Life:
 @pytest.mark.timeout(1200 if LONG else 300)
 def test_lives() -> None:
     first = seed("lives")
-    for number in range(first, first + LIVES):
+    for number in seeds(first, LIVES):
         print(f"SEED={number}")
         Life(number).live()
 

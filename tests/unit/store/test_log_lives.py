@@ -19,6 +19,7 @@ from metadata.store.scan import segment_numbers, segment_path, stable_end
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import LOG_RESERVE_BYTES
 from tests.harness import LONG, seed
+from tests.seeded import seeds
 from tests.sim.disk import SECTOR_BYTES, FaultDisk, PowerCut
 
 LIVES = 20_000 if LONG else 150
@@ -214,6 +215,6 @@ class Life:
 @pytest.mark.timeout(3600 if LONG else 300)
 def test_lives() -> None:
     first = seed("lives of a log")
-    for number in range(first, first + LIVES):
+    for number in seeds(first, LIVES):
         print(f"SEED={number}")
         Life(number).live()
