@@ -345,7 +345,8 @@ class Closing:
         """Wait until everything that was changed here has arrived, as far as it was leased exclusively. Return the
         files in which bytes of before may still be dirty. ``patient`` as in ``Journal.drain``."""
         for file in self._files:
-            self._seal_in_order(file)
+            if not file.left:  # its own task asks whether anybody still needs it, and does not hold up its release
+                self._seal_in_order(file)
         written = [(file, self.brings(file)) for file in self._unwritten]
         await self._journal.drain(deadline, patient=patient, while_moving=True)
         return [file for file, brought in written if file.dirty and not brought()]

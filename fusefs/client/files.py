@@ -131,6 +131,11 @@ class File(Struct, eq=False):
         return not self.dirty.bytes and not self.running and not self.requests and not self.wishes
 
     @property
+    def left(self) -> bool:
+        """Whether it is removed and closed here: what is dirty is only for those who have it open elsewhere."""
+        return self.removed and not self.handles and self.dead is None
+
+    @property
     def concluded(self) -> bool:
         """Whether nothing that was written here can come after what others write from now on."""
         return self.private or self.dead is not None or not (self.dirty or self.running)

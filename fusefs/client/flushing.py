@@ -24,11 +24,13 @@ from fusefs.client.streaming import next_complete
 from fusefs.client.unwritten import Unwritten
 from metadata.api import Failed, Op, Result
 from node.wire.errors import Code, FsError
-from node.wire.limits import GROUP_BYTES_MAX
+from node.wire.limits import GROUP_BYTES_MAX, SESSION_RENEW_S
 
 log = logging.getLogger(__name__)
 
 GRACE_S = 1.0  # for the task to say what went wrong, beyond its own deadline
+LET_GO_S = 2 * SESSION_RENEW_S  # by then other mounts have heard of a removal, and released what they do not have open
+ASK_AGAIN_S = 0.25
 
 
 class Flushing:
@@ -146,9 +148,7 @@ class Flushing:
         if file.stuck:  # nothing has moved since the wish was made: nobody waits for that beyond his own deadline
             file.patience = request.deadline
         try:
-            if file.patience <= trio.current_time():
-                raise FsError(Code.TIMEOUT, "data could not be written back in time")
-            request.results = await self._serve_whole(file, request)
+            request.results = await self._serve_unless_gone(file, request)
         except FsError as error:
             request.error = error
             file.stuck = error.code is Code.TIMEOUT
@@ -165,11 +165,36 @@ class Flushing:
             file.patience = math.inf
             request.done.set()
 
+    async def _serve_unless_gone(self, file: File, request: Flush) -> tuple[Result, ...]:
+        """It is no error that bytes cannot be stored which nobody can read any more."""
+        began_s = trio.current_time()
+        try:
+            if file.patience <= began_s:
+                raise FsError(Code.TIMEOUT, "data could not be written back in time")
+            return await self._serve_whole(file, request)
+        except FsError:
+            if request.ops or not file.left or not await self._goes(file, began_s + LET_GO_S):
+                raise
+        self._unwritten.drop(file)
+        return ()
+
+    async def _goes(self, file: File, until_s: float) -> bool:
+        """Whether a removed file is gone by then. The journal does not wait for that: the release waits for it."""
+        try:
+            while True:
+                file.moving_until = trio.current_time() + GRACE_S
+                if await self._committer.gone(file, file.moving_until):
+                    return True
+                if file.journaled or trio.current_time() >= until_s:
+                    return False
+                await trio.sleep(ASK_AGAIN_S)
+        except FsError:
+            return False
+
     async def _serve_whole(self, file: File, request: Flush) -> tuple[Result, ...]:
         if file.dead is not None:
             raise file.dead.anew()
-        left = file.removed and not file.handles and (file.ledger.last or not file.journaled)
-        if left and await self._committer.gone(file, self.step(file)):
+        if file.left and (file.ledger.last or not file.journaled) and await self._committer.gone(file, self.step(file)):
             self._unwritten.drop(file)  # only now is it sure that no other mount has it open
         if self._committer.doubts(file):
             await self._committer.settle(file, self.step(file))

@@ -127,6 +127,8 @@ class Unwritten:
         """Sync: the last handle is closed and bytes are dirty still. The timer goes on trying where that can help. What
         is on its way was written since that error, or is tried again: ``failed`` hears of it if that is in vain."""
         error = file.ledger.last
+        if file.removed and not (file.ledger.heard or file.ledger.offered):
+            return  # whether that is a loss shows at the next attempt, when those who do not have it open have let go
         if error is not None and error.code in _LASTING and not (file.journaled or file.running):
             self._give_up(file, error)
 
