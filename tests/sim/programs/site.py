@@ -139,7 +139,7 @@ class Machine(ABC):
             await self.volume.release(handle)  # noqa: ASYNC102  nobody cancels a program here
 
     async def _flush(self, handle: Handle, owner: int) -> None:
-        """What cannot be stored of a removed file goes with its last handle, and only the close tells (README)."""
+        """What is refused for good of a removed file is not reported again once its close has failed."""
         try:
             await self.volume.flush(handle, owner)
         except FsError:
