@@ -172,9 +172,12 @@ class Flushing:
             if file.patience <= began_s:
                 raise FsError(Code.TIMEOUT, "data could not be written back in time")
             return await self._serve_whole(file, request)
-        except FsError:
-            if request.ops or not file.left or not await self._goes(file, began_s + LET_GO_S):
+        except FsError as error:
+            if request.ops or not file.left:
                 raise
+            failure = error
+        if not await self._goes(file, began_s + LET_GO_S):
+            raise failure
         self._unwritten.drop(file)
         return ()
 
