@@ -51,7 +51,7 @@ class Holds:
         self._nursery = nursery
         self._hints: OrderedDict[tuple[int, bytes], int] = OrderedDict()  # names as last seen; may be wrong
         self._removing: dict[int, trio.Event] = {}
-        self._creating: set[trio.Event] = set()
+        self._creating: dict[trio.Event, None] = {}  # in an order that a seed repeats
         self._doubted: OrderedDict[int, None] = OrderedDict()  # vouched for in removals that were not answered
         self._released: OrderedDict[int, Optional[Last]] = OrderedDict()  # gone for this mount; how it was, if known
         self._queue: dict[int, None] = {}
@@ -164,11 +164,11 @@ class Holds:
     def creating(self) -> Iterator[None]:
         """While a file is made and entered."""
         over = trio.Event()
-        self._creating.add(over)
+        self._creating[over] = None
         try:
             yield
         finally:
-            self._creating.remove(over)
+            del self._creating[over]
             over.set()
 
     async def enter(self, ino: int) -> File:

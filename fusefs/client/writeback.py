@@ -437,7 +437,7 @@ class WriteBack:
     async def flush_all(self, files: Collection[File]) -> None:
         """Commit everything written before to these files; tries all and raises the first error."""
         failed: list[FsError] = []
-        behind = {file for file in files if self._closing.behind(file)}
+        behind = {file: None for file in files if self._closing.behind(file)}  # in an order that a seed repeats
         requests = [self._flushing.request(file) for file in files if file not in behind]
         if behind:  # the journal, which may have emptied them before they were written to
             failed += await self._flush_together(behind)
