@@ -33,6 +33,7 @@ SCHEDULES = 600 if LONG else 3
 STEPS = 12
 TASKS = 3  # of each mount
 PATIENCE_S = 8.0  # several elections may come one after the other
+LISTING_S = 16.0  # of a dozen makers' files: slow kernels give each back, and it is asked again when a recall meets it
 NAMES = (b"f", b"g", b"h", b"i")
 FLAGS = (0, RENAME_NOREPLACE, RENAME_EXCHANGE)
 
@@ -123,7 +124,7 @@ class Maker(Program):
 
     async def step(self) -> None:
         rng, volume, name = self.rng, self.volume, b"%d" % self.number
-        await soon(volume.readdir(volume.opendir(self.directory), 0))
+        await soon(volume.readdir(volume.opendir(self.directory), 0), LISTING_S)
         await trio.sleep(rng.choice((0.0, 0.05, 0.5)))
         await soon(volume.unlink(self.directory, name))
         self.handles[0], _ = await volume.create(self.directory, name, 0o600, os.O_RDWR, 0, 0)
@@ -136,16 +137,17 @@ class Maker(Program):
         await soon(volume.release(self.handles[0]))
 
 
-async def soon(call: Awaitable[object]) -> None:
+async def soon(call: Awaitable[object], patience_s: float = PATIENCE_S) -> None:
     begin = trio.current_time()
     try:
         await call
     except FsError as error:
         assert error.code in EXPECTED, error
-    assert trio.current_time() - begin < PATIENCE_S
+    assert trio.current_time() - begin < patience_s
 
 
-async def play(schedule: int, kind: type[Program], elections: bool) -> None:
+async def play(schedule: int, kind: type[Program], elections: bool) -> float:
+    """Return how long it took."""
     rng = random.Random(schedule)
     async with trio.open_nursery() as nursery:
         truth = Truth(rng, nursery, rng.choice((0.0, 0.02)))
@@ -173,6 +175,7 @@ async def play(schedule: int, kind: type[Program], elections: bool) -> None:
             for number, volume in enumerate(volumes * TASKS, 1):
                 programs.start_soon(kind(rng, volume, directory, number, schedule).run, inos)
         nursery.cancel_scope.cancel()
+    return trio.current_time()
 
 
 @pytest.mark.timeout(3600)
@@ -184,3 +187,10 @@ def test_nobody_waits_in_a_circle(kind: type[Program], elections: bool, monkeypa
     for schedule in seeds(first, SCHEDULES if kind is Program else max(1, SCHEDULES // 6)):
         print(f"this schedule alone: SEED={schedule}")
         judged(schedule, play, schedule, kind, elections)
+
+
+def test_a_schedule_is_its_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is not where a mount goes through a set of objects, whose order follows from their addresses."""
+    monkeypatch.setattr(codec, "THREAD_BYTES_MIN", 1 << 30)
+    schedule = 3260529154
+    assert len({judged(schedule, play, schedule, Maker, True) for _ in range(3)}) == 1
