@@ -40,8 +40,9 @@ def test_programs_find_what_they_were_told(kind: type[Site], harsh: bool) -> Non
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("harsh", [False, True], ids=["usual", "harsh"])
 def test_each_entry_is_a_moment_of_a_program_beside_others(harsh: bool) -> None:
-    counts = play_schedules("desk", DESKS, lambda number: play(Desk, number, harsh))
-    assert counts["entries judged"] > 10 * counts["entries not judged"] and counts["syncs judged"] > 10
+    counts = play_schedules("desk", DESKS, lambda number: {**play(Desk, number, harsh), "desks": 1})
+    assert counts["entries judged"] > 10 * counts["entries not judged"]
+    assert counts["syncs judged"] > counts["desks"]
 
 
 @pytest.mark.parametrize("kind", [Shelf, Garden, Desk] if LONG else [Shelf])
