@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 from contextlib import suppress
 from dataclasses import replace
 
@@ -14,6 +15,7 @@ from fusefs.client.handles import Handle
 from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
 from node.wire.errors import FsError
+from node.wire.limits import MIB
 from node.wire.types import ROOT_INO
 
 from .test_leases import Truth, change_here, with_two_mounts
@@ -85,5 +87,33 @@ def test_pages_of_a_removed_file_that_find_no_room_are_a_loss_only_where_it_is_o
         with suppress(FsError):
             await first.syncfs()
         assert bool(first._unwritten.losses.untold()) == open_there and not first._unwritten
+
+    with_two_mounts(scene, kind)
+
+
+@pytest.mark.parametrize("kind", [Truth, AtClose])
+@pytest.mark.parametrize("removed_there", [False, True])
+@pytest.mark.parametrize("open_there", [False, True])
+def test_a_stream_through_a_full_buffer_goes_on_when_its_file_is_removed(
+    open_there: bool, removed_there: bool, kind: type[Truth]
+) -> None:
+    stream = random.Random(2).randbytes(14 * MIB)
+    offsets = range(0, len(stream), MIB)
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle = await opened(truth, first)
+        there = await second.open(handle.ino, os.O_RDONLY) if open_there else None
+        first._unwritten._bytes_max = 5 * MIB
+        truth.world.store.before[:] = [lambda request: trio.sleep(0.5)]
+        for offset in offsets:
+            await first.write(handle, offset, stream[offset : offset + MIB])
+            if offset == 7 * MIB:
+                await (second if removed_there else first).unlink(ROOT_INO, b"f")
+        await first.flush(handle)
+        await first.release(handle)
+        for offset in offsets if there else ():
+            assert bytes(await second.read(there, offset, MIB)) == stream[offset : offset + MIB]
+        await first.syncfs()
+        assert not first._unwritten and not first._unwritten.lost_bytes
 
     with_two_mounts(scene, kind)
