@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Optional, Protocol
 
-from msgspec import Struct
+import trio
+from msgspec import Struct, field
 
 from metadata import api
 from node.wire.errors import Code
@@ -44,6 +45,7 @@ class Entry(Struct, eq=False):
     group: Optional[Group] = None  # on its way to the chunk servers, to be committed in a batch
     number: int = 0
     vital: bool = False  # the file replaces another: nothing overtakes these bytes, and they are never given up
+    made_s: float = field(default_factory=trio.current_time)
 
 
 class Unit(NamedTuple):

@@ -86,7 +86,8 @@ class File(Struct, eq=False):
     fresh: bool = False  # created or emptied here: a chunk that is not in ``extents`` has none
     # Write-back's own
     cost: int = 0  # as counted against the dirty bound
-    dirtied_at: float = 0.0
+    dirty_since_s: float = 0.0  # nothing that was written before is dirty
+    dirtied_at: float = 0.0  # the same, or when the timer has had it written back last
     retry_at: float = 0.0
     moving_until: float = 0.0  # deadline of the newest step of write-back
     stuck: bool = False  # the last attempt ended in silence

@@ -84,8 +84,8 @@ class Journal:
         self.on_settled: Callable[[int], None] = lambda ino: None  # nothing of this inode is left in here
         self.seal_open: Callable[[bool], None] = lambda carry: None  # adds what open files have
         self.give: Callable[[Collection[File]], tuple[int, ...]] = lambda files: ()  # which leases end with a batch
-        self.on_failed: Callable[[Collection[int], FsError], None] = lambda inos, error: None
-        self.on_cleared: Callable[[Collection[int], str], None] = lambda inos, why: None
+        self.on_failed: Callable[[Collection[int], FsError, float], None] = lambda inos, error, made_s: None
+        self.on_cleared: Callable[[Collection[int], str, float], None] = lambda inos, why, since_s: None
         self._entries: deque[Entry] = deque()
         self._concerned: dict[int, int] = {}  # inode -> number of the last entry that is about it
         self._moved = 0  # the last entry that gave a directory another name, and so all below it
@@ -371,7 +371,7 @@ class Journal:
         if self._entries:
             log.error("%d changes that were not synced are lost with the session", len(self._entries))
             self._lost += len(self._entries)
-            self.on_cleared(self._concerned, "the session has expired")
+            self.on_cleared(self._concerned, "the session has expired", self._entries[0].made_s)
         self._entries.clear()
         self._units.clear()
         self._unit_end = self._number
@@ -532,7 +532,7 @@ class Journal:
         for ino in entry.inos:
             self._versions.pop(ino, None)
         self._leave(entry)
-        self.on_failed(entry.inos, error)
+        self.on_failed(entry.inos, error, entry.made_s)
 
     async def _put_at_last(self, entry: Entry) -> None:
         """Neither the log nor chunk servers take vital bytes: all waits until those do, as the log itself has to."""

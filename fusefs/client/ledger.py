@@ -34,6 +34,11 @@ class Ledger(Struct, eq=False):
         """The newest error that was not made good."""
         return self._error
 
+    @property
+    def failed_a_call(self) -> bool:
+        """Whether that is ``heard`` or ``offered``."""
+        return self.heard or self.offered
+
     def mark(self) -> int:
         """Return what a handle that is opened now has seen: everything."""
         return self._count

@@ -37,23 +37,24 @@ class Losses:
         self._unsynced: dict[int, int] = {}
         self._count = 0
         self._heard_by: dict[int, int] = {}  # other users, up to which number
-        self.on_unheard: Callable[[int], None] = lambda ino: None  # lost with the session, or refused by the service
+        # Lost with the session, or refused by the service; and when the first of that was done, by trio's clock
+        self.on_unheard: Callable[[int, float], None] = lambda ino, since_s: None
 
     def __bool__(self) -> bool:
         return bool(self._losses)
 
-    def of_bytes(self, ino: int, error: FsError, *, heard: bool, offered: bool = False) -> None:
-        """What was written to a file is given up."""
-        self._note(ino, _Loss(error.anew(), True, heard, offered))
+    def of_bytes(self, ino: int, error: FsError, since_s: float, *, heard: bool, offered: bool = False) -> None:
+        """What was written to a file from ``since_s`` on is given up."""
+        self._note(ino, _Loss(error.anew(), True, heard, offered), since_s)
 
-    def of_changes(self, inos: Iterable[int], why: str) -> None:
-        """Changes of these, or of names in them, have returned and will never arrive."""
+    def of_changes(self, inos: Iterable[int], why: str, since_s: float) -> None:
+        """Changes of these, or of names in them, have returned from ``since_s`` on and will never arrive."""
         error = FsError(Code.IO, why)
         for ino in inos:
             before = self._losses.get(ino)
-            self._note(ino, _Loss(error, before is not None and before.of_bytes, False))
+            self._note(ino, _Loss(error, before is not None and before.of_bytes, False), since_s)
 
-    def _note(self, ino: int, loss: _Loss) -> None:
+    def _note(self, ino: int, loss: _Loss, since_s: float) -> None:
         self._losses[ino] = loss
         if not loss.heard:
             self._count += 1
@@ -61,7 +62,7 @@ class Losses:
         if not loss.heard and not loss.offered:
             self._silent.add(ino)
             if loss.error.code is Code.IO:
-                self.on_unheard(ino)
+                self.on_unheard(ino, since_s)
         if len(self._losses) > LOSSES_MAX:
             self.forget(next(iter(self._losses)))
 

@@ -57,7 +57,7 @@ class Unwritten:
 
     def begin(self, file: File) -> None:
         """Sync: a file that has no dirty bytes gets some."""
-        file.dirtied_at = trio.current_time()
+        file.dirty_since_s = file.dirtied_at = trio.current_time()
         self.losses.written(file.ino)
         self._files[file] = None
 
@@ -109,7 +109,7 @@ class Unwritten:
         self.lost_bytes += size_bytes
         file.ledger.record(error, lost=True)
         if not file.removed or file.dead is None:  # else it is gone, and no release would take this back
-            self.losses.of_bytes(file.ino, error, heard=False)
+            self.losses.of_bytes(file.ino, error, trio.current_time(), heard=False)
         if not file.removed:  # else they are some program's memory, and better kept for as long as the kernel will
             self.on_lost(file.ino)
 
@@ -127,14 +127,14 @@ class Unwritten:
         """Sync: the last handle is closed and bytes are dirty still. The timer goes on trying where that can help. What
         is on its way was written since that error, or is tried again: ``failed`` hears of it if that is in vain."""
         error = file.ledger.last
-        if file.removed and not (file.ledger.heard or file.ledger.offered):
+        if file.removed and not file.ledger.failed_a_call:
             return  # whether that is a loss shows at the next attempt, when those who do not have it open have let go
         if error is not None and error.code in _LASTING and not (file.journaled or file.running):
             self._give_up(file, error)
 
     def _give_up(self, file: File, error: FsError) -> None:
         """Of a removed file there is nothing to tell where a call has failed for it, or nobody has it open any more."""
-        if file.removed and (file.ledger.heard or file.ledger.offered or error.code is Code.STALE):
+        if file.removed and (file.ledger.failed_a_call or error.code is Code.STALE):
             self.drop(file)
         else:
             self.lose(file, error)
@@ -147,7 +147,8 @@ class Unwritten:
             self.lost_bytes += file.dirty.bytes
             file.ledger.record(error, lost=True)
             self.drop(file)
-            self.losses.of_bytes(file.ino, error, heard=file.ledger.heard, offered=file.ledger.offered)
+            heard, offered = file.ledger.heard, file.ledger.offered
+            self.losses.of_bytes(file.ino, error, file.dirty_since_s, heard=heard, offered=offered)
             self.on_lost(file.ino)
 
     def drop(self, file: File) -> None:

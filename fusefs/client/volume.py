@@ -179,10 +179,10 @@ class Volume:
             self._unwritten.end(file, FsError(Code.SHUTTING_DOWN, "the volume is closed"))
         await self._session.close()
 
-    def _failed(self, inos: Collection[int], error: FsError) -> None:
+    def _failed(self, inos: Collection[int], error: FsError, made_s: float) -> None:
         """The service refused a journaled change: drop what is cached of these inodes, and fail their handles once."""
         self.times_lost += 1
-        self.losses.of_changes(inos, str(error))
+        self.losses.of_changes(inos, str(error), made_s)
         for ino in inos:
             self._disproved(ino)
             self._holds.stays(ino)

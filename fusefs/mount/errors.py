@@ -11,6 +11,7 @@ from time import perf_counter_ns
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 import pyfuse3
+import trio
 
 from fusefs.client.askers import Askers, Killed
 from fusefs.mount.endured import Endured
@@ -39,7 +40,7 @@ class Complaints:
         self._made: dict[tuple[str, str], tuple[float, int]] = {}  # when last logged, how many were swallowed since
         self.endured = Endured(clock)
         self.queues = Queues(clock)
-        self.gaps = Gaps(clock)
+        self.gaps = Gaps(trio.current_time)  # by which the volume tells of losses
         self.unserved = 0  # requests that have failed for the servers' sake, or whose thread was killed
 
     def make(self, operation: str, error: FsError) -> None:
@@ -103,6 +104,8 @@ def handler(
                 self.complaints.gaps.failed(thread, error)
             raise _answer(self.complaints, name, error) from None
         finally:
+            if has_context:
+                self.complaints.gaps.returns(thread)
             row.add(perf_counter_ns() - began_ns)
 
     return wrapped
@@ -132,6 +135,7 @@ def locked(
             raise _answer(self.complaints, name, error) from None
         finally:
             self.busy.leave(parent)
+            self.complaints.gaps.returns(thread)
             row.add(perf_counter_ns() - began_ns)
 
     return wrapped

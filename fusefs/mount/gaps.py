@@ -3,58 +3,95 @@
 Who has a file open is told of that by its next call. But `cp -r` has closed one file and not yet made the next: it
 would go on under the new session, and end with 0 and a gap in the middle of the copy. What a mount loses is the end of
 what was done on it; so a thread has lost something if its last change is lost, and its next one fails for that, once.
+
+A change that was over before the first of the lost ones was made has arrived, also if it is of the same inode. One of a
+file lasts for as long as the thread has that open for writing.
 """
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable
+from typing import NamedTuple
+
+from msgspec import Struct
 
 from node.wire.errors import Code, FsError
 from node.wire.limits import GAP_THREADS_MAX, GAP_TOLD_S
 
 
+class _Change(Struct, gc=False):
+    ino: int
+    losses: int  # that there had been when it began
+    over_s: float = math.inf
+
+
+class _Loss(NamedTuple):
+    number: int
+    noted_s: float
+    since_s: float  # when the first of what is lost was done
+
+
 class Gaps:
-    """Of one mount. ``on_told`` is called when a program hears of one."""
+    """Of one mount. ``on_told`` is called when a program hears of one; ``writes`` tells whether a thread has an inode
+    open for writing."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
-        self._last: dict[int, tuple[int, int]] = {}  # thread -> the inode it changed last, and ``_count`` then
-        # Inode -> ``_count`` and time of its loss, the oldest first. A dict would search for its first anew each time
-        self._lost: OrderedDict[int, tuple[int, float]] = OrderedDict()
-        self._count = 0  # of losses
+        self._last: dict[int, _Change] = {}  # by thread
+        self._lost: OrderedDict[int, _Loss] = OrderedDict()  # by inode. A dict would search for its oldest each time
+        self._losses = 0
         self.on_told: Callable[[], None] = lambda: None
+        self.writes: Callable[[int, int], bool] = lambda thread, ino: False
 
-    def lost(self, ino: int) -> None:
-        """What was done to an inode, or to names in it, has returned and will never arrive."""
+    def lost(self, ino: int, since_s: float) -> None:
+        """What was done to an inode, or to names in it, from ``since_s`` on has returned and will never arrive."""
         self._expire()
-        self._count += 1
-        self._lost.pop(ino, None)
-        self._lost[ino] = self._count, self._now_s()
+        self._losses += 1
+        if (before := self._lost.pop(ino, None)) is not None:
+            since_s = min(since_s, before.since_s)
+        self._lost[ino] = _Loss(self._losses, self._now_s(), since_s)
 
     def changes(self, thread: int, ino: int) -> None:
         """A thread asks for a change of an inode, or of a name in it. IO: its change before that is lost."""
         last = self._last.pop(thread, None)
-        if last is not None and self._lost:
-            self._expire()
-            changed, count = last
-            if changed in self._lost and self._lost[changed][0] > count:
-                self.on_told()
-                raise FsError(Code.IO, f"what thread {thread} has done to inode {changed} is lost")
+        if last is not None and self._lost and self._is_lost(thread, last):
+            self.on_told()
+            raise FsError(Code.IO, f"what thread {thread} has done to inode {last.ino} is lost")
         self.made(thread, ino)
 
     def made(self, thread: int, ino: int) -> None:
         """That change has made an inode, whose bytes may be lost although its name is not."""
-        self._last[thread] = ino, self._count
+        self._last[thread] = _Change(ino, self._losses)
         if len(self._last) > GAP_THREADS_MAX:
             del self._last[next(iter(self._last))]
+
+    def returns(self, thread: int) -> None:
+        """A request of this thread is answered. Of 0 that tells nothing: it stands for all that cannot be seen."""
+        last = self._last.get(thread)
+        if last is not None and thread and last.over_s == math.inf:
+            last.over_s = self._now_s()
+
+    def closed(self, thread: int, ino: int) -> None:
+        """A file is released through which this thread may have written until now."""
+        last = self._last.get(thread)
+        if last is not None and last.ino == ino:
+            last.over_s = max(last.over_s, self._now_s())
 
     def failed(self, thread: int, error: Exception) -> None:
         """A call of this thread fails. One error is enough: who tries again shall succeed."""
         if isinstance(error, FsError) and error.code is Code.IO:
             self._last.pop(thread, None)
 
+    def _is_lost(self, thread: int, change: _Change) -> bool:
+        self._expire()
+        loss = self._lost.get(change.ino)
+        if loss is None or loss.number <= change.losses:
+            return False
+        return change.over_s >= loss.since_s or self.writes(thread, change.ino)
+
     def _expire(self) -> None:
         since_s = self._now_s() - GAP_TOLD_S
-        while self._lost and self._lost[oldest := next(iter(self._lost))][1] < since_s:
+        while self._lost and self._lost[oldest := next(iter(self._lost))].noted_s < since_s:
             del self._lost[oldest]

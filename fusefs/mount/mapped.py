@@ -165,7 +165,11 @@ class Mappable:
 
     def writers(self, ino: int) -> set[int]:
         """The threads that have opened it so, and those that have written last."""
-        return {one for handle, thread in self._written.get(ino, {}).items() for one in (handle.thread, thread) if one}
+        return {one for handle in self._written.get(ino, ()) for one in self.writers_of(handle) if one}
+
+    def writers_of(self, handle: Handle) -> tuple[int, ...]:
+        """The same of one handle; 0 for who is not known."""
+        return (handle.thread, self._written[handle.ino][handle]) if handle.flags & os.O_ACCMODE else ()
 
     def writable(self) -> list[int]:
         """All inodes that are open for writing."""

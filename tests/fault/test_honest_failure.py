@@ -10,6 +10,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -190,6 +191,24 @@ def test_a_copy_that_outlives_the_session_does_not_succeed_with_a_gap(tmp_path: 
         assert cp.returncode == 1 and said.count(b"Input/output error") == 1
         assert (b / "own" / "three").read_bytes() == b"three"
         made.umount(a)
+
+
+def test_who_has_lost_nothing_goes_on_where_another_has(tmp_path: Path) -> None:
+    """Two threads have changed a file and a directory last, in which a program then loses what it does."""
+    need_fuse()
+    with cluster(tmp_path / "data") as made, ThreadPoolExecutor(1) as other:
+        a, b = made.mount(tmp_path / "a"), made.mount(tmp_path / "b")
+        (tmp_path / "photograph").write_bytes(os.urandom(MIB))
+        (a / "own").mkdir()
+        other.submit(os.mkfifo, a / "own" / "pipe").result()
+        (a / "own" / "photograph").touch()
+        run(FUSEFS, "sync", a)
+        with losing(made, a, b / "own"):
+            subprocess.run(f"cp photograph {a}/own && mkfifo {a}/own/lost", shell=True, cwd=tmp_path, check=True)
+        (a / "one").mkdir()
+        other.submit((a / "two").mkdir).result()
+        assert sorted(os.listdir(b / "own")) == ["photograph", "pipe"]
+        assert "no program was told" in run(FUSEFS, "umount", a, check=False).stderr
 
 
 def rot(made: Cluster, part: bytes) -> None:

@@ -75,6 +75,7 @@ class Handlers(pyfuse3.Operations):
         self._dropper = dropper
         self._going: dict[int, trio.Event] = {}  # pages that are being dropped, by the number of their being stale
         self.mappable = Mappable()
+        self.complaints.gaps.writes = lambda thread, ino: thread in self.mappable.writers(ino)
         self._lengthening = Lengthening(dropper, self._crossings, self.mappable)
         self._handover = Handover(self.mappable, dropper, lambda: self._crossings.idle(), lambda: self.profile.count)
         self.busy = Busy()

@@ -420,6 +420,8 @@ class FileHandlers(Handlers):
     @handler
     async def release(self, fh: int) -> None:
         handle = self.files.remove(fh)
+        for thread in self.mappable.writers_of(handle):
+            self.complaints.gaps.closed(thread, handle.ino)
         self.mappable.released(handle)
         self._rollbacks.forget(handle)
         await self.volume.release(handle)

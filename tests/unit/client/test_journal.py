@@ -170,7 +170,7 @@ async def test_what_was_too_much_for_one_batch_comes_with_the_next(autojump_cloc
 
     journal = journal_of(Limited())
     failed: list[object] = []
-    journal.on_failed = lambda inos, error: failed.append(error)
+    journal.on_failed = lambda inos, error, made_s: failed.append(error)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(journal.run)
         for ino in range(5, 10):

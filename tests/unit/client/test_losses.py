@@ -243,6 +243,29 @@ async def test_who_opens_a_directory_to_sync_it_hears_of_names_that_were_lost(au
         assert not volume.losses.untold()
 
 
+async def test_it_is_told_when_the_first_of_what_is_lost_was_done(autojump_clock: object) -> None:
+    world, told = World(alone=True), {}
+    async with world.mount() as volume:
+        volume.losses.on_unheard = lambda ino, since_s: told.update({ino: since_s})
+        directory = await own_directory(volume)
+        handle, _ = await volume.create(directory, b"f", 0o600, os.O_WRONLY, 0, 0)
+        await volume.write(handle, 0, b"stored")
+        await volume.syncfs()
+        await trio.sleep(1)
+        gate, began_s = Gate(submits(api.Make)), trio.current_time()
+        world.member.before.append(gate)
+        await volume.mkdir(directory, b"one", 0o755, 0, 0)
+        await volume.write(handle, 0, b"lost")
+        await gate.reached.wait()
+        await trio.sleep(3)  # the timer has come for the file
+        await volume.mkdir(directory, b"two", 0o755, 0, 0)
+        await volume.write(handle, 4, b"too")
+        world.expire(volume._session.id)
+        gate.opened.set()
+        await trio.sleep(10)
+        assert told[directory] == told[handle.ino] == began_s
+
+
 @pytest.mark.parametrize("who", ["the same descriptor", "another one", "everything"])
 async def test_who_syncs_hears_of_it_although_a_close_was_told(who: str, autojump_clock: object) -> None:
     """That of `echo > file`, or of a child that ends, has a result which nobody sees."""

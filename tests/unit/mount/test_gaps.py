@@ -8,11 +8,12 @@ from typing import Any
 
 import pyfuse3
 import pytest
+import trio
 
 from fusefs.mount.gaps import Gaps
 from node.wire.errors import Code, FsError
 from node.wire.limits import GAP_THREADS_MAX, GAP_TOLD_S
-from tests.unit.mount.test_operations import CTX, attr, handle, mounted
+from tests.unit.mount.test_operations import CTX, attr, handle, handle_of, mounted
 
 
 def refused(gaps: Gaps, thread: int, ino: int = 1) -> bool:
@@ -28,12 +29,12 @@ def test_only_who_has_lost_something_is_told_and_once() -> None:
     gaps, told = Gaps(float), []
     gaps.on_told = lambda: told.append(True)
     assert not refused(gaps, 10, 5) and not refused(gaps, 11, 5) and not refused(gaps, 20, 6)
-    gaps.lost(5)
+    gaps.lost(5, 0.0)
     assert not refused(gaps, 20) and not refused(gaps, 30, 5) and not told
     assert refused(gaps, 10, 7) and refused(gaps, 11, 5) and len(told) == 2
     for thread in (10, 11, 30, 10, 11):
         assert not refused(gaps, thread, 5), "what it has changed since is not lost"
-    gaps.lost(5)
+    gaps.lost(5, 0.0)
     assert refused(gaps, 10)
 
 
@@ -42,31 +43,69 @@ def test_who_comes_much_later_is_at_other_work() -> None:
     gaps = Gaps(lambda: now_s[0])
     for thread in (10, 20, 30):
         gaps.changes(thread, thread)
-    gaps.lost(10)
-    gaps.lost(20)
+    gaps.lost(10, 0.0)
+    gaps.lost(20, 0.0)
     now_s[0] = GAP_TOLD_S
-    gaps.lost(30)
+    gaps.lost(30, 0.0)
     assert refused(gaps, 10)
     now_s[0] += 1
     assert not refused(gaps, 20) and refused(gaps, 30)
+
+
+def test_what_was_over_before_the_first_lost_change_has_arrived() -> None:
+    now_s = [0.0]
+    gaps = Gaps(lambda: now_s[0])
+    early, waiting, late, unseen = 10, 11, 12, 0
+    for thread in (early, waiting, late, unseen):
+        gaps.changes(thread, 5)
+    gaps.returns(early)
+    gaps.returns(unseen)
+    now_s[0] = 1.0
+    gaps.returns(early)  # from a look at something
+    gaps.closed(early, 6)
+    gaps.returns(late)
+    gaps.lost(5, 1.0)
+    gaps.lost(5, 2.0)
+    assert [refused(gaps, thread) for thread in (early, waiting, late, unseen)] == [False, True, True, True]
+
+
+@pytest.mark.parametrize("closed", ["before", "after", "never"])
+@pytest.mark.parametrize("last", ["create", "open", "setxattr"])
+async def test_a_change_of_a_file_lasts_while_that_is_open(last: str, closed: str, autojump_clock: object) -> None:
+    operations, _ = mounted(create=(handle_of(os.O_WRONLY), attr(5)), open=handle_of(os.O_WRONLY))
+    ctx: Any = CTX
+    if last == "open":
+        info = await operations.open(5, os.O_WRONLY, ctx)
+    else:
+        info, _ = await operations.create(1, b"f", 0o644, os.O_WRONLY, ctx)
+    if last == "setxattr":
+        await operations.setxattr(5, b"user.a", b"", ctx)
+    if closed == "before":
+        await operations.release(info.fh)
+    await trio.sleep(1)
+    written_s = trio.current_time()
+    if closed == "after":
+        await operations.release(info.fh)
+    operations.complaints.gaps.lost(5, written_s)
+    assert refused(operations.complaints.gaps, ctx.pid) == (closed != "before")
 
 
 def test_the_threads_that_have_changed_something_last_are_kept() -> None:
     gaps = Gaps(float)
     for thread in (*range(GAP_THREADS_MAX), 0, GAP_THREADS_MAX):
         gaps.changes(thread, 5)
-    gaps.lost(5)
+    gaps.lost(5, 0.0)
     assert refused(gaps, 0) and refused(gaps, 2) and not refused(gaps, 1)
 
 
 @pytest.mark.parametrize("code", [Code.IO, Code.NOT_FOUND])
 @pytest.mark.parametrize("call", ["write", "flush", "fsync", "fsyncdir", "lookup", "getattr"])
 async def test_one_error_is_enough(call: str, code: Code) -> None:
-    operations, _ = mounted(create=(handle(5), attr(5)), opendir=handle(1), **{call: FsError(code)})
+    operations, _ = mounted(create=(handle_of(os.O_WRONLY), attr(5)), opendir=handle(1), **{call: FsError(code)})
     ctx: Any = CTX
     info, _ = await operations.create(1, b"f", 0o644, os.O_WRONLY, ctx)
     directory = await operations.opendir(1, ctx)
-    operations.complaints.gaps.lost(5)
+    operations.complaints.gaps.lost(5, trio.current_time())
     arguments = {
         "write": (info.fh, 0, b"x"), "flush": (info.fh,), "fsync": (info.fh, False), "fsyncdir": (directory, False),
         "lookup": (1, b"g", ctx), "getattr": (1, ctx),
