@@ -101,6 +101,8 @@ class WatchedStable(Stable):
 
     def append(self, hard: Optional[HardState], entries: Sequence[Entry], must_sync: bool) -> None:
         safety = self.owner.watcher.safety
+        if hard is not None and hard.commit > self.owner.commit_seen:
+            self.owner.watcher.looked_at(self.owner)  # it may die of this write, and its next life apply that far
         if entries and entries[0].index >= self.store.first_index():
             safety.writes(self.owner.id, self.store.term(entries[0].index - 1), entries)
         super().append(hard, entries, must_sync)
