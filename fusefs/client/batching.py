@@ -80,9 +80,9 @@ class Data(Protocol):
         """The journal waits for what is reserved; with ``carry`` somebody waits for the journal."""
         ...
 
-    def carry(self, file: File, group: Group) -> bool:
-        """Have the first bytes of a new file travel with their commit, so that they need no chunk server. False where
-        they cannot."""
+    def carry(self, file: File, groups: Sequence[Group]) -> bool:
+        """Have the first bytes of a new file travel with their commits, so that they need no chunk server. False where
+        not all can."""
         ...
 
     async def put(self, file: File, group: Group) -> None:
@@ -103,6 +103,17 @@ class Data(Protocol):
         ...
 
     async def flush_for_journal(self, file: File, generation: int, carry: bool) -> None: ...
+
+
+def make_vital(file: File, entries: Sequence[Entry], data: Data) -> int:
+    """Make these entries of a file ``vital``, all or none; return how many bytes more are so."""
+    plain = [entry for entry in entries if not entry.vital]
+    groups = [entry.group for entry in plain if entry.group is not None]
+    if len(groups) < len(plain) or not data.carry(file, groups):
+        return 0
+    for entry in plain:
+        entry.vital = True
+    return sum([group.bytes for group in groups])
 
 
 def _prepare(entries: Sequence[Entry], data: Data) -> None:

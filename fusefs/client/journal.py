@@ -31,7 +31,7 @@ import trio
 
 from fusefs.client import purges
 from fusefs.client.askers import killable
-from fusefs.client.batching import BATCH_OPS, SAME, UNNAMING, Data, Entry, Growth, Unit, gather
+from fusefs.client.batching import BATCH_OPS, SAME, UNNAMING, Data, Entry, Growth, Unit, gather, make_vital
 from fusefs.client.ledger import PASSING
 from metadata import api
 from node.wire.errors import NO_ROOM, Code, FsError
@@ -188,13 +188,9 @@ class Journal:
     def secure(self, file: File) -> bool:
         """A file is about to replace another. Return whether its bytes, which are all in here, are sure to arrive
         before: elsewhere the journal goes on without those that chunk servers refuse, and both files would be lost."""
-        entry = next((one for one in reversed(self._entries) if one.file is file), None)
-        if entry is None or entry.group is None or file.journaled > 1:
-            return False
-        if not entry.vital and self.data.carry(file, entry.group):
-            entry.vital = True
-            self._unit_bytes += entry.group.bytes
-        return entry.vital
+        entries = list(islice((one for one in reversed(self._entries) if one.file is file), file.journaled))
+        self._unit_bytes += make_vital(file, entries[::-1], self.data)
+        return bool(entries) and all([entry.vital and entry.group is not None for entry in entries])
 
     def _append(self, entry: Entry) -> None:
         self._channel.changed_here()

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Optional
 
+from fusefs.client.chunking import extents_max
 from fusefs.client.closing import Closing
 from fusefs.client.commit import Committer
 from fusefs.client.crowding import Crowding
@@ -15,7 +16,7 @@ from fusefs.client.parcels import Parcels
 from fusefs.client.unwritten import Unwritten
 from metadata.api import Commit, Committed
 from node.wire.errors import Code, FsError
-from node.wire.limits import GROUP_BYTES_MAX
+from node.wire.limits import GROUP_BYTES_MAX, LOG_DATA_COMMIT_BYTES
 
 
 class Reserving:
@@ -57,11 +58,20 @@ class Reserving:
         """The journal waits for what it has reserved; with ``carry`` somebody waits for the journal."""
         self._parcels.hasten(carry=carry)
 
-    def carry(self, file: File, group: Group) -> bool:
-        """Have the first bytes of a new file travel with their commit, so that they need no chunk server. False where
-        they cannot: they are too many or on their way already, or their chunk might have to be rewritten."""
+    def carry(self, file: File, groups: Sequence[Group]) -> bool:
+        """Have the first bytes of a new file travel with their commits, so that they need no chunk server. False where
+        not all can: they are too many or on their way already, or their chunk might have to be rewritten.
+
+        There are several groups where attributes were set before the last write, as ``sed -i`` does."""
+        if not file.fresh or sum([group.bytes for group in groups]) > LOG_DATA_COMMIT_BYTES:
+            return False
+        if len(groups) > 1 and (2 * len(groups) > extents_max(0) or self._closing.erasing(file)):
+            return False  # each may add two extents; and what is before a cut is not of an empty file
+        return all(self._carry(file, group) for group in groups)
+
+    def _carry(self, file: File, group: Group) -> bool:
         roomy = not file.extents if group.unsure is None else not group.unsure
-        return file.fresh and roomy and len(group.runs) == 1 and (bool(group.data) or self._parcels.take_out(group))
+        return roomy and len(group.runs) == 1 and (bool(group.data) or self._parcels.take_out(group))
 
     async def put(self, file: File, group: Group) -> None:
         """Put a group that ``put_again`` has not helped; then that may be tried anew. Raises as any put."""

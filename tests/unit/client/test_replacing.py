@@ -16,11 +16,12 @@ import trio
 from fusefs.client.chunking import extents_max
 from fusefs.client.journal import DELAY_S, Journal
 from fusefs.client.parcels import LINGER_S
+from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
 from fusefs.client.volume import Volume
 from metadata import api
 from metadata.state import logged
 from node.wire.errors import Code, FsError
-from node.wire.limits import LOG_DATA_COMMIT_BYTES, LOG_DATA_STATE_BYTES
+from node.wire.limits import CHUNK_EXTENTS_MAX, LOG_DATA_COMMIT_BYTES, LOG_DATA_STATE_BYTES
 from storage.api import Put
 from tests.harness import LONG
 from tests.seeded import play_schedules, run_seeded
@@ -32,12 +33,20 @@ SCHEDULES = 1000 if LONG else 20
 T = TypeVar("T")
 
 
-async def replace(volume: Volume, directory: int, data: bytes, *, closed: bool = True, pause_s: float = 0.0) -> None:
-    """Write a file beside ``f`` and rename it to that."""
+async def replace(
+    volume: Volume, directory: int, data: bytes, *, closed: bool = True, pause_s: float = 0.0, parts: int = 1
+) -> None:
+    """Write a file beside ``f`` and rename it to that. Between its ``parts`` it gets a mode, which takes each into the
+    journal."""
     name = b"new%d" % len(data)
     handle, _ = await volume.create(directory, name, 0o644, os.O_WRONLY, 0, 0)
     try:
-        await volume.write(handle, 0, data)
+        step = -(-len(data) // parts)
+        for offset in range(0, len(data), step):
+            if offset:
+                await volume.setattr(handle.ino, mode=0o600)
+                await trio.sleep(pause_s)
+            await volume.write(handle, offset, data[offset : offset + step])
         if closed:
             await volume.flush(handle)
         await trio.sleep(pause_s)
@@ -80,14 +89,15 @@ def stored_sizes(world: World, inos: Iterable[int]) -> list[int]:
     return [result.attr.size for result in results if isinstance(result, api.AttrResult)]
 
 
+@pytest.mark.parametrize("parts", [1, 2])
 @pytest.mark.parametrize("closed", [True, False])
-async def test_it_waits_for_nobody_and_needs_no_chunk_server(closed: bool, autojump_clock: object) -> None:
+async def test_it_waits_for_nobody_and_needs_no_chunk_server(closed: bool, parts: int, autojump_clock: object) -> None:
     world = World(alone=True, log_data=True)
     async with world.mount() as volume:
         directory = await with_old(volume)
         world.store.full = True
         for size in range(2, 50):
-            await replace(volume, directory, b"x" * size, closed=closed)
+            await replace(volume, directory, b"x" * size, closed=closed, parts=parts)
         assert stored_size(world, directory) == 1
         await volume.syncfs()
         assert await contents(volume, (await volume.lookup(directory, b"f")).ino) == b"x" * 49
@@ -95,13 +105,14 @@ async def test_it_waits_for_nobody_and_needs_no_chunk_server(closed: bool, autoj
     world.check()
 
 
-async def test_where_the_log_is_full_too_all_waits_for_room(autojump_clock: object) -> None:
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_where_the_log_is_full_too_all_waits_for_room(parts: int, autojump_clock: object) -> None:
     world = World(alone=True, log_data=True)
     async with world.mount() as volume:
         directory = await with_old(volume)
         world.store.full = True
         with mock.patch.object(logged, "LOG_DATA_STATE_BYTES", 1):
-            await replace(volume, directory, b"new")
+            await replace(volume, directory, b"new", parts=parts)
             await replace(volume, directory, b"newer")  # which makes the bytes before needless, but for a crash
             with pytest.raises(FsError, match="MEMBER_FULL"):
                 await volume.flush_all()
@@ -150,19 +161,57 @@ async def test_nor_does_one_whose_chunk_has_to_be_rewritten(extents: str, autoju
         world.store.full = False
 
 
-async def test_nor_one_that_is_in_the_journal_twice(autojump_clock: object) -> None:
+@pytest.mark.parametrize("watched", [False, True], ids=["put", "carried"])
+@pytest.mark.parametrize(
+    "lengths",
+    [(1, 1), (LOG_DATA_COMMIT_BYTES + 1, 1), (2, LOG_DATA_COMMIT_BYTES + 1), (1,) * (CHUNK_EXTENTS_MAX + 1)],
+    ids=["twice", "first large", "last large", "too often for its chunk"],
+)
+async def test_one_that_is_in_the_journal_several_times_is_whole_or_replaces_nothing(
+    lengths: tuple[int, ...], watched: bool, autojump_clock: object
+) -> None:
+    world, end = World(alone=True, log_data=True), 0
+    async with world.mount() as volume:
+        directory = await with_old(volume)
+        sizes = after_each_entry(world, lambda: stored_size(world, directory))
+        world.store.full = True
+        world.member.before.append(lambda request: trio.sleep(0.05))  # all pile up behind one batch
+        await volume.setattr(directory, mode=0o700)
+        await trio.sleep(DELAY_S + 0.01)
+        handle, _ = await volume.create(directory, b"new", 0o644, os.O_WRONLY, 0, 0)
+        handle.file.watched = watched
+        for length in lengths:
+            await volume.write(handle, end, b"x" * length)
+            await volume.flush(handle)
+            end += length
+        with suppress(FsError):
+            await volume.rename(directory, b"new", directory, b"f")
+        await trio.sleep(100)
+        assert sizes <= {1, end}
+        world.store.full = False
+
+
+async def test_so_is_one_that_was_emptied_in_between(autojump_clock: object) -> None:
+    """What was written before that meets a chunk which has to be rewritten."""
     world = World(alone=True, log_data=True)
     async with world.mount() as volume:
         directory = await with_old(volume)
-        world.store.full = True
+        sizes = after_each_entry(world, lambda: stored_size(world, directory))
         handle, _ = await volume.create(directory, b"new", 0o644, os.O_WRONLY, 0, 0)
-        for offset in (0, 1):
-            await volume.write(handle, offset, b"x")
-            await volume.flush(handle)
+        await volume.write(handle, 0, b"x" * (2 * CHUNK_EXTENTS_MAX - 1))
+        await volume.syncfs()
+        for offset in range(1, 2 * CHUNK_EXTENTS_MAX - 1, 2):
+            await volume.allocate(handle, PUNCH_HOLE | KEEP_SIZE, offset, 1)
+        await volume.syncfs()
+        await volume.getattr(handle.ino)
+        world.store.full = True
         with suppress(FsError):
+            await volume.write(handle, 1, b"y")
+            await volume.setattr(handle.ino, size=0)
+            await volume.write(handle, 0, b"new")
             await volume.rename(directory, b"new", directory, b"f")
-        await trio.sleep(10)
-        assert stored_size(world, directory)
+        await trio.sleep(100)
+        assert sizes <= {1, 3}
         world.store.full = False
 
 
@@ -259,22 +308,24 @@ async def schedule(seed: int) -> Counter[str]:
                 world.advance_epoch()
 
     async with world.mount() as volume:
-        directory, newest = await with_old(volume), b"o"
+        directory, newest, whole = await with_old(volume), b"o", {1}
         sizes = after_each_entry(world, lambda: stored_size(world, directory))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trouble)
             for number in range(2, 40):
                 data = rng.randbytes(number + rng.choice((0, 0, 0, 5000, LOG_DATA_COMMIT_BYTES)))
                 pause_s = rng.choice((0.0, 0.0, 3 * LINGER_S)) * rng.random()
+                closed, parts = rng.random() < 0.8, rng.choice((1, 1, 2, 3))
+                whole.add(len(data))
                 with suppress(FsError):
-                    await replace(volume, directory, data, closed=rng.random() < 0.8, pause_s=pause_s)
+                    await replace(volume, directory, data, closed=closed, pause_s=pause_s, parts=parts)
                     newest = data
                     counts["replaced"] += 1
                 await trio.sleep(rng.choice((0.0, 0.1, 3.0)) * rng.random())
             nursery.cancel_scope.cancel()
         world.store.full, world.store.before[:] = False, []
         await trio.sleep(100)
-        assert 0 not in sizes, "a file was replaced by one without its bytes"
+        assert sizes <= whole, "a file was replaced by one without its bytes"
         assert await contents(volume, (await volume.lookup(directory, b"f")).ino) == newest
     world.check()
     return counts
