@@ -244,6 +244,12 @@ class KernelCache:
         self.attr_s(attr)
         return replace(attr, mtime_ns=mtime_ns)
 
+    def knows_end(self, attr: Attr) -> bool:
+        """Whether the kernel lets a file end where these say, whatever it makes of the next answer, and nobody else can
+        move that end before a recall. So it is of what is written here, whose attributes get no time."""
+        sizes = self._view.sizes(attr.ino)
+        return sizes.shown <= attr.size <= sizes.least and self._leased.owned_since(attr) != 0
+
     def marked(self, attr: Attr) -> Attr | None:
         """What is told for no time at all to who reads a file that others have cut and left its mtime, so that the
         kernel takes the size and drops the pages. None: the truth."""

@@ -99,3 +99,33 @@ def test_a_burst_has_the_time_of_its_last_write(volume: Cluster, work: Path) -> 
             found = os.fstat(f.fileno())
             assert began_ns <= found.st_mtime_ns <= ended_ns
     assert gathered(volume.mounts[0]) > before
+
+
+def sizes_given(mount: Path) -> float:
+    return sum(count for name, count in profile(mount)["statistics"].items() if name.endswith(".forgotten_sizes"))
+
+
+def test_the_kernel_needs_no_word_of_an_end_that_only_its_own_programs_move(
+    volume: Cluster, work: Path, second_mount: Path
+) -> None:
+    """It is given no time for attributes of what is being written. Each size would cost a thread and the last page."""
+    truth, before = bytearray(), sizes_given(volume.mounts[0])
+    with open(work / "f", "w+b", buffering=0) as file, open(work / "f", "rb", buffering=0) as reader:
+
+        def go_on(gap: int = 0) -> None:
+            new = os.urandom(300)
+            os.pwrite(file.fileno(), new, len(truth) + gap)
+            truth.extend(bytes(gap) + new)
+            assert os.pread(reader.fileno(), 1 << 20, 0) == truth
+            assert os.fstat(file.fileno()).st_size == len(truth)
+
+        for _ in range(200):
+            go_on()
+        assert sizes_given(volume.mounts[0]) - before < 20
+        for _ in range(BURSTS):  # but it has to hear of what another mount has put there
+            with open(second_mount / work.name / "f", "ab") as there:
+                there.write(b"there")
+            truth += b"there"
+            for gap in (1, 0, 0):
+                go_on(gap)
+        assert sizes_given(volume.mounts[0]) > before

@@ -79,7 +79,7 @@ class AttributeHandlers(Handlers):
         attr_s = 0.0 if cache is None else cache.attr_s(attr, ctx.pid)
         if marked is not None:
             attr_s = 0.0
-        sizes.lags = not attr_s
+        sizes.lags = not attr_s and (cache is None or not cache.knows_end(attr))
         return entry_of(attr, attr_s)
 
     @handler

@@ -66,7 +66,7 @@ class PlainAnswers(Handlers):
         self.sources.walks(thread)
         self.kernel.told(attr)
         attr_s = cache.attr_s(attr, thread)
-        sizes.lags = not attr_s
+        sizes.lags = not attr_s and not cache.knows_end(attr)
         return attr, attr_s
 
     def plain_xattr(self, ino: int, name: bytes | None, thread: int) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
 from typing import Any, Optional
+from unittest import mock
 
 import pyfuse3
 import pytest
@@ -132,6 +133,17 @@ def test_time_outs_end_before_the_leases(leased: Leased, kernel: Kernel) -> None
     assert cache.attr_s(attr_of(5)) == cache.names.name_s(1, b"n", 5) == 10.0 - MARGIN_S
     leased.now_s = 10.0 - MARGIN_S
     assert cache.attr_s(attr_of(6)) == cache.names.name_s(2, b"n", 5) == 0.0
+
+
+def test_the_kernel_knows_an_end_that_it_has_for_certain_and_nobody_else_moves(leased: Leased, kernel: Kernel) -> None:
+    cache, view = made(leased)
+    view.looked_up(attr_of(5, size=100))
+    view.grown(5, 200)
+    assert not cache.knows_end(attr_of(5, size=200))
+    with mock.patch.object(leased, "owned_since", return_value=1):
+        assert [cache.knows_end(attr_of(5, size=size)) for size in (199, 200, 201)] == [False, True, False]
+        view.told(longer := attr_of(5, size=300))
+        assert not cache.knows_end(longer), "that answer may be void"
 
 
 async def test_only_what_is_believed_is_recalled(leased: Leased, kernel: Kernel, autojump_clock: object) -> None:
