@@ -81,6 +81,11 @@ class Closing:
         record = self._local.owned(ino)
         return None if record is None or record.attr is None else record.attr.size
 
+    def end(self, file: File) -> Optional[int]:
+        """The same with what is dirty, and None also where more than the journal deals with the file."""
+        size = self.size(file.ino) if self._unwritten.steady(file) else None
+        return None if size is None else max(size, file.dirty.end)
+
     async def remember(self, ino: int) -> None:
         """Ask for the attributes of a file where no lease tells them, so that ``size`` may."""
         if self._session.leases.attr(ino, self._session.now_s()) is None:
@@ -182,7 +187,7 @@ class Closing:
         later would be committed first, and erased."""
         if not file.idle_data:
             streams = file.running and not file.reserved
-            if file.wishes or file.requests or streams or file.append_base is not None or file.late or file.recalls:
+            if file.wishes or file.requests or streams or file.late or file.recalls or not self._unwritten.pin(file):
                 return None
             if file.committing or file.dead is not None or not self.seal(file):
                 return None

@@ -59,6 +59,7 @@ class File(Struct, eq=False):
     incapable_at: Optional[int] = None  # it had no capabilities after so many changes of other things than its data
     append_base: Optional[int] = None  # set: all that is dirty continues the end of the file, believed here
     end_known: bool = False  # not only believed: a lease has told, and nobody else can have moved it since
+    mixed: int = 0  # appends in a row that have joined other dirty bytes, as writes at the known end
     moved: int = 0  # by how much the last append landed elsewhere than believed
     moved_in_all: int = 0  # all of them, as far as the groups under way have followed
     extents: dict[int, int] = {}  # chunk -> at most so many extents in it
@@ -125,6 +126,12 @@ class File(Struct, eq=False):
         """Whether it is known where all that is dirty lies. Appended bytes land at the end of the file, which others
         may move until they are committed."""
         return self.append_base is None or not self.dirty or (self.private and self.end_known)
+
+    @property
+    def steady(self) -> bool:
+        """Whether what is dirty lies where it will be committed, and nothing but the journal deals with the file."""
+        busy = self.wishes or self.requests or self.recalls or self.committing or (self.running and not self.reserved)
+        return self.private and self.placed and not busy and self.dead is None and self.ledger.last is None
 
     @property
     def idle_data(self) -> bool:

@@ -221,6 +221,10 @@ class Space:
 
     async def copy(self, source: Handle, offset: int, target: Handle, target_offset: int, length: int) -> int:
         source.file.check()
+        unwritten = self._unwritten_part(source.file, offset, length, target)
+        if unwritten is not None:
+            await self._writeback.write(target, target_offset, unwritten)
+            return len(unwritten)
         copied = await self._copy_here(source, offset, target, target_offset, length)
         if copied is None and not offset and not target_offset:
             copied = await self._clone_here(source.file, target, length)
@@ -238,6 +242,16 @@ class Space:
         data = bytes(whole[offset : offset + length])
         self._writeback.take(target.file, ((target_offset, data),))
         return len(data)
+
+    def _unwritten_part(self, source: File, offset: int, length: int, target: Handle) -> Optional[bytes]:
+        """What is to be copied of a file that has just been written, where that is little and all of it is dirty: it
+        need not be committed first. None: that is not so."""
+        size = self._closing.end(source) if source.dirty else None
+        if size is None or not 0 < (length := min(length, size - offset)) <= COPY_HERE_BYTES_MAX:
+            return None
+        data = b"".join([piece.data for piece in source.dirty.pieces(offset, offset + length)])
+        whole = len(data) == length and _plain_target(source, target) and self._writeback.stays(target.file)
+        return data if whole else None
 
     def _copies_here(self, source: File, target: Handle) -> bool:
         """Whether what is committed of a file is all of it, and may be written to another without asking anybody."""

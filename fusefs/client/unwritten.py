@@ -90,6 +90,17 @@ class Unwritten:
         if self._room:
             self._room.unpark_all()
 
+    def steady(self, file: File) -> bool:
+        """``File.steady``, and no append or cut may still come of which nobody knows."""
+        return file.steady and not self._committer.doubts(file)
+
+    def pin(self, file: File) -> bool:
+        """Sync: appended bytes become ordinary ones where their place is certain, so that other changes need not wait
+        until they are committed. Return whether the buffer holds no appends now."""
+        if file.append_base is not None and self.steady(file):
+            file.append_base, file.end_known = None, False
+        return file.append_base is None
+
     def erase(self, file: File, low: int, high: Optional[int]) -> None:
         """Sync: dirty bytes in [low, high) are no part of the file any more; None: to the end."""
         file.dirty.clean(low, high, file.dirty.seal())

@@ -35,6 +35,7 @@ log = logging.getLogger(__name__)
 
 THROUGH_WAIT_S = 0.5  # for writes from before a file became ours again: beside those nothing may stay here
 TICK_S = 0.25
+MIXED_APPENDS_MAX = 128  # in a row. They are not gathered, which by then has cost as much as one wait for a commit
 FOLLOWED_END_MAX = FILE_BYTES_MAX - 64 * MIB  # more is never gathered behind one append
 
 OWN_OPS = (Commit, SetAttr, PunchHole)  # operations on nothing but the file itself
@@ -77,14 +78,14 @@ class WriteBack:
             self.check(handle, paged)
             if self._unwritten.full:
                 await self._wait_for_room(handle, paged)
-            await self._turn(handle, append, offset, len(data), paged)
+            offset = await self._turn(handle, append, offset, len(data), paged)
         except FsError as error:
             if paged:
                 self._unwritten.turned_away(file, len(data), error)
             raise
-        if append and not self._find_end(file) and file.private:
+        if file.append_base is not None and not self._find_end(file) and file.private:
             await self._ask_end(handle)
-            await self._turn(handle, append, offset, len(data), paged)
+            offset = await self._turn(handle, append, offset, len(data), paged)
             self._find_end(file)
         if file.append_base is not None:
             offset = file.dirty.end or file.append_base
@@ -175,8 +176,9 @@ class WriteBack:
             if file.retry_at <= trio.current_time() and not self._closing.behind(file):
                 self._flushing.start(file)
 
-    async def _turn(self, handle: Handle, append: bool, offset: int, length: int, paged: Optional[bool]) -> None:
-        """Return when a write may go into the buffer: no recall waits for the file, and the buffer holds its kind."""
+    async def _turn(self, handle: Handle, append: bool, offset: int, length: int, paged: Optional[bool]) -> int:
+        """Return when a write may go into the buffer: no recall waits for the file, and the buffer holds its kind.
+        The result is ``offset``; but for an append that joins other writes, the end of the file."""
         file, program, waited = handle.file, paged is False, False
         if program and file.through and self._closing.size(file.ino) is not None:
             with trio.move_on_after(THROUGH_WAIT_S):
@@ -199,8 +201,11 @@ class WriteBack:
                 await self._turns.until_free(file, offset, length, self._flushing.moves)  # nor over dirty ones
                 waited = True
             elif (file.append_base is not None) == append:
-                return
+                file.mixed = 0
+                return offset
             elif file.dirty or file.running or file.requests:
+                if (place := self._join(file, append, offset)) is not None:
+                    return place
                 with self._turns.barrier(file):  # or those of the other kind pass it for ever
                     await self.flush(file)  # appends and other writes are not mixed in one buffer
             else:
@@ -209,6 +214,14 @@ class WriteBack:
                     file.append_base = offset if file.known is None else max(offset, file.known.size)
                 continue
             self.check(handle, paged)
+
+    def _join(self, file: File, append: bool, offset: int) -> Optional[int]:
+        """Where a write goes that joins those of the other kind, as in ``echo > f; echo >> f``: while nobody else moves
+        the end of a file, an append is a write there. None: they have to be committed first."""
+        if not append:
+            return offset if self._unwritten.pin(file) else None
+        file.mixed += 1
+        return self._closing.end(file) if file.mixed <= MIXED_APPENDS_MAX else None
 
     def _goes_through(self, file: File) -> bool:
         """Whether a write(2) would be committed before it returns. Unlike ``stays`` this decides nothing."""

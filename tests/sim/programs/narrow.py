@@ -50,6 +50,7 @@ SOMETIMES: dict[str, dict[str, float]] = {
     "fusefs.client.reader": {"EXTENTS_KNOWN_MAX": 8, "CHUNKS_AT_ONCE": 1},
     "fusefs.client.writer": {"IN_FLIGHT_MAX": 1, "LAG_BYTES_MAX": 8 * KIB, "STUCK_BYTES_MAX": 32 * KIB},
     "metadata.sharing.awaited": {"IN_A_ROW": 0},
+    "fusefs.client.writeback": {"MIXED_APPENDS_MAX": 1},
 }  # fmt: skip
 SHARE = 0.3  # of the schedules, for each
 

@@ -17,3 +17,9 @@ def _no_thread_to_overtake(request: pytest.FixtureRequest, monkeypatch: pytest.M
 def quick_line(monkeypatch: pytest.MonkeyPatch) -> None:
     """Messages between the mounts of ``test_leases`` and their leader take a millisecond."""
     monkeypatch.setattr("tests.unit.client.test_leases.SHORT_S", (0.001,))
+
+
+@pytest.fixture
+def unmixed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No file is ``steady``: appends and other changes wait for each other, and a cut behind one is the service's."""
+    monkeypatch.setattr("fusefs.client.files.File.steady", False)

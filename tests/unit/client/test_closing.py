@@ -278,6 +278,7 @@ async def test_open_files_arrive_together_also_where_they_are_too_many_for_the_l
 
 
 @pytest.mark.parametrize("then", ["cut", "nothing"])
+@pytest.mark.usefixtures("unmixed")
 async def test_a_name_does_not_arrive_without_what_was_written_before(then: str, autojump_clock: object) -> None:
     """To a file that has had an error a moment ago. The service has to make the cut, for it is appended to."""
     world = World(alone=True)

@@ -84,6 +84,7 @@ async def test_attributes_do_not_hide_what_the_service_says_later(autojump_clock
 
 
 @pytest.mark.parametrize("size", [0, SIZE])
+@pytest.mark.usefixtures("unmixed")
 async def test_a_new_size_whose_answer_is_lost_leaves_nothing_known(size: int, autojump_clock: object) -> None:
     def lose(request: object) -> Any:
         ops = request.ops if isinstance(request, api.Submit) else ()

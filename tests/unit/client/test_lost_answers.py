@@ -142,6 +142,7 @@ async def test_a_range_that_is_zeroed_across_the_end_is_one_change(autojump_cloc
         assert await contents(volume, handle.ino) == b"Abcd"
 
 
+@pytest.mark.usefixtures("unmixed")
 async def test_an_append_finds_the_end_that_an_unanswered_cut_has_left(autojump_clock: object) -> None:
     world = World(alone=True)
     async with world.mount(write_through=True) as volume:
@@ -195,6 +196,7 @@ async def test_what_is_written_behind_an_unanswered_cut_stays(autojump_clock: ob
         assert await contents(volume, handle.ino) == b"new"
 
 
+@pytest.mark.usefixtures("unmixed")
 async def test_a_cut_that_was_never_sent_changes_nothing_that_is_known(autojump_clock: object) -> None:
     world = World(alone=True)
     async with world.mount(write_through=True, flush_after_s=1.0, request_timeout_s=3.0) as volume:

@@ -46,6 +46,7 @@ async def streamed(world: World, volume: Volume, handle: Handle, size: int) -> G
 
 @pytest.mark.parametrize("meanwhile", ["unlink", "link", "setxattr", "chmod", "lock", "replace"])
 @pytest.mark.parametrize("change", ["stream", "cut"])
+@pytest.mark.usefixtures("unmixed")
 async def test_what_a_file_has_committed_by_itself_shows_while_the_journal_has_more_of_it(
     change: str, meanwhile: str, autojump_clock: object
 ) -> None:

@@ -476,6 +476,7 @@ async def log_with_a_head(volume: Volume) -> tuple[Handle, Handle]:
 
 
 @pytest.mark.parametrize("at_once", [False, True])
+@pytest.mark.usefixtures("unmixed")
 async def test_a_page_is_not_passed_by_appends_for_ever(at_once: bool, autojump_clock: object) -> None:
     """As the head of a busy log: munmap(2) waits for it."""
     world = World(alone=True)
@@ -498,6 +499,7 @@ async def test_a_page_is_not_passed_by_appends_for_ever(at_once: bool, autojump_
 
 
 @pytest.mark.parametrize("appends", [False, True])
+@pytest.mark.usefixtures("unmixed")
 async def test_nor_is_a_write_by_those_of_the_other_kind(appends: bool, autojump_clock: object) -> None:
     """The kernel lets others write while an asynchronous one waits."""
     world = World(alone=True)

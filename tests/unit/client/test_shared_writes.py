@@ -391,6 +391,7 @@ def test_who_has_lost_all_leases_keeps_nothing_that_is_written(paged_first: bool
     with_two_mounts(scene)
 
 
+@pytest.mark.usefixtures("unmixed")
 def test_a_file_stays_the_same_while_a_wish_waits_for_the_journal(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing else needs it meanwhile; a second object would be written back beside it."""
     flush, flushed = Flushing.flush, []
@@ -412,6 +413,7 @@ def test_a_file_stays_the_same_while_a_wish_waits_for_the_journal(monkeypatch: p
     with_two_mounts(scene)
 
 
+@pytest.mark.usefixtures("unmixed")
 def test_a_file_is_not_given_away_while_it_is_truncated() -> None:
     """A truncation behind data of the journal is part of the journal, though the file's own task sends it."""
 
@@ -498,6 +500,7 @@ def test_nor_while_a_write_does_when_all_leases_are_gone() -> None:
     with_two_mounts(scene)
 
 
+@pytest.mark.usefixtures("unmixed")
 def test_what_is_done_with_the_names_of_a_file_that_is_truncated_does_not_tell_its_old_size() -> None:
     """Until the service has answered nobody here knows what the file is, so nothing is made of it by this mount."""
 
