@@ -65,7 +65,7 @@ class Reserving:
         There are several groups where attributes were set before the last write, as ``sed -i`` does."""
         if not file.fresh or sum([group.bytes for group in groups]) > LOG_DATA_COMMIT_BYTES:
             return False
-        if len(groups) > 1 and (2 * len(groups) > extents_max(0) or self._closing.erasing(file)):
+        if file.journaled > 1 and (2 * file.journaled > extents_max(0) or self._closing.erasing(file)):
             return False  # each may add two extents; and what is before a cut is not of an empty file
         return all(self._carry(file, group) for group in groups)
 

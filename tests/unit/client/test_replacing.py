@@ -7,6 +7,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import pairwise
 from typing import Any, TypeVar
 from unittest import mock
 
@@ -188,6 +189,26 @@ async def test_one_that_is_in_the_journal_several_times_is_whole_or_replaces_not
             await volume.rename(directory, b"new", directory, b"f")
         await trio.sleep(100)
         assert sizes <= {1, end}
+        world.store.full = False
+
+
+async def test_so_is_one_that_replaces_another_after_each_write(autojump_clock: object) -> None:
+    """The parts that are secure already count for its chunk too."""
+    world, names = World(alone=True, log_data=True), [b"%d" % number for number in range(CHUNK_EXTENTS_MAX)]
+    async with world.mount() as volume:
+        directory = await with_old(volume)
+        for name in names:
+            await volume.mknod(directory, name, 0o100644, 0, 0, 0)
+        await volume.syncfs()
+        sizes = after_each_entry(world, lambda: stored_size(world, directory))
+        world.store.full = True
+        handle, _ = await volume.create(directory, b"new", 0o644, os.O_WRONLY, 0, 0)
+        with suppress(FsError):
+            for offset, (old, new) in enumerate(pairwise([b"new", *names, b"f"])):
+                await volume.write(handle, offset, b"x")
+                await volume.rename(directory, old, directory, new)
+        await trio.sleep(200)
+        assert sizes <= {1, len(names) + 1}
         world.store.full = False
 
 
