@@ -184,8 +184,14 @@ class Closing:
         and is told which dirty bytes go with it. None: that is not possible now, and nothing has changed.
 
         What is dirty has to be in the journal before, and nobody else may write it back: else bytes that are written
-        later would be committed first, and erased."""
+        later would be committed first, and erased.
+
+        The size would arrive also without bytes that chunk servers refuse, and show zeros in their place. So those that
+        stay are committed first where that is likely, or they were appended."""
         if not file.idle_data:
+            stay = bool(file.dirty) and (high is not None or low > file.dirty.start)
+            if stay and (file.append_base is not None or file.appended or not self.servers_have_room):
+                return None
             streams = file.running and not file.reserved
             if file.wishes or file.requests or streams or file.late or file.recalls or not self._unwritten.pin(file):
                 return None

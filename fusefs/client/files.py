@@ -59,6 +59,7 @@ class File(Struct, eq=False):
     incapable_at: Optional[int] = None  # it had no capabilities after so many changes of other things than its data
     append_base: Optional[int] = None  # set: all that is dirty continues the end of the file, believed here
     end_known: bool = False  # not only believed: a lease has told, and nobody else can have moved it since
+    appended: bool = False  # some of what is dirty, or was since nothing was, came by an append
     mixed: int = 0  # appends in a row that have joined other dirty bytes, as writes at the known end
     moved: int = 0  # by how much the last append landed elsewhere than believed
     moved_in_all: int = 0  # all of them, as far as the groups under way have followed

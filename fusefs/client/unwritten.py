@@ -58,6 +58,7 @@ class Unwritten:
     def begin(self, file: File) -> None:
         """Sync: a file that has no dirty bytes gets some."""
         file.dirty_since_s = file.dirtied_at = trio.current_time()
+        file.appended = False
         self.losses.written(file.ino)
         self._files[file] = None
 
@@ -98,7 +99,7 @@ class Unwritten:
         """Sync: appended bytes become ordinary ones where their place is certain, so that other changes need not wait
         until they are committed. Return whether the buffer holds no appends now."""
         if file.append_base is not None and self.steady(file):
-            file.append_base, file.end_known = None, False
+            file.append_base, file.end_known, file.appended = None, False, True
         return file.append_base is None
 
     def erase(self, file: File, low: int, high: Optional[int]) -> None:

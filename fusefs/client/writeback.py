@@ -93,6 +93,7 @@ class WriteBack:
             raise FsError(Code.FILE_TOO_BIG, f"a write up to byte {offset + len(data)}")
         see_through()
         self._buffer(file, ((offset, data),), paged is not False)
+        file.appended |= append
         if not file.exclusive and self._options.write_through:
             written = file.dirty.seal()  # a generation of its own
             if paged:

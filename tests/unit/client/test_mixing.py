@@ -16,6 +16,7 @@ from fusefs.client.writeback import MIXED_APPENDS_MAX
 from metadata import api
 from node.wire.errors import FsError
 
+from .test_replacing import stored_sizes
 from .world import World, contents, own_directory
 
 APPEND = os.O_WRONLY | os.O_APPEND
@@ -47,7 +48,7 @@ async def seen_elsewhere(world: World, ino: int) -> bytes:
 @pytest.mark.parametrize("closed", [False, True])
 @pytest.mark.parametrize(
     ("change", "expected"),
-    [("write", b"aXcd+++"), ("cut", b"ab++"), ("empty", b"++"), ("grow", b"abcd+\0\0++"), ("punch", b"abc\0\0++")],
+    [("write", b"aXcd+++"), ("take back", b"abcd++"), ("cut", b"ab++"), ("empty", b"++")],
 )
 async def test_appends_and_other_changes_wait_for_nobody(
     change: str, expected: bytes, closed: bool, autojump_clock: object
@@ -60,10 +61,8 @@ async def test_appends_and_other_changes_wait_for_nobody(
             await volume.flush(handle)
         if change == "write":
             await volume.write(handle, 1, b"X")
-        elif change == "punch":
-            await volume.allocate(handle, PUNCH_HOLE | KEEP_SIZE, 3, 2)
         else:
-            await volume.setattr(handle.ino, size={"cut": 2, "empty": 0, "grow": 7}[change])
+            await volume.setattr(handle.ino, size={"take back": 4, "cut": 2, "empty": 0}[change])
         for end in (len(expected) - 1, len(expected)):
             await append(volume, handle, b"+")
             assert volume.ends(handle, end)
@@ -100,6 +99,33 @@ async def test_an_append_joins_no_bytes_that_were_refused(autojump_clock: object
         world.store.full = False
         await trio.sleep(10)
         assert await contents(volume, handle.ino) == b"abcdef"
+
+
+@pytest.mark.parametrize("change", ["cut", "grow", "punch"])
+@pytest.mark.parametrize("written", ["appended", "pinned", "joined", "known to be full"])
+async def test_no_size_arrives_without_bytes_that_are_refused(
+    written: str, change: str, autojump_clock: object
+) -> None:
+    world = World(alone=True)
+    async with made(world) as (volume, _, handle):
+        world.store.full = True
+        if written == "joined":
+            await volume.write(handle, 0, b"A")
+        if written == "known to be full":
+            volume._session.room_bytes = 0
+            await volume.write(handle, 4, b"++++")
+        else:
+            await append(volume, handle, b"++++")
+        if written == "pinned":
+            await volume.write(handle, 0, b"A")
+        with pytest.raises(FsError, match="NO_SPACE"):
+            if change == "punch":
+                await volume.allocate(handle, PUNCH_HOLE | KEEP_SIZE, 6, 1)
+            else:
+                await volume.setattr(handle.ino, size=6 if change == "cut" else 10)
+        await trio.sleep(1)
+        assert stored_sizes(world, [handle.ino]) == [4]
+        world.store.full = False
 
 
 async def test_appends_whose_place_is_not_known_stay_appends(autojump_clock: object) -> None:
