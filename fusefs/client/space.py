@@ -22,7 +22,7 @@ from fusefs.client.files import File
 from fusefs.client.handles import Handle
 from fusefs.client.local import CLONED_MAX, ERASED_MAX, Local
 from fusefs.client.purges import between_purges
-from fusefs.client.reader import Overtaken, Reader
+from fusefs.client.reader import Reader
 from fusefs.client.results import expect, raise_failed
 from fusefs.client.session import Session
 from fusefs.client.writeback import WriteBack
@@ -47,7 +47,6 @@ from metadata.api import (
 )
 from node.wire.errors import Code, FsError
 from node.wire.limits import BLOCK_BYTES_MAX, CHUNK_EXTENTS_MAX, COMMIT_EXTENTS_MAX, FILE_BYTES_MAX, GIB
-from node.wire.types import Buffer
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10  # as in linux/falloc.h
 COPY_HERE_BYTES_MAX = SMALL_BLOCK_BYTES
@@ -222,6 +221,10 @@ class Space:
 
     async def copy(self, source: Handle, offset: int, target: Handle, target_offset: int, length: int) -> int:
         source.file.check()
+        unwritten = self._unwritten_part(source.file, offset, length, target)
+        if unwritten is not None:
+            await self._writeback.write(target, target_offset, unwritten)
+            return len(unwritten)
         copied = await self._copy_here(source, offset, target, target_offset, length)
         if copied is None and not offset and not target_offset:
             copied = await self._clone_here(source.file, target, length)
@@ -231,7 +234,7 @@ class Space:
         attr = self._session.leases.attr(source.ino, self._session.now_s())
         if attr is None or not offset < attr.size == attr.stored <= COPY_HERE_BYTES_MAX or source.file.dead is not None:
             return None
-        if not (source.file.idle_data and self._copies_here(source.file, target) and self._writeback.takes(target)):
+        if not self._copies_here(source.file, target) or not self._writeback.takes(target):
             return None
         whole = self._reader.at_hand(source.ino, attr.data_version, attr.size)
         if whole is None:
@@ -240,9 +243,19 @@ class Space:
         self._writeback.take(target.file, ((target_offset, data),))
         return len(data)
 
+    def _unwritten_part(self, source: File, offset: int, length: int, target: Handle) -> Optional[bytes]:
+        """What is to be copied of a file that has just been written, where that is little and all of it is dirty: it
+        need not be committed first. None: that is not so."""
+        size = self._closing.end(source) if source.dirty else None
+        if size is None or not 0 < (length := min(length, size - offset)) <= COPY_HERE_BYTES_MAX:
+            return None
+        data = b"".join([piece.data for piece in source.dirty.pieces(offset, offset + length)])
+        whole = len(data) == length and _plain_target(source, target) and self._writeback.stays(target.file)
+        return data if whole else None
+
     def _copies_here(self, source: File, target: Handle) -> bool:
-        """Whether what is read of a file may be written to another without asking anybody."""
-        return _plain_target(source, target) and self._writeback.stays(target.file)
+        """Whether what is committed of a file is all of it, and may be written to another without asking anybody."""
+        return _plain_target(source, target) and source.idle_data and self._writeback.stays(target.file)
 
     async def _clone_here(self, source: File, target: Handle, length: int) -> Optional[int]:
         """Share the blocks of a whole file with an empty one, where nobody needs to be asked for either. None: that is
@@ -271,23 +284,13 @@ class Space:
         if not self._copies_here(file, target):
             return None
         try:
-            data = await self._little(source, offset, length)
-        except (FsError, Overtaken):
+            data = await self._reader.little(file, offset, length, COPY_HERE_BYTES_MAX)
+        except FsError:
             return None  # the service may know better
         file.check()
         if data:
             await self._writeback.write(target, target_offset, bytes(data))
         return None if data is None else len(data)
-
-    async def _little(self, source: Handle, offset: int, length: int) -> Optional[Buffer]:
-        """As ``Reader.little``; but what has just been written to a file of ours alone need not be committed first."""
-        file = source.file
-        if file.idle_data:
-            return await self._reader.little(file, offset, length, COPY_HERE_BYTES_MAX)
-        size = self._closing.end(file)
-        if size is None or not 0 < (length := min(length, size - offset)) <= COPY_HERE_BYTES_MAX:
-            return None
-        return await self._reader.read(file, source, offset, length, placed=True)
 
     async def _clone(self, source: Handle, offset: int, target: Handle, target_offset: int, length: int) -> int:
         if not source.file.idle_data:

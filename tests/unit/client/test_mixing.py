@@ -141,7 +141,7 @@ async def test_appends_whose_place_is_not_known_stay_appends(autojump_clock: obj
 
 @pytest.mark.parametrize(
     ("offset", "data", "waits"),
-    [(0, b"new bytes", False), (2, b"more", False), (0, b"x", False), (0, b"y" * (COPY_HERE_BYTES_MAX + 1), True)],
+    [(0, b"new bytes", False), (2, b"new bytes", True), (0, b"x", True), (0, b"y" * (COPY_HERE_BYTES_MAX + 1), True)],
     ids=["all dirty", "its end", "its start", "large"],
 )
 async def test_a_small_file_that_was_just_written_is_copied_at_once(
