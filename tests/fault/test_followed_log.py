@@ -17,6 +17,7 @@ from tests.harness import FUSEFS, cluster, need_fuse, run, seed, wait_for
 KILLS = 2
 BUSY = 2  # processes beside, so that answers wait to be looked at
 WORK_S = (1.5, 2.5)
+RECORDS_MIN = 15  # by each program before each kill, and again while the member is dead
 
 
 @contextlib.contextmanager
@@ -31,6 +32,24 @@ def processes(*commands: list[str]) -> Iterator[list[subprocess.Popen[bytes]]]:
         for one in started:
             one.kill()
             one.wait(60)
+
+
+def noted(journal: Path, *kinds: str) -> list[str]:
+    lines = journal.read_text().splitlines() if journal.exists() else []
+    return [line for line in lines if line.startswith(kinds)]
+
+
+def let_work(journals: list[Path], least_s: float) -> None:
+    """Until each program has appended RECORDS_MIN more, however slow the machine is."""
+    wanted = {journal: len(noted(journal, "shown")) + RECORDS_MIN for journal in journals}
+    time.sleep(least_s)
+    for journal in journals:
+
+        def has_gone_on(journal: Path = journal) -> bool:
+            assert noted(journal, "wrong", "missed", "failed") == [], journal.name
+            return len(noted(journal, "shown")) >= wanted[journal]
+
+        wait_for(has_gone_on, HUNG_S, f"{journal.name} to go on")
 
 
 def test_what_is_followed_is_never_behind_when_the_leader_dies(tmp_path: Path) -> None:
@@ -48,10 +67,10 @@ def test_what_is_followed_is_never_behind_when_the_leader_dies(tmp_path: Path) -
         ]  # fmt: skip
         with processes(*busy), processes(*work) as programs:
             for _ in range(KILLS):
-                time.sleep(rng.uniform(*WORK_S))
+                let_work(journals, rng.uniform(*WORK_S))
                 leader = made.elected()
                 made.kill(made.server_pids()[leader])
-                time.sleep(rng.uniform(*WORK_S))
+                let_work(journals, rng.uniform(*WORK_S))
                 run(FUSEFS, "up", made.directory, "--only", leader, "--detach")
             for program in programs:
                 assert program.poll() is None, "a program has ended by itself"
@@ -59,6 +78,5 @@ def test_what_is_followed_is_never_behind_when_the_leader_dies(tmp_path: Path) -
             for program in programs:
                 wait_for(lambda program=program: program.poll() is not None, HUNG_S, "a program to end")
         for journal in journals:
-            lines = journal.read_text().splitlines()
-            assert [line for line in lines if line.split()[0] in ("wrong", "missed", "failed")] == [], journal.name
-            assert sum(line.startswith("shown") for line in lines) > 50
+            assert noted(journal, "wrong", "missed", "failed") == [], journal.name
+            assert len(noted(journal, "shown")) > 50
