@@ -187,10 +187,10 @@ class Closing:
         later would be committed first, and erased.
 
         The size would arrive also without bytes that chunk servers refuse, and show zeros in their place. So those that
-        stay are committed first where that is likely, or they were appended."""
+        stay and lengthen the file are committed first where that is likely, or they were appended."""
         if not file.idle_data:
-            stay = bool(file.dirty) and (high is not None or low > file.dirty.start)
-            if stay and (file.append_base is not None or file.appended or not self.servers_have_room):
+            careful = file.append_base is not None or file.appended or not self.servers_have_room
+            if careful and self._lengthened(file, low, high):
                 return None
             streams = file.running and not file.reserved
             if file.wishes or file.requests or streams or file.late or file.recalls or not self._unwritten.pin(file):
@@ -204,6 +204,14 @@ class Closing:
         if result is not None and gone:
             self._unwritten.erase(file, low, high)
         return result
+
+    def _lengthened(self, file: File, low: int, high: Optional[int]) -> bool:
+        """Whether dirty bytes outside of [low, high) may lie behind the end that the file has without them."""
+        if not file.dirty:
+            return False
+        size = 0 if file.journaled else self.size(file.ino) or 0  # else it counts those in the journal
+        start, end = max(size, file.dirty.start), file.dirty.end
+        return start < end and (start < low or (high is not None and high < end))
 
     def erasing(self, file: File) -> bool:
         """Whether a cut or a hole is still in the journal: until then the file's own task commits nothing newer."""

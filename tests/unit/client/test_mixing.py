@@ -128,6 +128,26 @@ async def test_no_size_arrives_without_bytes_that_are_refused(
         world.store.full = False
 
 
+@pytest.mark.parametrize(("change", "left"), [("cut", b"Ab"), ("punch", bytes(4))])
+async def test_room_is_made_on_a_full_disk_where_what_is_dirty_lengthens_nothing(
+    change: str, left: bytes, autojump_clock: object
+) -> None:
+    world = World(alone=True)
+    async with made(world) as (volume, _, handle):
+        world.store.full, volume._session.room_bytes = True, 0
+        await volume.write(handle, 0, b"A")
+        if change == "punch":
+            await volume.allocate(handle, PUNCH_HOLE | KEEP_SIZE, 0, 4)
+        else:
+            await volume.setattr(handle.ino, size=2)
+        await trio.sleep(1)
+        assert stored_sizes(world, [handle.ino]) == [len(left)]
+        world.store.full = False
+        await trio.sleep(10)
+        await volume.syncfs()
+        assert await seen_elsewhere(world, handle.ino) == left
+
+
 async def test_appends_whose_place_is_not_known_stay_appends(autojump_clock: object) -> None:
     world = World(alone=True, log_data=True)
     async with made(world) as (volume, _, handle):
