@@ -112,10 +112,10 @@ class WriteBack:
         While something of the file is on its way the lease may lag behind, and only what was counted here holds. Return
         whether it is known."""
         believed = file.append_base
+        file.end_known = file.end_known and file.private  # before a write makes it ours again, with what is dirty
         if file.dirty or believed is None:
             return file.end_known
         size, under_way = self._closing.size(file.ino), file.running or file.journaled
-        file.end_known = file.end_known and file.private
         if size is not None and (file.end_known or not under_way):
             file.append_base, file.end_known = max(size, believed) if under_way else size, True
         return file.end_known

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any, Generic, TypeVar
 from unittest import mock
 
@@ -40,9 +41,11 @@ def bytes_at(offset: int, length: int) -> bytes:
 class Leader(Truth):
     """One that also removes the extents of what was cut off, at its own pace."""
 
+    refusals: tuple[Code, ...] = Code.BUSY, Code.OVERLOADED  # after which a mount tries again
+
     def check_journal(self, outcome: Outcome) -> None:
         failed = [one for one in getattr(outcome.reply, "results", ()) if isinstance(one, api.Failed)]
-        require(not failed or failed[0].code in (Code.BUSY, Code.OVERLOADED), "what is foretold happens", failed)
+        require(not failed or failed[0].code in self.refusals, "what is foretold happens", failed)
 
     async def fill(self) -> None:
         """Its disk is full about half of the time."""
@@ -94,14 +97,15 @@ class Crowd(Generic[M]):
 Scene = Callable[[Leader, Sequence[Volume]], Awaitable[None]]
 
 
-async def _play(number: int, scene: Scene) -> None:
+async def _play(number: int, scene: Scene, mounted: ClientOptions) -> None:
     rng = random.Random(number)
     async with trio.open_nursery() as background:
         truth = Leader(rng, background, rng.choice((0.0, 0.0, 0.05)))
         background.start_soon(truth.reclaim)
         if number % 3 == 2:
             background.start_soon(truth.fill)
-        options = ClientOptions(
+        options = replace(
+            mounted,
             flush_after_s=rng.choice((0.05, 1.0)),
             lease_bytes_max=rng.choice((LEASE_CACHE_BYTES, LEASE_CACHE_BYTES, 2000)),
             dirty_bytes_max=rng.choice((DIRTY_BYTES_MAX, DIRTY_BYTES_MAX, 2 * MIB)),
@@ -110,11 +114,11 @@ async def _play(number: int, scene: Scene) -> None:
         background.cancel_scope.cancel()
 
 
-def play(number: int, scene: Scene) -> None:
+def play(number: int, scene: Scene, mounted: ClientOptions = ClientOptions()) -> None:
     """One schedule; every other one within narrow limits, every third with a disk that runs full. Raises Violation."""
     with mock.patch.object(codec, "THREAD_BYTES_MIN", 1 << 30):  # the clock would jump ahead of a thread
         with narrowed(number) if number % 2 else nullcontext():
-            judged(number, _play, number, scene)
+            judged(number, _play, number, scene, mounted)
 
 
 def play_many(name: str, scene: Scene) -> None:

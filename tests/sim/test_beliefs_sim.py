@@ -16,7 +16,9 @@ from node.wire.errors import FsError
 from tests.harness import LONG, seed
 from tests.noticing import search
 from tests.seeded import replayable, seeds
-from tests.sim import crowds, mounts_world, test_moves_sim, test_one_file_sim, test_two_directories_sim
+from tests.sim import (
+    crowds, mounts_world, test_moves_sim, test_one_file_sim, test_shared_log_sim, test_two_directories_sim,
+)
 from tests.sim.beliefs import watched
 from tests.sim.checkers import Violation
 from tests.sim.programs import site
@@ -63,6 +65,8 @@ PLAYS: dict[str, Callable[[int], object]] = {
     "unruly": partial(mounts_world.play, unruly=True),
     "one file": partial(crowds.play, scene=test_one_file_sim.scene),
     "given back": partial(crowds.play, scene=partial(test_one_file_sim.scene, kind=test_one_file_sim.GivenLife)),
+    "closed file": test_one_file_sim.play_closed,
+    "shared log": lambda number: test_shared_log_sim.play(number, through=number % 11 < 3),
     "moves": partial(crowds.play, scene=test_moves_sim.scene),
     "two directories": partial(crowds.play, scene=test_two_directories_sim.scene),
     "access lists": partial(crowds.play, scene=access_lists),

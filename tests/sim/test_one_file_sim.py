@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from itertools import count
 from typing import NamedTuple
 
@@ -16,11 +17,13 @@ import trio
 
 from fusefs.client.handles import Handle
 from fusefs.client.locking import END
+from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
 from metadata.server.leasing import Leasing
 from node.wire.limits import MIB
+from tests.seeded import play_schedules
 from tests.sim.checkers import Violation, require
-from tests.sim.crowds import Crowd, Leader, bytes_at, play, play_many
+from tests.sim.crowds import SCHEDULES, Crowd, Leader, bytes_at, play, play_many
 from tests.unit.client.test_giving_back import giving, lose, never
 from tests.unit.client.test_leases import Link
 from tests.unit.client.test_overtaken import hand_lock_over
@@ -51,7 +54,7 @@ class Life(Crowd[Open]):
         kinds = ["write", *rng.choices(("append", "write", "again", "cut", "sync", "close"), k=4)]
         for _ in range(40 if lengths == (10,) else 20):
             size, kind, length = self.sizes[-1], rng.choice(kinds), rng.choice(lengths)
-            volume, handle = self.somewhere()
+            volume, handle = await self.writer()
             if kind in ("sync", "close"):
                 await (volume.fsync if kind == "sync" else volume.flush)(handle)
             elif kind == "cut":
@@ -61,25 +64,33 @@ class Life(Crowd[Open]):
                 at = rng.randint(0, size) if kind == "again" else size
                 self.sizes.append(max(size, at + length))
                 await volume.write(handle, at, bytes_at(at, length), flags=os.O_APPEND if kind == "append" else 0)
-            self.ended = len(self.sizes) - 1
+            await self.changed(kind)
             await self.pause(rng.choice((0, 0, 0.05, 1)))
         await self.pause(5)
         self.over = True
 
+    async def writer(self) -> Open:
+        return self.somewhere()
+
+    async def changed(self, kind: str) -> None:
+        self.ended = len(self.sizes) - 1
+
     async def look(self) -> None:
         while not self.over:
-            since, (volume, handle) = self.ended, self.somewhere()
-            if self.rng.random() < 0.5:
-                start, most = 0, END
-                size = (await volume.getattr(self.ino)).size
-            else:
-                start, most = max(self.sizes[since] - WINDOW // 2, 0), WINDOW
-                data = bytes(await volume.read(handle, start, WINDOW))
-                size = len(data)
-                require(data == bytes_at(start, size), "a file holds what was written", start, data)
-            possible = [min(max(one - start, 0), most) for one in self.sizes[since:]]
-            require(min(possible) <= size <= max(possible), "a file is as long as it was made", start, size, possible)
+            await self._look(self.somewhere(), self.ended)
             await self.pause()
+
+    async def _look(self, where: Open, since: int) -> None:
+        if self.rng.random() < 0.5:
+            start, most = 0, END
+            size = (await where.volume.getattr(self.ino)).size
+        else:
+            start, most = max(self.sizes[since] - WINDOW // 2, 0), WINDOW
+            data = bytes(await where.volume.read(where.handle, start, WINDOW))
+            size = len(data)
+            require(data == bytes_at(start, size), "a file holds what was written", start, data)
+        possible = [min(max(one - start, 0), most) for one in self.sizes[since:]]
+        require(min(possible) <= size <= max(possible), "a file is as long as it was made", start, size, possible)
 
     async def meddle(self) -> None:
         kinds = self.rng.choices(("link", "unlink", "rename", "chmod", "setxattr", "lock", "sync", "open"), k=3)
@@ -120,6 +131,39 @@ class Life(Crowd[Open]):
         attr = await volume.getattr(self.ino)
         seen, wanted = (attr.nlink, attr.mode & 0o777), (len(self.names), self.mode)
         require(seen == wanted, "attributes are what they were made", seen, wanted)
+
+
+class ClosedLife(Life):
+    """With ``-o writes=close``: the writer sees at once what he has done, and others once he has closed the file, as he
+    does before he goes on elsewhere."""
+
+    def __init__(self, rng: random.Random, home: int, first: Open) -> None:
+        super().__init__(rng, home, first)
+        self._last = first
+
+    async def run(self, truth: Leader, *programs: Callable[[], Awaitable[None]]) -> None:
+        await self._close()
+        watched = self.rng.random() < 0.5
+        for _, handle in self.mounts:
+            handle.file.watched |= watched
+        await super().run(truth, *programs)
+        await self._close()
+
+    async def writer(self) -> Open:
+        if self.rng.random() < 0.3 and (where := self.somewhere()) is not self._last:
+            await self._close()
+            self._last = where
+        return self._last
+
+    async def _close(self) -> None:
+        await self._last.volume.flush(self._last.handle)
+        await super().changed("close")
+
+    async def changed(self, kind: str) -> None:
+        if kind in ("sync", "close"):
+            await super().changed(kind)
+        if self.rng.random() < 0.3:
+            await self._look(self._last, len(self.sizes) - 1)
 
 
 class GivenLife(Life):
@@ -184,6 +228,15 @@ async def scene(truth: Leader, volumes: Sequence[Volume], kind: type[Life] = Lif
 @pytest.mark.timeout(3600)
 def test_each_look_shows_what_the_file_was_meanwhile() -> None:
     play_many("one file", scene)
+
+
+def play_closed(number: int) -> None:
+    play(number, partial(scene, kind=ClosedLife), ClientOptions(write_through=False))
+
+
+@pytest.mark.timeout(3600)
+def test_each_look_shows_what_was_closed_before() -> None:
+    play_schedules("one closed file", SCHEDULES, play_closed)
 
 
 def test_it_is_noticed_where_a_full_leader_only_shares_what_was_made(monkeypatch: pytest.MonkeyPatch) -> None:

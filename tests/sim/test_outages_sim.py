@@ -23,7 +23,8 @@ PLAYS = test_beliefs_sim.PLAYS | {
     "readers": lambda seed: judged(seed, partial(test_locks_delegated.play, elections=seed % 4, loss=0.01), seed),
 }
 SHORT = ("crowded", "locks")
-TRUSTING = ("one file", "given back", "moves", "two directories", "access lists")  # their programs expect no failure
+# Their programs expect no failure
+TRUSTING = ("one file", "given back", "closed file", "shared log", "moves", "two directories", "access lists")
 HASTY = ("mounts", "crowded", "unruly", "locks", "readers")  # the others' checkers go by their own time-outs
 PATIENT = ("mounts", "crowded", "unruly", "garden", "shelf", "locked shelf")  # their programs expect a full disk
 TIMEOUTS_S = (2.0, 4.0, REQUEST_TIMEOUT_S)
