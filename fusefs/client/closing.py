@@ -308,7 +308,7 @@ class Closing:
                 if not any([_owed(file) or file.journaled for file in files]):  # another recall may have put it there
                     break
             for file in files:
-                error = file.ledger.last if file.dirty else None
+                error = file.ledger.last if file.dirty and file.exclusive else None  # others were not tried
                 if error is not None and inos is None:
                     left.append(file.ino)
                     continue

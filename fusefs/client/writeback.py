@@ -201,6 +201,9 @@ class WriteBack:
             elif program and not append and (file.replaces(offset, length) or (file.line and not waited)):
                 await self._turns.until_free(file, offset, length, self._flushing.moves)  # nor over dirty ones
                 waited = True
+            elif program and append and self._overflows(file, length):
+                with self._turns.barrier(file):
+                    await self.flush(file)
             elif (file.append_base is not None) == append:
                 file.mixed = 0
                 return offset
@@ -223,6 +226,12 @@ class WriteBack:
             return offset if self._unwritten.pin(file) else None
         file.mixed += 1
         return self._closing.end(file) if file.mixed <= MIXED_APPENDS_MAX else None
+
+    def _overflows(self, file: File, length: int) -> bool:
+        """Whether an append would leave more dirty than one commit takes. Commits end where chunks do, and between two
+        of them others may append to a file that is not ours: in the middle of what one write has brought."""
+        waits = bool(file.dirty) and not (file.exclusive or self._options.write_through)
+        return waits and file.dirty.bytes + length > GROUP_BYTES_MAX
 
     def _goes_through(self, file: File) -> bool:
         """Whether a write(2) would be committed before it returns. Unlike ``stays`` this decides nothing."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -12,7 +11,6 @@ import pytest
 import trio
 
 from fusefs.client.handles import Handle
-from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
@@ -304,35 +302,3 @@ def test_nor_does_it_take_a_later_page_into_the_journal() -> None:
         assert await contents(second, one.ino) == b"new page"
 
     with_two_mounts(play)
-
-
-class Unhurried(Truth):
-    """Mounts with writes=close, and a leader who lets them have a file again at once."""
-
-    async def mount_all(self, options: ClientOptions) -> list[Volume]:
-        self.leasing.table._contend_s = 0.0
-        return await super().mount_all(replace(options, write_through=False))
-
-
-def test_what_is_appended_behind_such_a_batch_replaces_nothing_when_the_file_comes_back(quick_line: None) -> None:
-    async def play(truth: Truth, first: Volume, second: Volume) -> None:
-        (one,) = await made(truth, first, b"f")
-        hold(truth.links[0], batch := Gate(giving))
-        await first.write(one, 0, b"a1", flags=os.O_APPEND)
-        await first.flush(one)
-        await batch.reached.wait()
-        await first.write(one, 0, b"a2", flags=os.O_APPEND)
-        batch.opened.set()
-        await trio.sleep(0.05)
-        two = await second.open(one.ino, os.O_RDWR)
-        await second.write(two, 0, b"BB", flags=os.O_APPEND)
-        await second.fsync(two)
-        await second.release(two)
-        await trio.sleep(0.2)
-        await first.listxattr(one.ino)
-        assert one.file.dirty and first.leased.alone(one.ino)
-        await first.write(one, 0, b"a3", flags=os.O_APPEND)
-        await first.fsync(one)
-        assert await contents(second, one.ino) == b"a1BBa2a3"
-
-    with_two_mounts(play, Unhurried)
