@@ -209,7 +209,8 @@ class Closing:
         """Whether dirty bytes outside of [low, high) may lie behind the end that the file has without them."""
         if not file.dirty:
             return False
-        size = 0 if file.journaled else self.size(file.ino) or 0  # else it counts those in the journal
+        foretold = file.journaled or file.ledger.last  # the size counts what is in the journal, or has failed there
+        size = 0 if foretold else self.size(file.ino) or 0
         start, end = max(size, file.dirty.start), file.dirty.end
         return start < end and (start < low or (high is not None and high < end))
 

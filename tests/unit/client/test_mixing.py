@@ -14,10 +14,11 @@ from fusefs.client.space import COPY_HERE_BYTES_MAX, KEEP_SIZE, PUNCH_HOLE
 from fusefs.client.volume import Volume
 from fusefs.client.writeback import MIXED_APPENDS_MAX
 from metadata import api
-from node.wire.errors import FsError
+from node.wire.errors import Code, FsError
+from storage.api import Put
 
 from .test_replacing import stored_sizes
-from .world import World, contents, own_directory
+from .world import World, always, contents, own_directory
 
 APPEND = os.O_WRONLY | os.O_APPEND
 
@@ -146,6 +147,31 @@ async def test_room_is_made_on_a_full_disk_where_what_is_dirty_lengthens_nothing
         await trio.sleep(10)
         await volume.syncfs()
         assert await seen_elsewhere(world, handle.ino) == left
+
+
+@pytest.mark.parametrize("why", ["full", "away"])
+async def test_a_size_that_was_foretold_of_refused_bytes_is_not_taken_for_stored(
+    why: str, autojump_clock: object
+) -> None:
+    world = World(alone=True)
+    async with made(world) as (volume, _, handle):
+        world.store.full = True
+        if why == "away":
+            world.store.before.append(always(Put, Code.UNREACHABLE))
+        await volume.write(handle, 0, b"A")
+        await append(volume, handle, b"++++")
+        await volume.flush(handle)
+        await trio.sleep(100)
+        assert handle.file.dirty and not handle.file.journaled
+        other = await volume.open(handle.ino, os.O_RDWR)
+        if why == "full":
+            await volume.write(other, 1, b"B")
+        with suppress(FsError):
+            await volume.setattr(handle.ino, size=6)
+        await trio.sleep(100)
+        sizes, world.store.full = stored_sizes(world, [handle.ino]), False
+        world.store.before.clear()
+        assert sizes == [4]
 
 
 async def test_appends_whose_place_is_not_known_stay_appends(autojump_clock: object) -> None:
