@@ -201,7 +201,7 @@ class WriteBack:
             elif program and not append and (file.replaces(offset, length) or (file.line and not waited)):
                 await self._turns.until_free(file, offset, length, self._flushing.moves)  # nor over dirty ones
                 waited = True
-            elif program and append and self._overflows(file, length):
+            elif not paged and append and self._overflows(file, length):
                 with self._turns.barrier(file):
                     await self.flush(file)
             elif (file.append_base is not None) == append:

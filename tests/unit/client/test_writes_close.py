@@ -56,7 +56,8 @@ def test_what_is_appended_while_a_file_is_given_back_replaces_nothing_when_it_re
 
 
 @MODES
-def test_no_append_of_another_mount_lands_within_a_record(kind: type[Truth]) -> None:
+@pytest.mark.parametrize("paged", [False, None], ids=["with the extension", "without"])
+def test_no_append_of_another_mount_lands_within_a_record(kind: type[Truth], paged: bool | None) -> None:
     """More than a group of them must not go out chunk by chunk."""
     record = b"<" + b"a" * 9997 + b">\n"
     count = GROUP_BYTES_MAX // len(record) + 200
@@ -67,7 +68,7 @@ def test_no_append_of_another_mount_lands_within_a_record(kind: type[Truth]) -> 
         await second.getattr(one.ino)
         two = await second.open(one.ino, APPEND)
         for _ in range(count):
-            await first.write(one, 0, record, flags=APPEND)
+            await first.write(one, 0, record, flags=APPEND, paged=paged)
         await trio.sleep(0.5)
         await second.write(two, 0, b"other\n")
         await second.flush(two)
