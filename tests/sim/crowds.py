@@ -28,6 +28,7 @@ from tests.unit.client.test_leases import Truth
 
 SCHEDULES = 5000 if LONG else 8
 PERIOD = bytes(range(1, 252))
+DEFAULTS = ClientOptions()
 
 M = TypeVar("M")
 
@@ -114,7 +115,7 @@ async def _play(number: int, scene: Scene, mounted: ClientOptions) -> None:
         background.cancel_scope.cancel()
 
 
-def play(number: int, scene: Scene, mounted: ClientOptions = ClientOptions()) -> None:
+def play(number: int, scene: Scene, mounted: ClientOptions = DEFAULTS) -> None:
     """One schedule; every other one within narrow limits, every third with a disk that runs full. Raises Violation."""
     with mock.patch.object(codec, "THREAD_BYTES_MIN", 1 << 30):  # the clock would jump ahead of a thread
         with narrowed(number) if number % 2 else nullcontext():

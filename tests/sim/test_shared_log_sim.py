@@ -34,7 +34,7 @@ OTHER_STEPS = ("header", "hole", "close", "sync", "reopen", "read", "stat", "chm
 
 
 class Log(crowds.Crowd[Volume]):
-    """``written``: by each program, the records whose write has returned. ``shown``: those that everybody has to see."""
+    """``written``: by each program, the records whose write has returned. ``shown``: those that all have to see."""
 
     def __init__(self, rng: random.Random, mounts: Sequence[Volume], home: int, ino: int, through: bool) -> None:
         super().__init__(rng, list(mounts))
