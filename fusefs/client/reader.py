@@ -127,6 +127,8 @@ class Reader:
     def _affordable(self, handle: Handle, length: int, chunks: int) -> int:
         """How many bytes to fetch ahead, of so many chunks. Readers share a quarter of the cache by their speeds: what
         they have passed takes as much again, and more would be gone before they come to it."""
+        if self._blocks.cache.bytes_max < 3 * BLOCK_BYTES_MAX:  # the next block would push out the one that is read
+            return 0
         self._streamed_bytes += length
         room_bytes = handle.stream.share(length, self._streamed_bytes) * self._blocks.cache.bytes_max / 4
         return max(min(chunks * BLOCK_BYTES_MAX, int(room_bytes)), 1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+import pytest
 import trio
 
 from node.wire.limits import MIB
@@ -34,3 +35,17 @@ async def test_what_is_fetched_ahead_for_many_readers_is_still_there_when_they_c
                 while volume.statistics()["blocks"]["fetching"]:  # noqa: ASYNC110  threads decode them
                     await trio.sleep(0.001)
     assert sum([len(get.ranges) for get in world.store.gets]) == FILES * CHUNKS
+
+
+@pytest.mark.parametrize("cache_bytes", [0, MIB, 2 * MIB, 3 * MIB, 4 * MIB])
+async def test_nothing_is_fetched_ahead_that_the_cache_cannot_keep(cache_bytes: int, autojump_clock: object) -> None:
+    world, size, step = World(), 8 * MIB, MIB // 8
+    async with world.mount(cache_bytes_max=cache_bytes) as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        for at in range(0, size, MIB):
+            await volume.write(handle, at, bytes([1 + at // MIB]) * MIB)
+        await volume.fsync(handle)
+        for at in range(0, size, step):
+            assert bytes(await volume.read(handle, at, step)) == bytes([1 + at // MIB]) * step
+            await trio.sleep(0.001)
+    assert sum([wanted.length or MIB for get in world.store.gets for wanted in get.ranges]) <= 2 * size
