@@ -170,8 +170,12 @@ class File(Struct, eq=False):
         if size == 0:
             self.extents.clear()
             self.fresh = True
+        self.expect_end(size)
+
+    def expect_end(self, size: int) -> None:
+        """A change has left the file so long. Later appends may have overtaken its answer: the lease has to tell."""
         if self.append_base is not None and not self.dirty:
-            self.append_base = size
+            self.append_base, self.end_known = size, False
 
     def forget_bounds(self) -> None:
         """It is not known any more how many extents there may be in any chunk."""

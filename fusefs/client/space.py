@@ -345,8 +345,7 @@ class Space:
         """Its extents are others, which were not written here."""
         file.forget_bounds()  # chunks may have more pieces now than was known
         file.note(attr)
-        if file.append_base is not None and not file.dirty:
-            file.append_base = attr.size
+        file.expect_end(attr.size)
 
 
 def _plain_target(source: File, target: Handle) -> bool:

@@ -18,7 +18,7 @@ from node.wire.errors import Code, FsError
 from storage.api import Put
 
 from .test_replacing import stored_sizes
-from .world import World, always, contents, own_directory
+from .world import Gate, World, always, contents, own_directory, submits
 
 APPEND = os.O_WRONLY | os.O_APPEND
 
@@ -172,6 +172,24 @@ async def test_a_size_that_was_foretold_of_refused_bytes_is_not_taken_for_stored
         sizes, world.store.full = stored_sizes(world, [handle.ino]), False
         world.store.before.clear()
         assert sizes == [4]
+
+
+async def test_a_late_answer_does_not_set_the_end_back(autojump_clock: object) -> None:
+    world = World(alone=True, log_data=True)
+    async with made(world) as (volume, _, handle):
+        await append(volume, handle, b"1")
+        await volume.fsync(handle)
+        durable = await volume.open(handle.ino, os.O_RDWR | os.O_DSYNC)  # its holes are made by the service
+        world.member.after.append(answer := Gate(submits(api.PunchHole)))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(volume.allocate, durable, PUNCH_HOLE | KEEP_SIZE, 0, 1)
+            await answer.reached.wait()
+            await append(volume, handle, b"2")
+            await volume.fsync(handle)
+            answer.opened.set()
+        await append(volume, handle, b"3")
+        await volume.fsync(handle)
+        assert await seen_elsewhere(world, handle.ino) == b"\0bcd123"
 
 
 async def test_appends_whose_place_is_not_known_stay_appends(autojump_clock: object) -> None:
