@@ -271,8 +271,7 @@ async def test_all_of_a_large_append_follows_the_end(size: int, autojump_clock: 
         await volume.fsync(handle)
         world.store.before.append(gate := Gate(lambda request: isinstance(request, Put)))
         pieces = [bytes([1 + number]) * MIB for number in range(62)]
-        for number, piece in enumerate(pieces):
-            await volume.write(handle, 1000 + number * MIB, piece)
+        await volume.write(handle, 1000, b"".join(pieces))  # of several, each would wait for the commit before it
         world.store.full = True
         gate.opened.set()
         with pytest.raises(FsError):
@@ -475,8 +474,7 @@ async def test_a_stream_of_appends_goes_on_where_they_have_landed(
         await volume.fsync(handle)
         world.store.before.append(gate := Gate(lambda request: isinstance(request, Put)))
         pieces = [bytes([1 + number]) * MIB for number in range(24)]
-        for number, piece in enumerate(pieces):
-            await volume.write(handle, 5 + number * MIB, piece)
+        await volume.write(handle, 5, b"".join(pieces))
         await other.setattr(handle.ino, size=0)
         gate.opened.set()
         await trio.sleep(1)
