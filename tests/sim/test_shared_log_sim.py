@@ -16,6 +16,7 @@ import pytest
 import trio
 
 from fusefs.client.handles import Handle
+from fusefs.client.locking import END
 from fusefs.client.options import ClientOptions
 from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
 from fusefs.client.volume import Volume
@@ -30,7 +31,9 @@ from tests.unit.client.world import contents, own_directory
 
 NAME = b"log"
 HEADER = RECORD = 8  # bytes
-OTHER_STEPS = ("header", "hole", "close", "sync", "reopen", "read", "stat", "chmod", "look", "list")
+OTHER_STEPS = (
+    "header", "page", "hole", "close", "sync", "reopen", "read", "copy", "stat", "chmod", "link", "lock", "look", "list"
+)
 
 
 class Log(crowds.Crowd[Volume]):
@@ -73,17 +76,30 @@ class Log(crowds.Crowd[Volume]):
 
     async def _meddle(self, volume: Volume, handle: Handle, step: str, mine: list[bytes]) -> None:
         known = self.shown.union(mine)
-        if step == "header":
-            await volume.write(handle, 0, b"head")
+        if step in ("header", "page"):
+            await volume.write(handle, 0, b"head", paged=step == "page")
         elif step == "hole":
             await volume.allocate(handle, PUNCH_HOLE | KEEP_SIZE, HEADER - 2, 1)
         elif step == "read":
             self.check(bytes(await volume.read(handle, HEADER, 1 << 16)), known)
+        elif step == "copy":
+            copy, _ = await volume.create(self.home, b"%d" % next(self._numbers), 0o600, os.O_RDWR, 0, 0)
+            await volume.copy(handle, HEADER, copy, 0, 1 << 16)
+            self.check(bytes(await volume.read(copy, 0, 1 << 16)), known)
+            await volume.flush(copy)
+            await volume.release(copy)
         elif step == "stat":
             size = (await volume.getattr(self.ino)).size
             require(size >= HEADER + RECORD * len(known), "a log is as long as its records", size, len(known))
         elif step == "chmod":
             await volume.setattr(self.ino, mode=0o600)
+        elif step == "link":
+            await volume.link(self.ino, self.home, name := b"%d" % next(self._numbers))
+            await volume.unlink(self.home, name)
+        elif step == "lock":
+            owner, whole = next(self._numbers), {"flock": True, "low": 0, "high": END}
+            await volume.locking.lock(handle, owner, **whole, exclusive=True, pid=1, wait=trio.CancelScope())
+            await volume.locking.unlock(handle, owner, **whole)
         elif step == "look":
             await volume.lookup(self.home, NAME)
         elif step == "list":
