@@ -1,7 +1,7 @@
 """Programs on two mounts append to one log at the same time, with ``-o writes=close`` too.
 
-In the other simulators one program at a time changes a file, and each write is shown at once. Here appended bytes wait
-on one mount while the other moves the end, and while the file is given back and becomes the mount's own again.
+With that option appended bytes wait on one mount while the other moves the end, and while the file is given back and
+becomes the mount's own again.
 """
 
 from __future__ import annotations
