@@ -202,22 +202,25 @@ class WriteBack:
                 await self._turns.until_free(file, offset, length, self._flushing.moves)  # nor over dirty ones
                 waited = True
             elif not paged and append and self._overflows(file, length):
-                with self._turns.barrier(file):
-                    await self.flush(file)
+                await self._clear(file)
             elif (file.append_base is not None) == append:
                 file.mixed = 0
                 return offset
             elif file.dirty or file.running or file.requests:
                 if (place := self._join(file, append, offset)) is not None:
                     return place
-                with self._turns.barrier(file):  # or those of the other kind pass it for ever
-                    await self.flush(file)  # appends and other writes are not mixed in one buffer
+                await self._clear(file)  # appends and other writes are not mixed in one buffer
             else:
                 file.append_base, file.end_known = None, False
                 if append:
                     file.append_base = offset if file.known is None else max(offset, file.known.size)
                 continue
             self.check(handle, paged)
+
+    async def _clear(self, file: File) -> None:
+        """Commit what is dirty while programs write no more, or they would pass the one who waits for ever."""
+        with self._turns.barrier(file):
+            await self.flush(file)
 
     def _join(self, file: File, append: bool, offset: int) -> Optional[int]:
         """Where a write goes that joins those of the other kind, as in ``echo > f; echo >> f``: while nobody else moves
