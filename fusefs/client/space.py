@@ -267,6 +267,8 @@ class Space:
         if attr is None or not 0 < attr.size <= min(length, CLONE_HERE_BYTES_MAX):
             return None
         await self._reader.extents(source.ino, 0, attr.size, self._session.deadline())
+        source.check()
+        file.check()  # a dead file is idle too, whatever is written to it under the next session
         if not (source.idle_data and file.idle_data):
             return None
         result = self._local.clone(CloneRange(source.ino, 0, file.ino, 0, length))
