@@ -149,7 +149,7 @@ class Namespace:
         if opened is not None:
             opened.check()
         file = self._files.get(op.ino)
-        result = await self._here(op.ino, lambda: self._set_here(op, file), data=bool(op.size))
+        result = await self._here(op.ino, lambda: self._set_here(op, file, opened), data=bool(op.size))
         if result is None:
             there = partial(self._set_there, op, file, opened.incarnation if opened else None, self._session.standing)
             result = await between_purges(there, self._session.deadline())
@@ -296,8 +296,10 @@ class Namespace:
         """Whether the data of a file is in the journal, with room for it, or nowhere but at the service."""
         return file is None or _at_rest(file) or (self._closing.servers_have_room and self._closing.seal(file))
 
-    def _set_here(self, op: api.SetAttr, file: Optional[File]) -> Optional[api.AttrResult]:
+    def _set_here(self, op: api.SetAttr, file: Optional[File], opened: Optional[File]) -> Optional[api.AttrResult]:
         """Attributes may be set before data that the journal has not; a size may not."""
+        if opened is not None:
+            opened.check()  # its session may have ended during a claim, and the leases be those of the next
         record = self._local.owned(op.ino) if op.drop_setid else None
         if record is not None and record.attr is not None and record.attr.mode & (stat.S_ISUID | stat.S_ISGID):
             self._session.recalls.changing((op.ino,))  # the answer to a write or an open tells the kernel no mode

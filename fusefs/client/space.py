@@ -130,6 +130,7 @@ class Space:
         erases = bool(mode & (PUNCH_HOLE | ZERO_RANGE))
         if erases and attr.size <= CLONE_HERE_BYTES_MAX:
             await self._reader.extents(file.ino, 0, attr.size, session.deadline())
+            file.check()  # or the leases are those of the next session
         attr = session.leases.attr(file.ino, session.now_s())
         if attr is None or (not erases and length > session.room_bytes):
             return False
