@@ -22,6 +22,7 @@ from tests.sim import (
 from tests.sim.beliefs import watched
 from tests.sim.checkers import Violation
 from tests.sim.programs import site
+from tests.sim.programs.closing import ClosingLockedShelf, ClosingShelf
 from tests.sim.programs.contents import LockedShelf, Shelf
 from tests.sim.programs.tree import Garden
 from tests.sim.troubles import judged
@@ -72,6 +73,8 @@ PLAYS: dict[str, Callable[[int], object]] = {
     "access lists": partial(crowds.play, scene=access_lists),
     "shelf": lambda number: site.play(Shelf, number, bool(number % 2)),
     "locked shelf": lambda number: site.play(LockedShelf, number, bool(number % 2)),
+    "closing shelf": lambda number: site.play(ClosingShelf, number, bool(number % 2)),
+    "closing locked shelf": lambda number: site.play(ClosingLockedShelf, number, bool(number % 2)),
     "garden": lambda number: site.play(Garden, number, bool(number % 2)),
     "locks": lambda seed: judged(seed, partial(test_locks_alone.play, elections=seed % 4, cuts=seed % 3), seed),
 }

@@ -10,14 +10,17 @@ import trio
 
 from fusefs.client.closing import Closing
 from fusefs.client.exclusive import Exclusive
+from fusefs.client.fileio import FileIO
 from fusefs.client.files import File
 from fusefs.client.journal import Journal
 from fusefs.client.locking import Locking
 from fusefs.client.volume import Volume
+from fusefs.client.writeback import WriteBack
 from tests.harness import LONG
 from tests.noticing import search
 from tests.seeded import play_schedules
 from tests.sim.checkers import Violation
+from tests.sim.programs.closing import ClosingLockedShelf, ClosingShelf
 from tests.sim.programs.contents import LockedShelf, Shelf
 from tests.sim.programs.desk import Desk
 from tests.sim.programs.site import Site, play
@@ -32,7 +35,7 @@ DESK_SEEDS = 600  # some of its rules only one schedule in fifty needs
 
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("harsh", [False, True], ids=["usual", "harsh"])
-@pytest.mark.parametrize("kind", [Shelf, Garden])
+@pytest.mark.parametrize("kind", [Shelf, Garden, ClosingShelf])
 def test_programs_find_what_they_were_told(kind: type[Site], harsh: bool) -> None:
     assert play_schedules("programs", SCHEDULES, lambda number: play(kind, number, harsh))["changes"] > 50
 
@@ -51,7 +54,7 @@ def test_a_schedule_is_its_seeds(kind: type[Site]) -> None:
 
 
 async def at_once(*_: object) -> None:
-    """Instead of a sync."""
+    """Instead of a sync, or another wait."""
 
 
 def complete_unless_alone(closing: Closing, file: File) -> None:
@@ -64,6 +67,8 @@ WEAKENINGS: dict[str, tuple[type[Site], Callable[[pytest.MonkeyPatch], None]]] =
     "bring bytes before the acknowledgement": (Shelf, lambda patch: patch.setattr(Exclusive, "recalled", nothing)),
     "bring names before the acknowledgement": (Garden, lambda patch: patch.setattr(Exclusive, "recalled", nothing)),
     "hand locks over": (LockedShelf, lambda patch: patch.setattr(Locking, "hand_over", lambda *_: None)),
+    "write back at a close": (ClosingShelf, lambda patch: patch.setattr(FileIO, "close", at_once)),
+    "write back at an unlock": (ClosingLockedShelf, lambda patch: patch.setattr(WriteBack, "conclude", at_once)),
     "ask where a file ends": (Shelf, lambda patch: patch.setattr(Closing, "size", lambda *_: 0)),
     "take open files along": (Garden, lambda patch: patch.setattr(Closing, "seal_open", lambda *_: None)),
     "wait for the journal": (Garden, lambda patch: patch.setattr(Journal, "concerns", lambda *_: False)),

@@ -76,6 +76,7 @@ class Desk(Machine):
             await self.volume.flush(handle)
         finally:
             await self.volume.release(handle)  # noqa: ASYNC102  nobody cancels a program here
+        book.contents.closed()
         book.flock = self.rng.choice(self.shelf.locks)
         return book
 
@@ -120,6 +121,8 @@ class Desk(Machine):
                 clash = (alone or exclusive) and other.holds(theirs) and self.holds(handle)
                 require(not clash, "one lock at a time", self.at(f"inode {book.ino}"), "and mount", other.number)
             book.holders.append(mine)
+            if self.holds(handle):
+                book.contents.closed()  # by the unlock of whoever had it before
             self.shelf.counts["locked"] += 1
             try:
                 yield handle
@@ -378,7 +381,7 @@ class Desk(Machine):
                     record = log.begin(self.number, self.rng.choice(LENGTHS[:-1]), self.at(f"inode {ino}"))
                     record.doubtful = not self.sound
                     await self.volume.write(handle, self._sizes.get(ino, 0), record.data)
-                    record.returned = log.now()
+                    record.returned = log.now() if self.WRITES_THROUGH else None
                     self._sizes[ino] = self._sizes.get(ino, 0) + len(record.data)
                 mine.append(record)
                 self.shelf.counts["appended"] += 1
@@ -387,6 +390,8 @@ class Desk(Machine):
                 await self.volume.fsync(handle)
                 for record in mine:
                     record.safe = True
+        for record in mine:
+            record.returned = record.returned or log.now()
 
     async def follow(self) -> None:
         await self.read_log(*self.rng.choice(self.shelf.logs))
@@ -409,7 +414,7 @@ class Shelf(Site):
 
     def __init__(self, rng: random.Random, nursery: trio.Nursery, harsh: bool) -> None:
         super().__init__(rng, nursery, harsh)
-        self.machines = [Desk(self, wire) for wire in self.wires]
+        self.machines = [self.desk(wire) for wire in self.wires]
         self.books: list[Book] = []  # that programs work with
         self.all_books: list[Book] = []
         self.logs: list[tuple[int, Log]] = []
@@ -420,6 +425,9 @@ class Shelf(Site):
         self.maps = rng.choice((0, 0, 3))  # how often programs map them
         self.meddles = rng.choice((0.0, 0.0, 0.5))  # how often something else is done to a file while it is changed
         self._names = 0
+
+    def desk(self, wire: Wire) -> Desk:
+        return Desk(self, wire)
 
     def new_name(self) -> bytes:
         self._names += 1

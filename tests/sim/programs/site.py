@@ -54,6 +54,8 @@ class Model(Protocol):
 class Machine(ABC):
     """A mount and its kernel."""
 
+    WRITES_THROUGH = True
+
     def __init__(self, site: Site, wire: Wire) -> None:
         self.site, self.wire, self.rng = site, wire, site.rng
         self.number = int(wire.peer)
@@ -66,6 +68,7 @@ class Machine(ABC):
             lease_bytes_max=self.rng.choice((LEASE_CACHE_BYTES, LEASE_CACHE_BYTES, 5000)),
             dirty_bytes_max=self.rng.choice((DIRTY_BYTES_MAX, DIRTY_BYTES_MAX, 200 * KIB)),
             cache_bytes_max=self.rng.choice((64 * MIB, 100 * KIB)),
+            write_through=self.WRITES_THROUGH,
         )
         self.volume = wire.make_volume(options)
         self.kernel = MappingKernel(wire, self.volume)
@@ -176,7 +179,7 @@ class Machine(ABC):
             model.failed(self.number, ended=error.code in ENDED and not sound())
             raise
         if sound():
-            model.made(number)
+            (model.made if self.WRITES_THROUGH else model.kept)(number)
         else:
             model.failed(self.number, ended=True)
 

@@ -27,6 +27,7 @@ class States(Generic[T]):
         self.early = False  # the change under way is shown by its own mount sooner than by others: of a mapped page
         self.loose = False  # one of the exceptions holds: what a fence takes need not be a suffix
         self.unknown = False  # nothing can be said of it until it is ``decided``
+        self._kept = 0  # the last change that waits for a close; 0: none
         self._stories = ["made"]
         self._makers = [maker]
         self._known_from = 0  # who began to look before may have been shown what was unknown
@@ -58,6 +59,21 @@ class States(Generic[T]):
             self.floor = max(self.floor, number)
             if self._makers[number - 1] != self._makers[number]:
                 self._secure(number - 1)
+
+    def kept(self, number: int) -> None:
+        """It has returned, but only its own mount has to show it before it is ``closed``."""
+        self._changing, self._kept = None, number
+
+    def closed(self) -> None:
+        """What was ``kept`` counts from now on."""
+        number, self._kept = self._kept, 0
+        if number and not self.unsure and not self.spoiled:
+            self.floor = max(self.floor, number)
+
+    def unclosed(self, mount: int) -> None:
+        """No close has succeeded: what was ``kept`` may arrive at any time."""
+        if self._kept:
+            self.failed(mount, ended=False)
 
     def failed(self, mount: int, *, ended: bool) -> None:
         """It has failed, or its mount was not sound. ``ended``: it will not be made later."""
@@ -118,6 +134,8 @@ class States(Generic[T]):
     def fenced(self, mount: int) -> None:
         """What this mount has changed may be lost; what another one is changing now is then made to what is left."""
         self._keeping.discard(mount)
+        if self._makers[self._kept] == mount:
+            self._kept = 0
         if mount not in self._exposed:
             return
         self.floor, self.unsure, self._arrived = self._safe, True, None
@@ -144,7 +162,7 @@ class States(Generic[T]):
         number = next((number for number, state in enumerate(states, first) if fits(state)), None)
         if number is None:
             return not states
-        if not self.spoiled and not ((self.unsure or self.early) and self._makers[number] == mount):
+        if not self.spoiled and not ((self.unsure or self.early or self._kept) and self._makers[number] == mount):
             self.floor = max(self.floor, number)
             if self._makers[number] != mount and self._recalls(fits, number):
                 self._secure(number)
