@@ -172,9 +172,11 @@ class FileIO:
 
     async def close(self, handle: Handle) -> None:
         """Where nobody else can see the file before it has arrived, closing does not wait for that. What is in a file
-        without a name, which no other mount ever knew, need never arrive."""
+        without a name, which no other mount ever knew, need never arrive. What a recall has brought has arrived, but
+        others may still show what was before."""
         file = handle.file
-        if not file.idle_data and not (file.private if file.needless else self._closing.close(file)):
+        unshown = file.shown < file.late_writes and not file.private and handle.flags & os.O_ACCMODE
+        if unshown or not (file.idle_data or (file.private if file.needless else self._closing.close(file))):
             await self._arrive(file, partial(self._writeback.told_closing, handle), durable=False)
         self._writeback.check_closing(handle)
         if handle.flags & os.O_ACCMODE:

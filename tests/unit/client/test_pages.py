@@ -99,6 +99,20 @@ def test_what_is_brought_for_a_recall_is_shown_before_fsync_returns(closes: bool
     with_two_mounts(scene)
 
 
+@pytest.mark.parametrize("closes", [False, True])
+def test_so_it_is_where_the_recall_has_left_nothing_to_write(closes: bool) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, _, kernel = await read_by_both(truth, first, second)
+        async with recalled(first, second, handle.ino):
+            await first.write(handle, 0, b"new", paged=True)
+            while not (handle.file.idle_data and kernel.at_work):  # noqa: ASYNC110
+                await trio.sleep(0.001)
+            await (first.flush if closes else first.fsync)(handle)
+            assert kernel.forgot and not kernel.at_work, "others are still shown what was there before"
+
+    with_two_mounts(scene)
+
+
 @pytest.mark.parametrize("why", ["recall", "election"])
 def test_a_mount_that_has_changed_nothing_else_brings_its_pages_before_others_go_on(why: str) -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
