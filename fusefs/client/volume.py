@@ -510,8 +510,8 @@ class Volume:
         return await volume_stat(self._session)
 
     async def syncfs(self) -> None:
-        """Make all that was written and changed through this volume before durable and visible. Tries every file and
-        raises the first error. IO: something was lost meanwhile."""
+        """Make all that was written and changed through this volume before durable; unlike ``fsync`` this waits for no
+        mount that is slow to forget. Tries every file and raises the first error. IO: something was lost meanwhile."""
         before = self.times_lost
         await self.flush_all(patient=True)
         self._check_lost(before)
