@@ -260,6 +260,10 @@ class Leasing:
             self._send(*table.recall(session, surplus))
         return Grant(table.term, shared, locked)
 
+    def _grant_living(self, session: int, inos: Sequence[int]) -> Grant:
+        """The same for a request that may have waited for others, and whose mount may have been lost meanwhile."""
+        return NOTHING if self._roll.silent(session, self._node.running_s) else self.grant(session, inos)
+
     def _grant_each(self, session: int, inos: Sequence[int]) -> Grant:
         """The same for what a journal has changed, each by itself: the mount goes on with what it has made, even while
         its directory is being recalled. On what is not free the session has had a lease before, which ends by a recall
@@ -284,7 +288,7 @@ class Leasing:
                 results = api.Made(made.attr, made.existed), *results[1:]
         shown = {attr.ino: attr for result in results for attr in api.told(result) if attr.ino not in request.gives}
         outdated = late and not all(map(self._current, shown.values()))
-        lease = self._grant_each if request.journal else self.grant
+        lease = self._grant_each if request.journal else self._grant_living
         grant = NOTHING if outdated else lease(session, list(shown))
         if request.journal:  # their leases stand: its kernel may still show what others have open, and change
             self.table.holdings.unused(session, api.gone(results))
@@ -446,7 +450,7 @@ class Leasing:
         request: api.Read = call.request
         behind = self.table.precedence.end(call)
         leased = request.lease and leasable(request.queries) and not api.no_inode(results)
-        grant = self.grant(request.session, inos) if leased else NOTHING
+        grant = self._grant_living(request.session, inos) if leased else NOTHING
         delegated = self._delegate(request.session, inos) if request.delegate and grant.shared is not None else ()
         call.reply(api.ReadReply(results, *grant, confirmed=confirmed, delegated=delegated))
         for fire in behind:

@@ -14,5 +14,6 @@ module         what it notices                                        what follo
 ``precedence`` changes have overtaken a question that waited          they wait until it is answered
 ``forecast``   a mutation that is proposed will probably succeed      what it changes is recalled meanwhile
 ``rollcall``   a holder of what is claimed has been silent            the claim waits until he has answered
+               who has waited for an answer has been silent           it comes without a lease
 ============== ====================================================== ==========================================
 """

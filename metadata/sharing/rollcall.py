@@ -6,13 +6,19 @@ a recall of nothing, for which only the claim waits.
 
 An unanswered recall cannot be taken back instead: from when it arrives its mount accepts writes without bringing them
 at once, because nobody looks before it has acknowledged (rule 8).
+
+Who has fallen silent while his request waited is answered without a lease. It would be the first of another ten
+seconds, so mounts that were lost together would be waited for one after the other.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from node.wire.limits import SESSION_RENEW_S
+
 LATELY_S = 0.25  # claims that follow one another faster pay for one roll call; who is lost within this is not noticed
+SILENT_S = 2 * SESSION_RENEW_S  # a mount that waits goes on renewing
 
 
 class RollCall:
@@ -32,6 +38,10 @@ class RollCall:
     def ended(self, session: int) -> None:
         """Forget it."""
         self._heard_s.pop(session, None)
+
+    def silent(self, session: int, now_s: float) -> bool:
+        """Whether a session has left out a renewal, and said nothing else."""
+        return now_s >= self._heard_s.get(session, now_s) + SILENT_S
 
     def missing(self, sessions: Iterable[int], now_s: float) -> list[int]:
         """Those of these that have to answer one."""
