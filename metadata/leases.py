@@ -17,8 +17,8 @@ without a lease. A session's leases end together, ``lease_s`` after its last gra
 ``margin_s`` longer, and longer still by the journey of the answer, because it counts from replying and the holder
 from sending.
 
-What is not acknowledged yet is in ``metadata.debts``. No two recalls ever have one number, not under different leaders
-either: else the late acknowledgement of one would be taken for that of another.
+What is not acknowledged yet is in ``metadata.debts``. No two recalls within days have one number, nor ever two of
+different leaders: else the late acknowledgement of one would be taken for that of another.
 
 A lease of which the session is the only holder may be *exclusive*. Then the session changes the inode by itself and
 brings the changes later, in its journal. So the recall of an exclusive lease comes *before* what conflicts with it: a
@@ -378,14 +378,19 @@ class LeaseTable:
     def recall(self, session: int, inos: tuple[int, ...]) -> Recall:
         """Take leases from a session: it owes an acknowledgement."""
         inos = tuple(dict.fromkeys(inos))  # a session may name one twice that it gives back
-        self._number += 1
-        self.debts.incur((session, self._number), inos, [ino for ino in inos if self._release(session, ino)])
+        number = self._next_number()
+        self.debts.incur((session, number), inos, [ino for ino in inos if self._release(session, ino)])
         for ino in inos:
             if self._unsettled.get(ino, (0, 0))[0] == session:
                 del self._unsettled[ino]
                 self._blank.discard(ino)
         self.counts["recalls"] += 1
-        return session, self._number, inos
+        return session, number, inos
+
+    def _next_number(self) -> int:
+        """They go round, after days at the soonest: mounts read the term off the bits above."""
+        self._number = self.term << RECALLS_BITS | (self._number + 1) % (1 << RECALLS_BITS)
+        return self._number
 
     def give(self, session: int, inos: tuple[int, ...], now_s: float) -> Recall:
         """The session gives leases back with what it brings now: it owes that this is executed. Nobody else has them
@@ -510,7 +515,7 @@ class LeaseTable:
         owed = {debt for debts in self.debts.exclusive.values() for debt in debts if debt[0] == session}
         if mine or owed:
             self._silent.add(session)
-        self.lapsed[session] = self._number = self._number + 1
+        self.lapsed[session] = self._next_number()
         self._drop(session, mine, owed)
 
     def unfenced(self) -> list[int]:

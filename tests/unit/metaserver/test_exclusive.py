@@ -13,6 +13,7 @@ from metadata.leases import LeaseTable
 from metadata.server.leasing import NOTHING, Concerned, Leasing, concerned
 from metadata.state.machine import Outcome
 from node.wire.errors import Code, FsError
+from node.wire.limits import RECALLS_BITS
 
 A, B, C = 1, 2, 3
 INO = 7
@@ -442,3 +443,10 @@ def test_whose_lease_is_being_recalled_may_show_something_old_in_a_contended_dir
     assert [recall[0] for recall in table.change((INO,), B, 1)] == [A]
     assert [recall[0] for recall in table.demand([INO], C)] == [B], "it has a lease until its answer arrives"
     assert {debt[0] for debt in table.debts.on([INO], C)} == {A, B}
+
+
+def test_numbers_of_recalls_tell_the_term_however_many_there_have_been(table: LeaseTable) -> None:
+    """By that a mount knows the recall of a deposed leader, which gives it no right to keep what it writes."""
+    table._number += (1 << RECALLS_BITS) - 2
+    numbers = [table.recall(A, (INO,))[1] for _ in range(3)]
+    assert len(set(numbers)) == 3 and {number >> RECALLS_BITS for number in numbers} == {table.term}
