@@ -95,7 +95,8 @@ class Leasing:
         """End what has ended by time, and recall again what is not answered."""
         self._renewals = {session: call for session, call in self._renewals.items() if not call.answered}
         for session, call in self._renewals.items():
-            self.renewed(session, call.request.lease_term)
+            if self._machine.session(session) is not None:  # else nothing would ever take it from the table again
+                self.renewed(session, call.request.lease_term)
         for session in self.table.lapse(self._node.running_s):
             log.warning("leases ended without an acknowledgement", session=session)
         self._drop_expired()

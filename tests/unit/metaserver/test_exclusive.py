@@ -450,3 +450,16 @@ def test_numbers_of_recalls_tell_the_term_however_many_there_have_been(table: Le
     table._number += (1 << RECALLS_BITS) - 2
     numbers = [table.recall(A, (INO,))[1] for _ in range(3)]
     assert len(set(numbers)) == 3 and {number >> RECALLS_BITS for number in numbers} == {table.term}
+
+
+def test_a_renewal_that_waits_for_a_quorum_leaves_nothing_of_a_session_that_has_ended() -> None:
+    node: Any = SimpleNamespace(core=SimpleNamespace(term=1), running_s=0.0)
+    leasing = Leasing(node, SimpleNamespace(sessions=list, session=lambda _: None), lambda *_: True)
+    leasing.begin()
+    call: Any = SimpleNamespace(request=SimpleNamespace(session=A, lease_term=1), answered=False)
+    leasing.renewing(call)
+    leasing.look_after()
+    assert not leasing.table.may_hold(A), "others would wait for what its journal gives back"
+    call.answered, node.running_s = True, 100.0
+    leasing.look_after()
+    assert not leasing.table.lapsed
