@@ -46,6 +46,8 @@ LITTLE_MAX, LITTLE_BYTES_MAX = 24, 512 * KIB  # a directory with so little in it
 LOOK_AT = 4  # times as many names are looked at for a window
 CREDIT_MAX = 256
 SEEN_MAX = 16_384  # files of one directory; who comes back to those before may have them fetched again
+SEEN_ALL_MAX = 8 * SEEN_MAX  # of all directories, some 80 bytes each
+TRIM_READS = 256  # in one directory, until that is looked after
 WALKS_MAX = 256
 TOUR_MAX = 64  # directories that are looked at beyond the one that is read
 ORDERED_MAX = 4096  # names of a directory whose files are fetched in the order of their inodes
@@ -88,6 +90,10 @@ class _Walk:
         self.used += hit
         self.misses += not hit
         return hit
+
+    def forget(self) -> None:
+        """All files but those of the last window."""
+        self.seen, self.earlier = set(self.waiting), set()
 
     def wants(self, eager: bool) -> bool:
         """Whether to fetch now."""
@@ -212,6 +218,8 @@ class Neighbours:
             self._credit = min(self._credit + 2, CREDIT_MAX)
         elif attr is not None:
             self._survey.reading(parent, name, attr)
+        if not walk.reads % TRIM_READS:
+            self._trim()
         first = walk.reads == 1
         if first:
             self._entered(parent)
@@ -250,6 +258,14 @@ class Neighbours:
         if len(self._walks) > WALKS_MAX:
             self._walks.popitem(last=False)
         return walk
+
+    def _trim(self) -> None:
+        """Forget the files of directories that were read longest ago. Their walks stay, with what they have learnt."""
+        seen = 0
+        for walk in reversed(self._walks.values()):
+            seen += len(walk.seen)
+            if seen > SEEN_ALL_MAX:
+                walk.forget()
 
     def _choose(self, walk: _Walk, around: list[Attr], begin: int, early: bool) -> list[tuple[_Walk, list[Attr]]]:
         """What to fetch of it, if anything; ``early``: before it is known that anybody reads there."""

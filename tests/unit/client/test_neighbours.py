@@ -433,6 +433,21 @@ def test_what_was_read_is_forgotten_also_where_nothing_is_fetched_any_more() -> 
     assert len(walk.seen) <= 2 * neighbours.SEEN_MAX
 
 
+async def test_what_was_read_in_many_directories_has_one_bound(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(neighbours, "SEEN_ALL_MAX", 50)
+    monkeypatch.setattr(neighbours, "TRIM_READS", 10)
+    world = LeasingWorld()
+    directories = {name: await fill(world, 30, name) for name in (b"a", b"b", b"c", b"d")}
+    async with world.mount() as volume:
+        for name, directory in directories.items():
+            for number, ino in enumerate((await list_all(volume, directory)).values()):
+                await read_listed(volume, ino, number, name)
+        seen = [len(walk.seen) for walk in volume._neighbours._walks.values()]
+        assert sum(seen) <= 50 and seen[-1] == 30
+
+
 async def test_a_listing_of_names_alone_takes_no_places() -> None:
     world = LeasingWorld()
     directory = await fill(world, 1)
