@@ -55,8 +55,9 @@ class FileIO:
         self, parent: int, name: bytes, mode: int, flags: int, uid: int, gid: int, umask: int, allows: Allows | None
     ) -> tuple[Handle, Attr]:
         mode = stat.S_IFREG | stat.S_IMODE(mode)
-        deadline = self._session.deadline()
+        deadline, under = self._session.deadline(), self._session.standing
         while True:
+            self._session.believe(under)
             exclusive = bool(flags & os.O_EXCL)
             watched = self._session.leases.watched(parent, self._session.now_s())  # before they are asked back
             with self._holds.creating():
@@ -64,7 +65,7 @@ class FileIO:
                 if made.existed and allows is not None and not await allows(made.attr):
                     raise FsError(Code.STALE, f"{name!r} was made meanwhile")
                 try:
-                    file = await self._holds.enter(made.attr.ino)
+                    file = await self._enter(made.attr.ino, under)
                 except FsError as error:
                     if error.code is Code.STALE and made.existed and self._session.before(deadline):
                         continue  # found by name, and removed by this mount before it could be opened
@@ -80,11 +81,23 @@ class FileIO:
 
     async def open(self, ino: int, flags: int, uid: int = 0, drop_setgid: bool = False) -> Handle:
         edits = bool(flags & os.O_ACCMODE) and not flags & os.O_TRUNC
+        under = self._session.standing if flags & (os.O_ACCMODE | os.O_TRUNC) else 0
         if edits:
             await self._claims.edit(ino)
-        file = await self._holds.enter(ino)
+        file = await self._enter(ino, under)
         await self._opened(file, flags, uid, drop_setgid)
         return Handle(file, flags, edits)
+
+    async def _enter(self, ino: int, under: int) -> File:
+        """``Holds.enter``, but IO as in ``Session.believe``: the next session would cut the file, and take writes, for
+        a program whose locks have ended while it waited."""
+        file = await self._holds.enter(ino)
+        try:
+            self._session.believe(under)
+        except FsError:
+            self._holds.leave(file)
+            raise
+        return file
 
     async def _opened(self, file: File, flags: int, uid: int, drop_setgid: bool = False) -> Attr | None:
         """Obey O_TRUNC, which takes setuid from the file unless root asks. On failure the handle is given back."""

@@ -1,0 +1,76 @@
+"""What was begun under a session that has ended does not go on as if it belonged to the next one."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+import trio
+import trio.testing
+
+from fusefs.client.volume import Volume
+from metadata import api
+from node.wire.errors import FsError
+from node.wire.types import ROOT_INO
+
+from .world import Gate, World, contents, submits
+
+
+async def take_lock(volume: Volume) -> None:
+    """This process holds one from now on."""
+    handle, _ = await volume.create(ROOT_INO, b"lock", 0o644, os.O_RDWR, 0, 0)
+    await volume.locking.lock(
+        handle, 7, flock=True, low=0, high=api.lockset.END, exclusive=True, pid=os.getpid(), wait=None
+    )
+
+
+async def put(volume: Volume, name: bytes, data: bytes) -> int:
+    handle, _ = await volume.create(ROOT_INO, name, 0o666, os.O_WRONLY, 0, 0)
+    await volume.write(handle, 0, data)
+    await volume.release(handle)
+    return handle.ino
+
+
+@pytest.mark.parametrize("existed", [False, True])
+async def test_a_creation_that_outlasts_locks_neither_cuts_nor_opens(existed: bool, autojump_clock: object) -> None:
+    """As of a database's journal, which is that of whoever has the lock now."""
+    world = World()
+    async with world.mount() as volume, world.mount() as other:
+        if existed:
+            await put(other, b"journal", b"old")
+        await take_lock(volume)
+        world.member.after.append(answer := Gate(submits(api.Make)))
+
+        async def create() -> None:
+            with pytest.raises(FsError, match="have ended with the session"):
+                await volume.create(ROOT_INO, b"journal", 0o644, os.O_RDWR | os.O_TRUNC, 0, 0)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(create)
+            await answer.reached.wait()
+            world.member.after.clear()
+            world.expire(volume._session.id)
+            ino = await put(other, b"journal", b"theirs")
+            await volume._session.renew()
+            await trio.testing.wait_all_tasks_blocked()
+            answer.opened.set()
+        assert await contents(other, ino) == b"theirs" and not volume._files.opened(ino)
+
+
+async def test_nor_does_an_open_that_has_waited_for_a_removal(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume, world.mount() as other:
+        ino = await put(volume, b"f", b"theirs")
+        await take_lock(volume)
+
+        async def empty() -> None:
+            with pytest.raises(FsError, match="have ended with the session"):
+                await volume.open(ino, os.O_WRONLY | os.O_TRUNC)
+
+        async with trio.open_nursery() as nursery:
+            with volume._holds.removing(ino):  # of another of its names
+                nursery.start_soon(empty)
+                await trio.testing.wait_all_tasks_blocked()
+                world.expire(volume._session.id)
+                await volume._session.renew()
+        assert await contents(other, ino) == b"theirs" and not volume._files.opened(ino)
