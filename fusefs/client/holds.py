@@ -193,12 +193,12 @@ class Holds:
         while (event := self._removing.get(ino)) is not None or ino in self._doubted:
             if event is None:
                 await self._resolve(ino, deadline)
-                continue
-            with trio.move_on_at(deadline) as scope:
-                await event.wait()
-            if scope.cancelled_caught:
-                raise FsError(Code.TIMEOUT, f"inode {ino} is being removed, without an answer in time")
-            await self._session.ready(deadline)
+            else:
+                with trio.move_on_at(deadline) as scope:
+                    await event.wait()
+                if scope.cancelled_caught:
+                    raise FsError(Code.TIMEOUT, f"inode {ino} is being removed, without an answer in time")
+            await self._session.ready(deadline)  # it may have ended during either wait
 
     async def _resolve(self, ino: int, deadline: float) -> None:
         """STALE where a removal was made after all."""

@@ -10,7 +10,7 @@ import trio.testing
 
 from fusefs.client.volume import Volume
 from metadata import api
-from node.wire.errors import FsError
+from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 
 from .world import Gate, World, contents, submits
@@ -74,3 +74,30 @@ async def test_nor_does_an_open_that_has_waited_for_a_removal(autojump_clock: ob
                 world.expire(volume._session.id)
                 await volume._session.renew()
         assert await contents(other, ino) == b"theirs" and not volume._files.opened(ino)
+
+
+async def test_a_file_that_is_opened_between_two_sessions_belongs_to_the_next(autojump_clock: object) -> None:
+    """The open asks whether a removal was made after all, and the session ends before the answer is there."""
+    world = World()
+    async with world.mount() as volume, world.mount() as other:
+        ino = await put(volume, b"f", b"old")
+        with pytest.raises(FsError), volume._holds.removing(ino):
+            raise FsError(Code.TIMEOUT, "injected")
+        world.member.after.append(answer := Gate(lambda request: isinstance(request, api.Read)))
+        world.member.before.append(opening := Gate(lambda request: isinstance(request, api.OpenSession)))
+
+        async def write() -> None:
+            handle = await volume.open(ino, os.O_WRONLY)
+            await volume.write(handle, 0, b"new")
+            await volume.fsync(handle)
+            await volume.release(handle)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write)
+            await answer.reached.wait()
+            world.expire(volume._session.id)
+            await volume._session.renew()
+            answer.opened.set()
+            await trio.testing.wait_all_tasks_blocked()
+            opening.opened.set()
+        assert await contents(other, ino) == b"new"
