@@ -29,8 +29,8 @@ class DirHandle:
     """
 
     __slots__ = (
-        "ino", "whole", "unchanged", "kept", "unleased", "thread", "times_lost", "trail", "bare", "_start", "_page",
-        "_end", "_marks",
+        "ino", "whole", "unchanged", "kept", "unleased", "thread", "times_lost", "trail", "bare", "session",
+        "_start", "_page", "_end", "_marks",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
@@ -47,6 +47,7 @@ class DirHandle:
         """Forget what was read: rewinddir(3)."""
         self.trail = 0  # of ``Trails.begin``
         self.bare = False  # attributes would be forgotten before the reader comes to look at the files
+        self.session = 0  # under which the page was read
         self._start = 0  # offset of the first entry of the page
         self._page: list[tuple[bytes, Attr]] = []
         self._end = False  # nothing follows the page
@@ -157,9 +158,11 @@ class Directories:
         be a ``sketch`` for attributes."""
         if offset == 0:
             handle.restart()
-        rest = handle.rest(offset, REST_MAX)
-        if rest:
-            return await self._renewed(rest)
+        if rest := handle.rest(offset, REST_MAX):
+            rest = await self._renewed(rest)
+            # Else it may show changes that were lost, and leases vouch for those that have their versions now
+            if handle.session == self._session.standing:
+                return rest
         if handle.ends(offset):
             return []
         before = handle.before(offset)
@@ -224,6 +227,7 @@ class Directories:
         self._found(handle.ino, page)
         self._trails.listed(handle.ino, handle.trail, page)
         handle.turn(offset, page, end)
+        handle.session = self._session.id
         self._weigh(handle)
         if end:
             self._session.leases.read_out(handle.ino)

@@ -13,7 +13,7 @@ from metadata import api
 from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 
-from .world import Gate, World, contents, submits
+from .world import Gate, World, contents, own_directory, submits
 
 
 async def take_lock(volume: Volume) -> None:
@@ -101,3 +101,26 @@ async def test_a_file_that_is_opened_between_two_sessions_belongs_to_the_next(au
             await trio.testing.wait_all_tasks_blocked()
             opening.opened.set()
         assert await contents(other, ino) == b"new"
+
+
+async def test_an_open_directory_does_not_read_on_in_what_was_lost(autojump_clock: object) -> None:
+    """Another mount's change has the version that was foretold for the lost one, so the kernel would keep the entry."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        directory = await own_directory(volume)
+        ino = (await volume.mknod(directory, b"second", 0o100644, 0, 0, 0)).ino
+        await volume.syncfs()
+        world.member.before.append(batch := Gate(submits(api.SetAttr)))
+        lost = await volume.setattr(ino, mode=0o666)
+        handle = volume.opendir(directory)
+        first, _ = await volume.readdir(handle, 0)  # the kernel has room for one
+        await batch.reached.wait()
+        world.member.before.clear()
+        world.expire(volume._session.id)
+        batch.opened.set()
+        async with world.mount() as other:
+            theirs = await other.setattr(ino, mode=0o600)
+        assert (await volume.lookup(directory, b"second")).version == theirs.version == lost.version
+        assert [(name, attr.mode) for name, attr, _ in await volume.readdir(handle, first[2])] == [
+            (b"second", theirs.mode)
+        ]
