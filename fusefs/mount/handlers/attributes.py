@@ -121,6 +121,7 @@ class AttributeHandlers(Handlers):
                 drop_setgid=bool(may_lose_setgid) and await self._loses_setgid(inode, ctx),
                 handle=handle,
             )
+            self._still_changes(ctx)
             if fields.update_uid or fields.update_gid:
                 changed = await self._as_owner(inode, ctx, change)
             else:
@@ -165,6 +166,7 @@ class AttributeHandlers(Handlers):
         strips = differs and not differs & ~(attr.mode & SETID)  # a kernel that does it itself asks as the writer
         if not strips and not may_override(ctx.pid, attr.uid):
             raise FsError(Code.PERMISSION, f"inode {inode} belongs to another user")
+        self._still_changes(ctx)
         return await change(owner=attr.uid)
 
     async def _check_group(self, inode: int, gid: int, ctx: pyfuse3.RequestContext) -> None:
@@ -217,6 +219,7 @@ class AttributeHandlers(Handlers):
         with self.complaints.queues.holding(inode, ctx.pid, "xattr"):
             drop_setgid = name == acl.ACCESS and await self._loses_setgid(inode, ctx)
             change = partial(self.volume.setxattr, inode, name, value, flags, drop_setgid=drop_setgid)
+            self._still_changes(ctx)
             await (self._as_owner(inode, ctx, change) if name in ACLS else change())
         if self.incapable is not None:  # who looked meanwhile may have found none
             self.incapable.forget((inode,))

@@ -299,6 +299,11 @@ class Handlers(pyfuse3.Operations):
         self.misled.changes(ctx.pid)
         self.complaints.gaps.changes(ctx.pid, ino)
 
+    def _still_changes(self, ctx: pyfuse3.RequestContext) -> None:
+        """After a wait between ``_changes`` and the change. IO: the caller's locks have ended meanwhile, which the
+        volume cannot tell of what it is asked for under the next session."""
+        self.misled.changes(ctx.pid)
+
     @contextmanager
     def _syncing(self, handle: Handle | DirHandle, thread: int) -> Iterator[None]:
         """Around a sync, for which the kernel holds the inode's lock: others of the same inode queue behind it."""

@@ -74,7 +74,7 @@ class FileHandlers(Handlers):
     @handler
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:
         self.files.check_room()
-        if flags & (os.O_ACCMODE | os.O_TRUNC):
+        if changes := flags & (os.O_ACCMODE | os.O_TRUNC):
             self._changes(ctx, inode)
         else:
             self._heard(ctx)
@@ -85,6 +85,8 @@ class FileHandlers(Handlers):
                 if self.kernel.disputed(inode):
                     await check_access(self.volume, inode, wanted_by(flags), ctx)
                 drop_setgid = truncates and await self._loses_setgid(inode, ctx)
+                if changes:
+                    self._still_changes(ctx)
                 handle = await self.volume.open(inode, flags, ctx.uid, drop_setgid=drop_setgid)
             except FsError as error:
                 if error.code is Code.STALE:

@@ -177,6 +177,7 @@ class NameHandlers(Handlers):
                 if error.code not in (Code.NOT_FOUND, Code.STALE):
                     raise
         others = [owner for owner in owners - {ctx.uid} if may_override(ctx.pid, owner)]
+        self._still_changes(ctx)
         await change(owners=(ctx.uid, *others))
 
     @locked
