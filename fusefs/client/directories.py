@@ -29,7 +29,7 @@ class DirHandle:
     """
 
     __slots__ = (
-        "ino", "whole", "unchanged", "kept", "unleased", "thread", "times_lost", "trail", "bare", "session",
+        "ino", "whole", "unchanged", "kept", "unleased", "thread", "times_lost", "trail", "bare", "disproofs",
         "_start", "_page", "_end", "_marks",
     )  # fmt: skip
 
@@ -47,7 +47,7 @@ class DirHandle:
         """Forget what was read: rewinddir(3)."""
         self.trail = 0  # of ``Trails.begin``
         self.bare = False  # attributes would be forgotten before the reader comes to look at the files
-        self.session = 0  # under which the page was read
+        self.disproofs = 0  # ``Files.disproofs`` when the page was read
         self._start = 0  # offset of the first entry of the page
         self._page: list[tuple[bytes, Attr]] = []
         self._end = False  # nothing follows the page
@@ -161,7 +161,7 @@ class Directories:
         if rest := handle.rest(offset, REST_MAX):
             rest = await self._renewed(rest)
             # Else it may show changes that were lost, and leases vouch for those that have their versions now
-            if handle.session == self._session.standing:
+            if handle.disproofs == self._files.disproofs:
                 return rest
         if handle.ends(offset):
             return []
@@ -227,7 +227,7 @@ class Directories:
         self._found(handle.ino, page)
         self._trails.listed(handle.ino, handle.trail, page)
         handle.turn(offset, page, end)
-        handle.session = self._session.id
+        handle.disproofs = self._files.disproofs
         self._weigh(handle)
         if end:
             self._session.leases.read_out(handle.ino)

@@ -196,6 +196,7 @@ class Files:
         self._files: dict[int, File] = {}
         self._newest: OrderedDict[int, Attr] = OrderedDict()
         self._bounds: OrderedDict[int, dict[int, int]] = OrderedDict()  # ``File.extents``
+        self.disproofs = 0  # how often attributes that were shown here have turned out never to come true
 
     def __len__(self) -> int:
         return len(self._files)
@@ -241,6 +242,11 @@ class Files:
         if file is not None:
             file.known, file.end_known = None, file.end_known and not end
 
+    def disproved(self, ino: int) -> None:
+        """``doubt`` an inode whose change is lost."""
+        self.disproofs += 1
+        self.doubt(ino)
+
     def clear(self, successor: int = 0) -> list[File]:
         """Forget them, because their session has ended; return them. But those that are only read go on under the
         incarnation ``successor``, unless that is 0: numbers of inodes are not given twice, so they find the same file,
@@ -251,6 +257,7 @@ class Files:
         for file in self:
             file.incarnation, file.known, file.incapable_at = successor, None, None
             file.forget_bounds()
+        self.disproofs += 1
         self._newest.clear()
         self._bounds.clear()
         return files

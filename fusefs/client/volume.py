@@ -201,7 +201,7 @@ class Volume:
     def _disproved(self, ino: int) -> None:
         """Drop the attributes that were predicted for an inode, so that the service is asked."""
         self._session.leases.facts.drop(ino)
-        self._files.doubt(ino)
+        self._files.disproved(ino)
 
     def _lost(self, relied: bool) -> bool:
         """The session has ended: its open files fail from now on; those only read survive, unless locks or changes were

@@ -124,3 +124,18 @@ async def test_an_open_directory_does_not_read_on_in_what_was_lost(autojump_cloc
         assert [(name, attr.mode) for name, attr, _ in await volume.readdir(handle, first[2])] == [
             (b"second", theirs.mode)
         ]
+
+
+async def test_nor_in_a_size_whose_bytes_a_full_disk_has_refused(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        directory = await own_directory(volume)
+        file, _ = await volume.create(directory, b"second", 0o644, os.O_WRONLY, 0, 0)
+        world.store.full = True
+        await volume.write(file, 0, b"x" * 100_000)
+        await volume.release(file)
+        handle = volume.opendir(directory)
+        first, second = await volume.readdir(handle, 0)
+        assert second[1].size
+        await trio.sleep(5)
+        assert [attr.size for _, attr, _ in await volume.readdir(handle, first[2])] == [0]
