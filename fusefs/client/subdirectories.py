@@ -31,6 +31,7 @@ WINDOW_MIN, WINDOW_MAX = 8, 128  # directories
 BELOW_MAX = 4 * WINDOW_MAX  # directories, of all levels below a window
 ENTRIES_MAX = 2048  # in one question, as far as their sizes tell
 SIBLINGS_MAX = 4096  # of one walk
+ALL_SIBLINGS_MAX = 8 * SIBLINGS_MAX  # of all walks, which keep their attributes
 STRETCH = 1024  # names, of a directory that has more
 STRAYS = 8  # listings outside of it before another one is looked for, which costs as much as a question or two
 WALKS_MAX = 64
@@ -97,7 +98,7 @@ class Subdirectories:
         self._coming = coming
         self._parents: OrderedDict[int, tuple[int, bytes]] = OrderedDict()  # directory -> where it was seen last
         self._walks: OrderedDict[int, _Walk] = OrderedDict()  # by directory
-        self._entered: OrderedDict[int, _Walk] = OrderedDict()  # directories that were listed last -> as part of what
+        self._entered: OrderedDict[int, int] = OrderedDict()  # directories that were listed last -> whose walk it was
         self._fetched = 0
 
     def seen(self, parent: int, entries: Iterable[tuple[bytes, Attr]]) -> None:
@@ -115,7 +116,7 @@ class Subdirectories:
         parent, name = self._parents.pop(ino, (0, b""))
         if not parent or not self._session.leases.on:
             return
-        above = self._entered.get(parent)
+        above = self._walks.get(self._entered.get(parent, 0))
         if above is not None:
             above.deep = True
         if self._session.leases.facts.size(ino) == 0:
@@ -129,7 +130,7 @@ class Subdirectories:
         self._order.step(walk.course, name, ino)
         if ino not in walk.places:
             return
-        self._entered[ino] = walk
+        self._entered[ino] = parent
         if len(self._entered) > WALKS_MAX:
             self._entered.popitem(last=False)
         walk.reach(walk.places[ino])
@@ -170,7 +171,7 @@ class Subdirectories:
 
     def _walk(self, parent: int, entries: Iterable[tuple[bytes, Attr]]) -> _Walk:
         walk = self._walks[parent] = _Walk([attr for _, attr in entries], self._order)
-        if len(self._walks) > WALKS_MAX:
+        while len(self._walks) > WALKS_MAX or sum([len(one.order) for one in self._walks.values()]) > ALL_SIBLINGS_MAX:
             self._walks.popitem(last=False)
         return walk
 

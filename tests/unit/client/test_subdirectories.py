@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Sequence
+from itertools import product
 
 import pytest
 import trio.testing
@@ -154,3 +155,20 @@ async def test_a_bug_in_fetching_ahead_does_not_end_the_mount(
             assert len(await names(volume, ino)) == 1
     assert "unexpectedly" in caplog.text
     caplog.clear()
+
+
+async def test_the_directories_of_all_walks_have_one_bound(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(subdirectories, "ALL_SIBLINGS_MAX", 25)
+    world = LeasingWorld()
+    async with world.mount(leases=False) as volume:
+        for path in product(range(4), range(10), [0]):
+            parent = ROOT_INO
+            for name in map(name_of, path):
+                found = dict(await names(volume, parent)).get(name)
+                parent = found or (await volume.mkdir(parent, name, 0o755, 0, 0)).ino
+    async with world.mount() as volume:
+        for _, top in await names(volume, ROOT_INO):
+            await names(volume, (await names(volume, top))[0][1])
+        assert sorted([len(walk.order) for walk in volume._subdirectories._walks.values()]) == [4, 10, 10]
