@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 KEPT_S = 5.0  # the kernel comes at once, or not at all
 LOOK_S = 1.0  # how much longer it may take until what nobody has come for is given back
 UNSEEN_MAX = 64  # such places
+PAUSE_S = 0.005  # until a name is looked up again whose file is gone
 
 
 class Reopening:
@@ -53,9 +54,12 @@ class Reopening:
         try:
             handle = await self._volume.open(attr.ino, 0)
         except FsError as error:
-            if error.code is Code.STALE:
-                return False
-            raise
+            if error.code is not Code.STALE:
+                raise
+            # A renewal may have told of its removal before the recall of its name has come. Then both are answered
+            # from memory, and to ask again at once would let nothing else run until the lease has ended
+            await trio.sleep(PAUSE_S)
+            return False
         place = thread or -1 - attr.ino % UNSEEN_MAX
         _, before = self._threads.get(place, (0.0, None))  # opening may have taken longer than it was waited for
         self._threads[place] = self._now_s() + KEPT_S, handle

@@ -16,6 +16,8 @@ from fusefs.client.volume import Volume
 from fusefs.mount import reopening
 from fusefs.mount.operations import Operations
 from node.wire.types import ROOT_INO
+from tests.unit.client.test_leases import Truth, with_two_mounts
+from tests.unit.client.test_recalls import look_after
 from tests.unit.client.world import World
 from tests.unit.mount.test_operations import CTX, FakeDropper
 
@@ -75,6 +77,40 @@ async def test_what_is_replaced_before_it_is_kept_is_looked_up_once_more(monkeyp
         info = await operations.open(found.st_ino, os.O_RDONLY, CTX)
         assert bytes(await operations.read(info.fh, 0, 9)) == b"second"
         await operations.release(info.fh)
+
+
+def test_a_name_whose_recall_is_late_does_not_stop_the_mount(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A renewal has told that the file is gone, and a lease still says that the name means it."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        operations, lookup, times_s = Operations(first, FakeDropper()), first.lookup, []
+
+        async def counted(parent: int, name: bytes) -> object:
+            times_s.append(trio.current_time())
+            assert times_s.count(times_s[-1]) < 100, "nothing else runs, not the recall either"
+            return await lookup(parent, name)
+
+        await replace(second, b"first")
+        await second.syncfs()
+        truth.leasing.table._cool_s = 100.0
+        for volume in (first, second):
+            await volume.lookup(ROOT_INO, b"f")  # so nobody has it exclusively
+        found = await operations.lookup(ROOT_INO, b"f", CTX)
+        truth.lose_recall = lambda: True
+        truth.nursery.start_soon(second.unlink, ROOT_INO, b"f")
+        await trio.sleep(0.1)
+        await first._session.renew()
+        truth.lose_recall = lambda: False
+        truth.nursery.start_soon(look_after, truth)
+        with pytest.raises(pyfuse3.FUSEError) as caught:
+            await operations.open(found.st_ino, os.O_RDONLY, CTX)
+        assert caught.value.errno == errno.ESTALE
+        monkeypatch.setattr(first, "lookup", counted)
+        with pytest.raises(pyfuse3.FUSEError) as caught:
+            await operations.lookup(ROOT_INO, b"f", CTX)
+        assert caught.value.errno == errno.ENOENT
+
+    with_two_mounts(scene)
 
 
 class Files:
