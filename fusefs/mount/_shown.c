@@ -17,6 +17,7 @@
 #define PLACES 1024
 #define TRIES 4 /* who asks for what is missing again and again is answered by Python, which has the kernel keep it */
 #define REMEMBERED_NS 1000000000u
+#define TIDY_NS 100000000u
 
 static struct place {
     fuse_ino_t ino;
@@ -29,11 +30,23 @@ static struct place {
 } places[PLACES];
 
 static uint64_t answered, missed;
+static uint64_t tidied_ns;
 
 static void hide_place(struct place *place)
 {
     place->until_ns = 0;
     Py_CLEAR(place->names);
+}
+
+/* Nobody hides a directory that is left alone, and its names may be megabytes that no budget counts any more. */
+static void tidy(uint64_t now)
+{
+    if (now < tidied_ns + TIDY_NS)
+        return;
+    tidied_ns = now;
+    for (int i = 0; i < PLACES; i++)
+        if (now >= places[i].until_ns)
+            hide_place(&places[i]);
 }
 
 void shown_begin(void)
@@ -108,6 +121,7 @@ PyObject *show(PyObject *module, PyObject *const *arguments, Py_ssize_t count)
     if (PyErr_Occurred() || !stat_of(arguments[0], unit, &attr))
         return NULL;
     uint64_t now = clock_ns();
+    tidy(now);
     struct place *place = &places[attr.st_ino % PLACES];
     if (place->ino != attr.st_ino) {
         if (place->answered_ns + REMEMBERED_NS > now)

@@ -263,3 +263,22 @@ def test_that_ends_when_the_directory_is_this_mounts_again(
     assert not cache.attr_s(attr(5))
     cache.show(5)
     assert cache.made_s(5, b"n", attr(6), new=True)[0]
+
+
+def test_the_extension_lets_go_of_names_that_it_shows_no_more() -> None:
+    """Nothing hides a directory that was filled and left, and its names count in no budget once they are evicted."""
+    script = """
+        import sys, time
+        from fusefs.mount.interpose import extension as table
+        from tests.unit.mount.attrs import attr
+
+        over, valid = {b"x": 7}, {b"y": 8}
+        held = sys.getrefcount(over)
+        table.show(attr(5), 4096, 0.01, over)
+        table.show(attr(6), 4096, 1000.0, valid)
+        time.sleep(0.2)
+        table.show(attr(7), 4096, 10.0, None)
+        assert (sys.getrefcount(over), sys.getrefcount(valid)) == (held, held + 1)
+    """
+    ended = subprocess.run([sys.executable, "-c", textwrap.dedent(script)], capture_output=True, text=True)
+    assert not ended.returncode, ended.stderr
