@@ -13,6 +13,7 @@ those of the last that were recalled or have come are remembered without a lease
 from __future__ import annotations
 
 import stat
+import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Optional
@@ -30,6 +31,7 @@ ABSENT = 0  # instead of an inode number: there is no such name
 _RECORD_BYTES = 700
 _NAME_BYTES = 130
 _EXTENT_BYTES = 220
+_TABLE_BYTES, _SLOT_BYTES = 512, 160  # more than a dict takes, and each entry in it, just after it has grown
 _LISTED_BYTES = _RECORD_BYTES + _NAME_BYTES + 32
 FILLED_SHARE = 0.75  # of all, by one directory that nobody has asked to list
 RECALLED_MAX = 1024  # inodes
@@ -335,9 +337,7 @@ class Facts:
         """What a name means; ABSENT: nothing."""
         record = self.take(parent)
         if not ino and record.complete:  # what is not there does not exist
-            if record.names.pop(name, None) is not None:
-                record.order = None
-                self._weigh(record, -_NAME_BYTES - len(name))
+            self._remove_name(record, name)
             return
         if name not in record.names:
             self._weigh(record, _NAME_BYTES + len(name))
@@ -367,8 +367,20 @@ class Facts:
         record.complete = False
         record.listed = None
         record.order = None
-        if record.names.pop(name, None) is not None:
-            self._weigh(record, -_NAME_BYTES - len(name))
+        self._remove_name(record, name)
+
+    def _remove_name(self, record: Record, name: bytes) -> None:
+        """A dict never shrinks by itself, and an emptied directory would keep the table of all names that it has had.
+        It stays the same object: the mount's extension may be looking names up in it."""
+        names = record.names
+        if names.pop(name, None) is None:
+            return
+        record.order = None
+        self._weigh(record, -_NAME_BYTES - len(name))
+        if sys.getsizeof(names) > _TABLE_BYTES + _SLOT_BYTES * len(names):
+            left = list(names.items())
+            names.clear()
+            names.update(left)
 
     def listed(self, ino: int, after: bytes, last: bytes, end: bool) -> None:
         """All names after one and up to ``last`` were put; with ``end`` there are no others behind."""

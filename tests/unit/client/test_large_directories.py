@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import stat
+import sys
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from operator import itemgetter
@@ -257,3 +258,19 @@ async def test_directories_that_are_left_open_keep_little_and_are_read_on(monkey
             while page := await volume.readdir(handle, offset):
                 rest, offset = rest + [name for name, _, _ in page], page[-1][2]
             assert rest == names[stop:]
+
+
+@pytest.mark.parametrize("known", [True, False])
+def test_a_directory_that_was_emptied_takes_no_more_memory_than_it_counts_for(known: bool) -> None:
+    remembered, names = facts.Facts(1 << 30), [b"%d" % number for number in range(6000)]
+    record = remembered.take(5)
+    record.complete, shown = True, record.names
+    for name in names:
+        remembered.put_name(5, name, 7)
+    for name in names[3:]:
+        if known:
+            remembered.put_name(5, name, facts.ABSENT)
+        else:
+            remembered.drop_name(5, name)
+    assert sys.getsizeof(record.names) <= remembered.bytes
+    assert record.names is shown and shown == dict.fromkeys(names[:3], 7)
