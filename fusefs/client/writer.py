@@ -43,6 +43,7 @@ IN_FLIGHT_MAX = 4  # requests to one server
 BATCH_BYTES = 2 * MIB  # enough waiting to begin another request beside those in flight
 LAG_BYTES_MAX = 8 * MIB  # beyond, a server is not given what is durable without it
 STUCK_BYTES_MAX = 32 * MIB  # nor is that kept until it answers again
+STUCK_ALL_BYTES_MAX = 2 * STUCK_BYTES_MAX  # for all servers together: those of one host hang at once
 CHAIN_BYTES_MIN = 64 * KIB  # smaller blocks go to each server, many in one request
 CHAIN_TIMEOUT_S = 3.0  # then its blocks are given to each server
 CHAIN_AVOIDED_S = 10.0
@@ -153,6 +154,10 @@ class _Outbox:
         self.pace = Pace(TRY_TIMEOUT_S)
         self.moved_s = -math.inf  # when it took something last
         self.moves_until_s = -math.inf  # until when it is believed to go on by that
+
+    def spare_bytes(self) -> int:
+        """How much waits that is durable without it. That counts against no bound of dirty bytes any more."""
+        return sum([len(item.encoded.frame) for item in self.waiting if item.needed <= 0])
 
     def keep(self, wanted: Callable[[_Item], bool]) -> None:
         """Let go of all others that wait."""
@@ -335,7 +340,18 @@ class Writer:
             attempt.done.set()
         for route in touched:
             self._pump(route)
+        self._shed()
         return attempt
+
+    def _shed(self) -> None:
+        """Where too much waits that is durable already, leave to repair what waits for those who lag most."""
+        if sum([outbox.waiting_bytes for outbox in self._outboxes.values()]) <= STUCK_ALL_BYTES_MAX:
+            return
+        kept_bytes = 0
+        for outbox in sorted(self._outboxes.values(), key=_Outbox.spare_bytes):
+            kept_bytes += outbox.spare_bytes()
+            if kept_bytes > STUCK_ALL_BYTES_MAX:
+                outbox.keep(lambda item: item.needed > 0)
 
     def _routes(self, servers: Sequence[int], size_bytes: int) -> Sequence[Route]:
         """The ways of a block: one chain, or each server."""
