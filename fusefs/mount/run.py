@@ -426,7 +426,7 @@ class _Kernel:
         operations.extend, operations.void = self._notifier.extend, self._notifier.forget_attributes
         operations.forget_pages = self._notifier.forget_pages
         self._crossings.watch(self._notifier.idle)
-        self._pruner = Pruner(operations.kernel, self._notifier, limits.kernel_inodes_bytes)
+        self._pruner = Pruner(operations.kernel, operations.whereabouts, self._notifier, limits.kernel_inodes_bytes)
         nursery.start_soon(self._pruner.run)
         if leasing:
             cache = KernelCache(

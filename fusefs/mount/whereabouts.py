@@ -29,6 +29,9 @@ class Whereabouts:
         self._parents: dict[int, int] = {}  # under which it has each, also without a name; 0: one of several
         self._refused: dict[int, Name] = {}  # by thread
 
+    def __len__(self) -> int:
+        return len(self._parents)
+
     def told(self, parent: int, name: bytes, attr: Attr | None) -> None:
         """The kernel is told what a name means; None: nothing."""
         if attr is not None and stat.S_ISDIR(attr.mode) and name not in (b".", b".."):
