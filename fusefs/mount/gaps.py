@@ -6,6 +6,8 @@ what was done on it; so a thread has lost something if its last change is lost, 
 
 A change that was over before the first of the lost ones was made has arrived, also if it is of the same inode. One of a
 file lasts for as long as the thread has that open for writing.
+
+The one before the last counts too until that is answered: it may be lost while the handler waits, which then goes on.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, Optional
 
 from msgspec import Struct
 
@@ -25,6 +27,7 @@ class _Change(Struct, gc=False):
     ino: int
     losses: int  # that there had been when it began
     over_s: float = math.inf
+    before: Optional[_Change] = None  # the thread's change before, while this one is under way
 
 
 class _Loss(NamedTuple):
@@ -56,22 +59,29 @@ class Gaps:
     def changes(self, thread: int, ino: int) -> None:
         """A thread asks for a change of an inode, or of a name in it. IO: its change before that is lost."""
         last = self._last.pop(thread, None)
-        if last is not None and self._lost and self._is_lost(thread, last):
-            self.on_told()
-            raise FsError(Code.IO, f"what thread {thread} has done to inode {last.ino} is lost")
-        self.made(thread, ino)
+        if last is not None:
+            last.before = None
+            self._refuse(thread, last)
+        self._begin(thread, ino, last)
+
+    def still_changes(self, thread: int) -> None:
+        """That change has waited, and is about to be made. IO: the one before it was lost meanwhile."""
+        last = self._last.get(thread)
+        if last is not None and last.before is not None:
+            self._refuse(thread, last.before)
 
     def made(self, thread: int, ino: int) -> None:
         """That change has made an inode, whose bytes may be lost although its name is not."""
-        self._last[thread] = _Change(ino, self._losses)
-        if len(self._last) > GAP_THREADS_MAX:
-            del self._last[next(iter(self._last))]
+        last = self._last.get(thread)
+        self._begin(thread, ino, None if last is None else last.before)
 
     def returns(self, thread: int) -> None:
         """A request of this thread is answered. Of 0 that tells nothing: it stands for all that cannot be seen."""
         last = self._last.get(thread)
         if last is not None and thread and last.over_s == math.inf:
-            last.over_s = self._now_s()
+            last.over_s, before, last.before = self._now_s(), last.before, None
+            if before is not None and self._lost and self._is_lost(thread, before):
+                self._last[thread] = before  # too late for this change: the next one fails
 
     def closed(self, thread: int, ino: int) -> None:
         """A file is released through which this thread may have written until now."""
@@ -83,6 +93,17 @@ class Gaps:
         """A call of this thread fails. One error is enough: who tries again shall succeed."""
         if isinstance(error, FsError) and error.code is Code.IO:
             self._last.pop(thread, None)
+
+    def _begin(self, thread: int, ino: int, before: Optional[_Change]) -> None:
+        self._last[thread] = _Change(ino, self._losses, before=before)
+        if len(self._last) > GAP_THREADS_MAX:
+            del self._last[next(iter(self._last))]
+
+    def _refuse(self, thread: int, change: _Change) -> None:
+        if self._lost and self._is_lost(thread, change):
+            self._last.pop(thread, None)
+            self.on_told()
+            raise FsError(Code.IO, f"what thread {thread} has done to inode {change.ino} is lost")
 
     def _is_lost(self, thread: int, change: _Change) -> bool:
         self._expire()

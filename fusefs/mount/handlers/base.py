@@ -300,9 +300,10 @@ class Handlers(pyfuse3.Operations):
         self.complaints.gaps.changes(ctx.pid, ino)
 
     def _still_changes(self, ctx: pyfuse3.RequestContext) -> None:
-        """After a wait between ``_changes`` and the change. IO: the caller's locks have ended meanwhile, which the
-        volume cannot tell of what it is asked for under the next session."""
+        """After a wait between ``_changes`` and the change. IO: the caller's locks or last change were lost
+        meanwhile, which the volume cannot tell of what it is asked for under the next session."""
         self.misled.changes(ctx.pid)
+        self.complaints.gaps.still_changes(ctx.pid)
 
     @contextmanager
     def _syncing(self, handle: Handle | DirHandle, thread: int) -> Iterator[None]:

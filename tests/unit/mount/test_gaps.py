@@ -117,3 +117,21 @@ async def test_one_error_is_enough(call: str, code: Code) -> None:
             await operations.unlink(1, b"original", ctx)
         assert caught.value.errno == errno.EIO
     await operations.unlink(1, b"original", ctx)
+
+
+@pytest.mark.parametrize("creates", [False, True])
+@pytest.mark.parametrize("lost", ["meanwhile", "afterwards"])
+def test_what_is_lost_while_the_next_change_is_under_way_fails_the_one_after(lost: str, creates: bool) -> None:
+    """As one that the service refuses, while the next waits behind it."""
+    gaps = Gaps(float)
+    gaps.changes(10, 5)
+    gaps.returns(10)
+    gaps.changes(10, 6)
+    if lost == "meanwhile":
+        gaps.lost(5, 0.0)
+    if creates:
+        gaps.made(10, 7)
+    gaps.returns(10)
+    if lost == "afterwards":
+        gaps.lost(5, 0.0)
+    assert refused(gaps, 10) == (lost == "meanwhile") and not refused(gaps, 10)

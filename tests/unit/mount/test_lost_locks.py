@@ -13,7 +13,7 @@ from fusefs.mount.operations import Operations
 from metadata import acl
 from node.wire.types import ROOT_INO
 from tests.unit.client.test_next_session import put, take_lock
-from tests.unit.client.world import World
+from tests.unit.client.world import World, contents
 from tests.unit.mount.test_operations import FakeDropper, fields
 from tests.unit.mount.test_rights import USER
 
@@ -50,3 +50,40 @@ async def test_nothing_is_changed_after_such_a_question(call: str, monkeypatch: 
         with pytest.raises(pyfuse3.FUSEError) as refused:
             await calls[call]()
         assert (refused.value.errno, await other.lookup(ROOT_INO, b"f")) == (errno.EIO, before)
+
+
+@pytest.mark.parametrize("call", ["open", "truncate"])
+async def test_nor_where_that_finds_the_file_before_lost(
+    call: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """As `cp -r` over an older copy, which would end with 0 and a gap."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        first, second = await put(volume, b"a", b"old"), await put(volume, b"b", b"old")
+        await volume.syncfs()
+        operations = Operations(volume, FakeDropper())
+        volume.losses.on_unheard = operations.complaints.gaps.lost
+        volume._session.journal.delay_s = 1000.0
+        info = await operations.open(first, os.O_WRONLY | os.O_TRUNC, USER)
+        await operations.write(info.fh, 0, b"new")
+        await operations.flush(info.fh)
+        await operations.release(info.fh)
+        world.expire(volume._session.id)
+        getattr_ = volume.getattr
+
+        async def too_late(ino: int) -> Any:
+            await volume._session.renew()
+            return await getattr_(ino)
+
+        monkeypatch.setattr(volume, "getattr", too_late)
+        wanted = pyfuse3.EntryAttributes()
+        wanted.st_size = 0
+        calls = {
+            "open": lambda: operations.open(second, os.O_WRONLY | os.O_TRUNC, USER),
+            "truncate": lambda: operations.setattr(second, wanted, fields("size"), None, USER),
+        }
+        with pytest.raises(pyfuse3.FUSEError) as refused:
+            await calls[call]()
+        assert refused.value.errno == errno.EIO
+        assert [await contents(volume, ino) for ino in (first, second)] == [b"old", b"old"]
+        await calls[call]()  # one error is enough
