@@ -83,7 +83,7 @@ class Locking:
         self, handle: Handle, owner: int, *, flock: bool, low: int, high: int, exclusive: bool
     ) -> api.LockState:
         """Say what is in the way of a lock. The pid is 0 where its owner is on another mount."""
-        self._check(handle)
+        await self._ready(handle, self._session.deadline())
         await self._after_closes(handle.ino)  # close(2) returns before its locks have ended
         query = api.GetLock(self._session.id, handle.ino, owner, flock, low, high, exclusive)
         if self._decides(handle.ino):
@@ -144,8 +144,8 @@ class Locking:
     ) -> None:
         """Lock. LOCKED where another's is in the way, or, with ``wait``, wait until it is not: INTERRUPTED when that
         scope, not entered yet, is cancelled; DEADLOCK instead of waiting for ever. IO: the session has ended."""
-        self._check(handle)
         deadline = self._session.deadline()
+        await self._ready(handle, deadline)
         await self._after_closes(handle.ino)  # else a close that is told late would take this lock too
         if exclusive:
             self._pace.writes(handle.ino)
@@ -160,6 +160,7 @@ class Locking:
             if wait is None and not self._decides(handle.ino) and not converts:
                 query = api.GetLock(self._session.id, handle.ino, owner, flock, low, high, exclusive)
                 await self._retries.refuse(query)
+            await self._ready(handle, deadline)  # those questions may have found the session ended
         await self._after_closes(handle.ino)  # one may have come meanwhile
         self._check(handle)
         want = lockset.wanted(self._session.id, api.Lock(handle.ino, owner, flock, low, high, exclusive, pid))
@@ -195,7 +196,7 @@ class Locking:
     async def unlock(self, handle: Handle, owner: int, *, flock: bool, low: int, high: int) -> None:
         """Give up what the owner holds in a range; data written here before is committed first, or the error of that
         is raised and the lock kept."""
-        self._check(handle)
+        handle.file.check()
         if (flock, owner) not in self._owners.get(handle.ino, {}):
             return  # as after each try that was refused, in Python's mailbox
         deadline = self._session.deadline()
@@ -441,6 +442,12 @@ class Locking:
         )
 
     # --- how ------------------------------------------------------------------------------------------------------
+
+    async def _ready(self, handle: Handle, deadline: float) -> None:
+        """``_check``; but a file that is only read may have outlasted its session, and waits for the next one."""
+        handle.file.check()
+        await self._session.ready(deadline)
+        self._check(handle)
 
     def _check(self, handle: Handle) -> None:
         handle.file.check()

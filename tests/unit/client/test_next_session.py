@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 
 import pytest
 import trio
@@ -13,7 +14,7 @@ from metadata import api
 from node.wire.errors import Code, FsError
 from node.wire.types import ROOT_INO
 
-from .world import Gate, World, contents, own_directory, submits
+from .world import Gate, World, contents, once, own_directory, submits
 
 
 async def take_lock(volume: Volume) -> None:
@@ -139,3 +140,29 @@ async def test_nor_in_a_size_whose_bytes_a_full_disk_has_refused(autojump_clock:
         assert second[1].size
         await trio.sleep(5)
         assert [attr.size for _, attr, _ in await volume.readdir(handle, first[2])] == [0]
+
+
+@pytest.mark.parametrize("ended", ["before", "meanwhile"])
+@pytest.mark.parametrize("call", ["lock", "get", "unlock"])
+async def test_a_reader_that_survives_waits_with_its_locks(call: str, ended: str, autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        ino = await put(volume, b"f", b"data")
+        handle, locking = await volume.open(ino, os.O_RDONLY), volume.locking
+        world.member.before.append(opening := Gate(lambda request: isinstance(request, api.OpenSession)))
+        world.expire(volume._session.id)
+        if ended == "before":
+            await volume._session.renew()
+        elif call != "unlock":  # which asks nothing
+            world.member.before.append(once(api.Read, Code.UNKNOWN_SESSION))
+        calls = {
+            "lock": partial(locking.lock, exclusive=False, pid=1, wait=None),
+            "get": partial(locking.get, exclusive=False),
+            "unlock": locking.unlock,
+        }
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(calls[call], handle, 7, flock=False, low=0, high=0))
+            await trio.sleep(10)
+            opening.opened.set()
+        state = await locking.get(handle, 8, flock=False, low=0, high=0, exclusive=True)
+        assert state.taken == (call == "lock")
