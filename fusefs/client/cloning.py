@@ -21,6 +21,7 @@ import trio
 
 from fusefs.client.files import File
 from fusefs.client.holds import Holds
+from fusefs.client.registration import ENDED
 from fusefs.client.results import expect, raise_failed
 from fusefs.client.session import Session
 from metadata import api
@@ -78,6 +79,7 @@ class Cloner:
         self._ops: list[api.Op] = []
         self._ops_bytes = 0
         self._inos: deque[int] = deque()
+        self._incarnation = 0  # of the session that makes it all: no other may use its numbers, or holds the sources
         self._linked: dict[int, int] = {}  # inodes with several names -> their clones
         self._handing: set[int] = set()  # directories that clones are made in, and that hand down a list
         self._finishing: list[api.SetAttr] = []  # times of directories, once nothing is made in them any more
@@ -86,10 +88,14 @@ class Cloner:
         """Give ``parent`` a new name, which must not exist (EXISTS), for a clone of ``source`` and all below it.
 
         Modes, times (ctime excepted), extended attributes, hard links inside the tree and holes are kept, owners as far
-        as the user may. PERMISSION: only root may clone a device.
+        as the user may. PERMISSION: only root may clone a device. IO: the session has ended meanwhile.
         """
         try:
             return await self._clone(source, parent, name)
+        except FsError as error:
+            if error.code not in ENDED:
+                raise
+            raise FsError(Code.IO, "the session with the cluster ended before the clone was complete") from error
         finally:
             self._let_go(len(self._held))
 
@@ -99,6 +105,7 @@ class Cloner:
         if entry.gone:
             raise FsError(Code.STALE, "it was removed while it was cloned")
         place = (await self._session.query(api.GetAttr(parent), api.AttrResult)).attr
+        self._incarnation = self._session.incarnation
         closed = not stat.S_ISLNK(entry.attr.mode)  # a link has no rights
         self._cloned.ino = await self._make(parent, entry, closed=closed)
         await self._submit()  # whether the name is free shows now
@@ -271,7 +278,7 @@ class Cloner:
     async def _ino(self) -> int:
         if not self._inos:
             op = api.AllocateInos(INOS_AT_ONCE)
-            given = await self._session.change(op, api.InoRange, incarnation=self._session.incarnation)
+            given = await self._session.change(op, api.InoRange, incarnation=self._incarnation)
             self._inos.extend(range(given.first, given.first + given.count))
         return self._inos.popleft()
 
@@ -284,13 +291,12 @@ class Cloner:
     async def _submit(self) -> None:
         """Execute the batch in order; a part that is too large for one entry is cut and goes on in the next."""
         ops, self._ops, self._ops_bytes = self._ops, [], 0
-        incarnation = self._session.incarnation
         deadline = trio.current_time() + STEP_TIMEOUT_S
         singly = False  # each part of a range that was cut may be as much as one entry should do
         while ops:
             singly = singly and isinstance(ops[0], api.CloneRange)
             now = ops[:1] if singly else ops
-            results = await self._session.submit(*now, stop_on_error=True, incarnation=incarnation)
+            results = await self._session.submit(*now, stop_on_error=True, incarnation=self._incarnation)
             done = next((at for at, result in enumerate(results) if isinstance(result, api.Failed)), len(results))
             ops = ops[done:]
             if done:

@@ -311,3 +311,39 @@ async def test_a_list_that_its_place_gets_at_the_last_moment_is_not_inherited(mo
         monkeypatch.setattr(cloning.Cloner, "_ino", overtaken)
         assert not await volume.listxattr((await volume.clone(ino, ROOT_INO, b"copy")).ino)
     world.check()
+
+
+@pytest.mark.parametrize("executed", [False, True])
+async def test_a_clone_whose_session_ends_is_complete_or_says_why_not(
+    executed: bool, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """At each of its requests in turn."""
+    monkeypatch.setattr(cloning, "BATCH_OPS_MAX", 4)
+    world, left, failed = World(), 0, 0
+    async with world.mount(leases=False) as volume:
+        top = (await volume.mkdir(ROOT_INO, b"top", 0o755, 0, 0)).ino
+        for parent in (top, (await volume.mkdir(top, b"below", 0o755, 0, 0)).ino):
+            await write(volume, parent, b"f", (0, b"data"))
+        wanted = await tree_of(volume, top)
+
+        def end(request: object) -> None:
+            nonlocal left
+            left -= isinstance(request, (api.Read, api.Submit))
+            if not left:
+                left = -1
+                world.expire(volume._session.id)
+
+        for number in range(1, 100):
+            left, rules = number, world.member.after if executed else world.member.before
+            rules.append(end)
+            try:
+                cloned = await volume.clone(top, ROOT_INO, b"%d" % number)
+            except FsError as error:
+                assert error.code is Code.IO and "ended before the clone was complete" in error.detail
+                cloned, failed = None, failed + 1
+            rules.clear()
+            assert cloned is None or await tree_of(volume, cloned.ino) == wanted
+            if left > 0:
+                break
+        assert left > 0 and failed
+    world.check()
