@@ -171,6 +171,7 @@ class Subdirectories:
 
     def _walk(self, parent: int, entries: Iterable[tuple[bytes, Attr]]) -> _Walk:
         walk = self._walks[parent] = _Walk([attr for _, attr in entries], self._order)
+        self._walks.move_to_end(parent)  # it may have had one before, the oldest
         while len(self._walks) > WALKS_MAX or sum([len(one.order) for one in self._walks.values()]) > ALL_SIBLINGS_MAX:
             self._walks.popitem(last=False)
         return walk

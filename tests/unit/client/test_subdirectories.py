@@ -172,3 +172,26 @@ async def test_the_directories_of_all_walks_have_one_bound(
         for _, top in await names(volume, ROOT_INO):
             await names(volume, (await names(volume, top))[0][1])
         assert sorted([len(walk.order) for walk in volume._subdirectories._walks.values()]) == [4, 10, 10]
+
+
+async def test_a_walk_that_begins_anew_is_not_what_makes_room_for_itself(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is the oldest one, and its directory has grown."""
+    monkeypatch.setattr(subdirectories, "ALL_SIBLINGS_MAX", 5)
+    world = LeasingWorld()
+    async with world.mount(leases=False) as volume:
+        for path in product(range(2), range(2), [0]):
+            parent = ROOT_INO
+            for name in map(name_of, path):
+                found = dict(await names(volume, parent)).get(name)
+                parent = found or (await volume.mkdir(parent, name, 0o755, 0, 0)).ino
+    async with world.mount() as volume:
+        (_, top), _ = await names(volume, ROOT_INO)
+        await names(volume, (await names(volume, top))[0][1])
+        for name in (b"more", b"most"):
+            made = await volume.mkdir(ROOT_INO, name, 0o755, 0, 0)
+            await volume.mkdir(made.ino, b"below", 0o755, 0, 0)
+        await names(volume, ROOT_INO)
+        assert len(await names(volume, made.ino)) == 1
+        assert list(volume._subdirectories._walks) == [ROOT_INO]
