@@ -89,7 +89,9 @@ class DirHandle:
         raise FsError(Code.INVALID, f"offset {offset} of directory {self.ino} is not one that was handed out lately")
 
     def turn(self, offset: int, page: list[tuple[bytes, Attr]], end: bool) -> None:
-        """Put the page that begins at ``offset``."""
+        """Put the page that begins at ``offset``. Within the last one it replaces the rest of that."""
+        if offset >= self._start:
+            del self._page[offset - self._start :]
         if self._page:
             self._marks[self._start] = [name for name, _ in self._page]
             if len(self._marks) > MARKS_MAX:

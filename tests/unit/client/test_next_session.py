@@ -166,3 +166,22 @@ async def test_a_reader_that_survives_waits_with_its_locks(call: str, ended: str
             opening.opened.set()
         state = await locking.get(handle, 8, flock=False, low=0, high=0, exclusive=True)
         assert state.taken == (call == "lock")
+
+
+async def test_offsets_of_a_page_that_was_read_anew_stay_good(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """For seekdir(3), although the page before had other names there."""
+    monkeypatch.setattr("fusefs.client.directories.READDIR_PAGE_MAX", 4)
+    world = World()
+    async with world.mount() as volume:
+        for name in b"abcdefgh":
+            await put(volume, bytes([name]), b"")
+        handle = volume.opendir(ROOT_INO)
+        first, *_ = await volume.readdir(handle, 0)
+        await volume.unlink(ROOT_INO, b"b")
+        world.expire(volume._session.id)
+        await volume._session.renew()
+        page = await volume.readdir(handle, first[2])
+        await volume.readdir(handle, page[-1][2])
+        assert [page[0][0], (await volume.readdir(handle, page[0][2]))[0][0]] == [b"c", b"d"]
