@@ -25,7 +25,7 @@ from node.wire.limits import GAP_THREADS_MAX, GAP_TOLD_S
 
 class _Change(Struct, gc=False):
     ino: int
-    losses: int  # that there had been when it began
+    losses: int  # that there had been when it began, or was last found to have none
     over_s: float = math.inf
     before: Optional[_Change] = None  # the thread's change before, while this one is under way
 
@@ -60,8 +60,8 @@ class Gaps:
         """A thread asks for a change of an inode, or of a name in it. IO: its change before that is lost."""
         last = self._last.pop(thread, None)
         if last is not None:
-            last.before = None
             self._refuse(thread, last)
+            last.before, last.losses = None, self._losses  # those are not its own, also if the file is opened again
         self._begin(thread, ino, last)
 
     def still_changes(self, thread: int) -> None:

@@ -135,3 +135,16 @@ def test_what_is_lost_while_the_next_change_is_under_way_fails_the_one_after(los
     if lost == "afterwards":
         gaps.lost(5, 0.0)
     assert refused(gaps, 10) == (lost == "meanwhile") and not refused(gaps, 10)
+
+
+async def test_who_opens_a_file_after_another_has_lost_something_of_it_is_not_told(autojump_clock: object) -> None:
+    """As a shell that appends to a log now and then."""
+    operations, _ = mounted(open=handle_of(os.O_WRONLY))
+    gaps = operations.complaints.gaps
+    gaps._now_s = trio.current_time
+    gaps.changes(CTX.pid, 5)
+    gaps.returns(CTX.pid)
+    await trio.sleep(1)
+    gaps.lost(5, trio.current_time())
+    await operations.open(5, os.O_WRONLY, CTX)
+    assert not refused(gaps, CTX.pid)
