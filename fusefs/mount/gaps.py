@@ -85,9 +85,11 @@ class Gaps:
 
     def closed(self, thread: int, ino: int) -> None:
         """A file is released through which this thread may have written until now."""
-        last = self._last.get(thread)
-        if last is not None and last.ino == ino:
-            last.over_s = max(last.over_s, self._now_s())
+        change = self._last.get(thread)
+        while change is not None:
+            if change.ino == ino:
+                change.over_s = max(change.over_s, self._now_s())
+            change = change.before
 
     def failed(self, thread: int, error: Exception) -> None:
         """A call of this thread fails. One error is enough: who tries again shall succeed."""

@@ -148,3 +148,17 @@ async def test_who_opens_a_file_after_another_has_lost_something_of_it_is_not_to
     gaps.lost(5, trio.current_time())
     await operations.open(5, os.O_WRONLY, CTX)
     assert not refused(gaps, CTX.pid)
+
+
+def test_a_file_that_is_released_while_the_next_change_waits_has_lasted_until_then() -> None:
+    """close(2) does not wait for the release."""
+    now_s = [0.0]
+    gaps = Gaps(lambda: now_s[0])
+    gaps.changes(10, 5)
+    gaps.returns(10)
+    now_s[0] = 2.0
+    gaps.changes(10, 6)
+    gaps.closed(10, 5)
+    gaps.lost(5, 1.0)
+    with pytest.raises(FsError, match="inode 5 is lost"):
+        gaps.still_changes(10)
