@@ -188,7 +188,7 @@ class FileIO:
         without a name, which no other mount ever knew, need never arrive. What a recall has brought has arrived, but
         others may still show what was before."""
         file = handle.file
-        unshown = file.shown < file.late_writes and not file.private and handle.flags & os.O_ACCMODE
+        unshown = file.unshown and not file.private and handle.flags & os.O_ACCMODE
         if unshown or not (file.idle_data or (file.private if file.needless else self._closing.close(file))):
             await self._arrive(file, partial(self._writeback.told_closing, handle), durable=False)
         self._writeback.check_closing(handle)
@@ -220,7 +220,7 @@ class FileIO:
             except FsError:
                 told()
                 raise
-        if file.shown < file.late_writes:
+        if file.unshown:
             await self._show(file)
 
     async def _show(self, file: File) -> None:

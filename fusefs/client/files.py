@@ -145,6 +145,11 @@ class File(Struct, eq=False):
         return self.removed and not self.handles and self.dead is None
 
     @property
+    def unshown(self) -> bool:
+        """Whether a close or sync has to wait for others, who may still see what was before the ``late_writes``."""
+        return self.shown < self.late_writes and self.dead is None
+
+    @property
     def concluded(self) -> bool:
         """Whether nothing that was written here can come after what others write from now on."""
         return self.private or self.dead is not None or not (self.dirty or self.running)

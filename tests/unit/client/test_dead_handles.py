@@ -66,3 +66,18 @@ async def test_nothing_is_erased_where_the_session_ends_while_extents_are_asked_
             answer.opened.set()
         await volume.syncfs()
         assert await seen_elsewhere(world, handle.ino) == b"abcd"
+
+
+@pytest.mark.parametrize("closes", [False, True])
+async def test_a_dead_file_fails_without_asking_whether_its_pages_are_shown(
+    closes: bool, autojump_clock: object
+) -> None:
+    world = World(alone=True)
+    async with made(world) as (volume, _, handle):
+        handle.file.late_writes, handle.file.exclusive = 1, False  # a recall has brought one
+        world.expire(volume._session.id)
+        await volume._session.renew()
+        world.member.before.append(away := Gate(lambda request: isinstance(request, api.Read)))
+        with pytest.raises(FsError, match="expired"), trio.fail_after(1):
+            await (volume.flush if closes else volume.fsync)(handle)
+        away.opened.set()
