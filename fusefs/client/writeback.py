@@ -426,6 +426,8 @@ class WriteBack:
             see_through()  # or the file's task would execute them long after the kernel was told of an error
         own = all(isinstance(op, OWN_OPS) for op in ops)
         with self._wishing(file):
+            while ops and own and file.late:  # along with those they would be answered before others have forgotten
+                await self._bring_late(file)
             self._closing.complete(file)
             brought = self._closing.brings(file)
             with self._turns.changing(file) if own and ops else nullcontext():
