@@ -17,6 +17,7 @@ from fusefs.client.session import Session
 from fusefs.client.turns import Turns
 from fusefs.client.unwritten import Unwritten
 from metadata.api import TIME_NOW, AttrResult, GetAttr, SetAttr
+from node.wire.errors import Code, FsError
 from node.wire.limits import GROUP_BYTES_MAX, JOURNAL_STILL_S, LOG_DATA_ENTRY_BYTES
 
 CARRIED_BYTES_MAX = LOG_DATA_ENTRY_BYTES // 2  # of all open files: they must fit into one entry, with what is synced
@@ -76,6 +77,17 @@ class Closing:
     async def pages_taken(self, file: File) -> None:
         """Wait until ``takes_pages`` is over, as the commit of a write would have to. TIMEOUT."""
         await self._session.recalls.quiet(self._session.deadline(), file.ino)
+
+    async def show(self, file: File) -> None:
+        """Return when nobody sees any more what was before that which was brought for a recall: the service has
+        answered that at once. Whoever asks it waits for those who have not forgotten."""
+        late_writes = file.late_writes
+        try:
+            await self._session.query(GetAttr(file.ino), AttrResult)
+        except FsError as error:
+            if error.code not in (Code.STALE, Code.UNKNOWN_SESSION):
+                raise
+        file.shown = max(file.shown, late_writes)
 
     def size(self, ino: int) -> Optional[int]:
         """How long a file is that nobody else changes; None where that cannot be told."""

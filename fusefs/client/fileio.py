@@ -19,7 +19,7 @@ from fusefs.client.namespace import Namespace
 from fusefs.client.reader import Overtaken, Reader
 from fusefs.client.session import Session
 from fusefs.client.writeback import WriteBack
-from metadata.api import Attr, AttrResult, GetAttr, SetAttr
+from metadata.api import Attr, SetAttr
 from node.wire.errors import Code, FsError
 from node.wire.types import Buffer
 
@@ -221,18 +221,7 @@ class FileIO:
                 told()
                 raise
         if file.unshown:
-            await self._show(file)
-
-    async def _show(self, file: File) -> None:
-        """Return when nobody sees any more what was before that which was brought for a recall: the service has
-        answered that at once. Whoever asks it waits for those who have not forgotten."""
-        late_writes = file.late_writes
-        try:
-            await self._session.query(GetAttr(file.ino), AttrResult)
-        except FsError as error:
-            if error.code not in (Code.STALE, Code.UNKNOWN_SESSION):
-                raise
-        file.shown = max(file.shown, late_writes)
+            await self._closing.show(file)
 
     async def release(self, handle: Handle) -> None:
         if handle.closed:

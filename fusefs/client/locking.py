@@ -460,7 +460,7 @@ class Locking:
         file = handle.file
         if key not in self._owners.get(file.ino, {}):
             return
-        if not file.idle_data and not (file.exclusive and self._decides(file.ino)):
+        if (file.unshown or not file.idle_data) and not (file.exclusive and self._decides(file.ino)):
             await self._writeback.conclude(file)
 
     async def _tell(self, handle: Handle, deadline: float, *ops: api.Op, known: Optional[Owner]) -> api.Result:

@@ -452,15 +452,18 @@ class WriteBack:
 
     async def conclude(self, file: File) -> None:
         """Return when nothing that was written before can come over what others write from now on: it is committed, or
-        is before they see the file, or cannot be and is lost. Raises the error of the commit where it may still."""
+        is before they see the file, or cannot be and is lost. Raises the error of the commit where it may still.
+
+        Nor does anybody show what was before: who waits for a lock is told of his turn while he still has to forget."""
         try:
             await self.flush(file)
         except FsError as error:
-            if file.concluded:
-                return
-            if error.code in PASSING or file.running:
-                raise
-            self._unwritten.lose(file, error)
+            if not file.concluded:
+                if error.code in PASSING or file.running:
+                    raise
+                self._unwritten.lose(file, error)
+        if file.unshown:
+            await self._closing.show(file)
 
     async def flush_all(self, files: Collection[File]) -> None:
         """Commit everything written before to these files; tries all and raises the first error."""

@@ -12,8 +12,11 @@ import trio
 from fusefs.client.handles import Handle
 from fusefs.client.options import ClientOptions
 from fusefs.client.volume import Volume
+from metadata.server.locking import LockNotices
+from metadata.state.machine import Outcome
 
 from .test_leases import Link, Truth, with_two_mounts
+from .test_locking import lock, unlock
 from .test_recalls import Slow
 from .test_shared_writes import looked_at, recalled
 
@@ -25,6 +28,15 @@ class Slower(Slow):
         self.at_work += 1
         await trio.sleep(5.0)
         self.at_work -= 1
+
+
+class Pushing(Truth):
+    """A leader that tells who has come to his turn."""
+
+    def apply(self, data: bytes) -> Outcome:
+        outcome = super().apply(data)
+        LockNotices(self.leasing.push).applied(outcome)
+        return outcome
 
 
 async def another(truth: Truth, ino: int, options: ClientOptions) -> tuple[Volume, Handle]:
@@ -52,3 +64,36 @@ def test_a_change_behind_pages_for_a_recall_returns_when_all_have_forgotten(chan
         assert bytes(await third.read(theirs, 0, 5)) == (b"n" if change == "cut" else b"new")
 
     with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("brought", [False, True])
+def test_who_gets_a_lock_has_forgotten_what_was_before_the_writes_of_its_holder(brought: bool) -> None:
+    """With ``writes=close`` these go along with the pages. The service tells a waiter of his turn without delay."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        ino = (await looked_at(truth, first, second))[0].ino
+        holder, handle = await another(truth, ino, ClientOptions(write_through=False))
+        third, theirs = await another(truth, ino, ClientOptions())
+
+        async def wait() -> None:
+            await lock(third, theirs, wait=trio.CancelScope())
+            assert not kernel.at_work, "it has the lock, and still shows what was before"
+            assert bytes(await third.read(theirs, 0, 5)) == b"new!"
+
+        await lock(holder, handle)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait)
+            while not third.locking.statistics()["waits"]:  # noqa: ASYNC110
+                await trio.sleep(0.001)
+            for volume, opened in ((holder, handle), (third, theirs)):
+                await volume.read(opened, 0, 5)
+            holder.caches(Slow())
+            third.caches(kernel := Slower())
+            await holder.write(handle, 0, b"new")
+            async with recalled(holder, second, ino):
+                await holder.write(handle, 3, b"!", paged=True)
+                while brought and not handle.file.idle_data:  # noqa: ASYNC110
+                    await trio.sleep(0.001)
+                await unlock(holder, handle)
+
+    with_two_mounts(scene, Pushing)
