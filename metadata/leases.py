@@ -2,9 +2,9 @@
 
 A lease says: this session is told before anybody is told otherwise. A mutation is applied first; then every other
 session that holds a lease on an inode it touched is recalled, and until all of them have acknowledged (or their
-leases have run out) neither the mutation is answered nor is anybody shown the inode. So for everyone the change
-happens at the moment in which the last old view is gone. (Most are recalled once before, so that none is left by
-then: ``foresee``.)
+leases have run out) neither the mutation is answered nor is anybody shown the inode. So for everyone an inode
+changes at the moment in which the last old view of it is gone; each of several at its own. (Most are recalled once
+before, so that none is left by then: ``foresee``.)
 
 The session that made the change serves its old view until the answer reaches it. So what it touched stays
 *unsettled* until it shows, by ``Settled`` or the ``lowest_unacked`` of a later request, that it has the answer; whoever
