@@ -211,7 +211,9 @@ class Locking:
             return
         told = False
         try:
-            if flushed or handle.file.concluded:
+            if flushed and handle.file.unshown:  # the close of a reader has not waited for that
+                await self._commit(handle, key)
+            if flushed or (handle.file.concluded and not handle.file.unshown):
                 await self._unlock(handle, key, 0, END, deadline)
                 told = True
         finally:
@@ -457,10 +459,8 @@ class Locking:
     async def _commit(self, handle: Handle, key: Key) -> None:
         """What is written here is seen by whoever gets this owner's lock next: also where he has to recall the file
         first."""
-        file = handle.file
-        if key not in self._owners.get(file.ino, {}):
-            return
-        if (file.unshown or not file.idle_data) and not (file.exclusive and self._decides(file.ino)):
+        file, known = handle.file, key in self._owners.get(handle.ino, {})
+        if known and (file.unshown or not file.idle_data) and not (file.exclusive and self._decides(file.ino)):
             await self._writeback.conclude(file)
 
     async def _tell(self, handle: Handle, deadline: float, *ops: api.Op, known: Optional[Owner]) -> api.Result:

@@ -67,7 +67,8 @@ def test_a_change_behind_pages_for_a_recall_returns_when_all_have_forgotten(chan
 
 
 @pytest.mark.parametrize("brought", [False, True])
-def test_who_gets_a_lock_has_forgotten_what_was_before_the_writes_of_its_holder(brought: bool) -> None:
+@pytest.mark.parametrize("closes", [False, True])
+def test_who_gets_a_lock_has_forgotten_what_was_before_the_writes_of_its_holder(closes: bool, brought: bool) -> None:
     """With ``writes=close`` these go along with the pages. The service tells a waiter of his turn without delay."""
 
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
@@ -80,6 +81,7 @@ def test_who_gets_a_lock_has_forgotten_what_was_before_the_writes_of_its_holder(
             assert not kernel.at_work, "it has the lock, and still shows what was before"
             assert bytes(await third.read(theirs, 0, 5)) == b"new!"
 
+        reading = await holder.open(ino, os.O_RDONLY)  # to close any descriptor ends the locks of a process
         await lock(holder, handle)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wait)
@@ -94,6 +96,6 @@ def test_who_gets_a_lock_has_forgotten_what_was_before_the_writes_of_its_holder(
                 await holder.write(handle, 3, b"!", paged=True)
                 while brought and not handle.file.idle_data:  # noqa: ASYNC110
                     await trio.sleep(0.001)
-                await unlock(holder, handle)
+                await (holder.flush(reading, 1) if closes else unlock(holder, handle))
 
     with_two_mounts(scene, Pushing)
