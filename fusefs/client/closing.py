@@ -58,13 +58,12 @@ class Closing:
 
     def late(self, file: File) -> bool:
         """Whether bytes of mapped pages may stay though no lease says so: the kernel gives them back, and waits. Not
-        beside a commit, for which they would wait, and whose answer may wait for a recall of the same kind. Nor beside
-        a wish that changes the file: it would go as part of the journal too.
+        beside a commit, for which they would wait, and whose answer may wait for a recall of the same kind.
 
         Those of write(2) may not: others may have had a lease too and still show what was before, and nobody is fenced
         for not bringing them, so they might come over what others have written since."""
         recalls = self._session.recalls
-        if file.committing or file.changing or not (recalls.giving_all or recalls.giving(file.ino)):
+        if file.committing or not (recalls.giving_all or recalls.giving(file.ino)):
             return False
         self._session.exclusive.given_late()
         file.late_writes += 1

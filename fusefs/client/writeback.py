@@ -426,8 +426,6 @@ class WriteBack:
             see_through()  # or the file's task would execute them long after the kernel was told of an error
         own = all(isinstance(op, OWN_OPS) for op in ops)
         with self._wishing(file):
-            while ops and own and file.late:  # along with those they would be answered before others have forgotten
-                await self._bring_late(file)
             self._closing.complete(file)
             brought = self._closing.brings(file)
             with self._turns.changing(file) if own and ops else nullcontext():
@@ -436,6 +434,8 @@ class WriteBack:
                     return ()
                 results = await self._flushing.flush(file, ops if own else (), cut, carry, written=written)
             if own:
+                if ops and file.unshown and not file.private:  # along with late bytes they were answered at once
+                    await self._closing.show(file)
                 return results
             # What concerns others is not for the file's task, which may work for the journal
             return await self._committer.submit(file, ops, self._flushing.deadline())

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection
+from functools import partial
 
 import pytest
 import trio
@@ -62,6 +63,48 @@ def test_a_change_behind_pages_for_a_recall_returns_when_all_have_forgotten(chan
             await (first.setattr(handle.ino, size=1) if change == "cut" else first.setattr(handle.ino, mode=0o400))
             assert not kernel.at_work, "the third mount still shows what was before"
         assert bytes(await third.read(theirs, 0, 5)) == (b"n" if change == "cut" else b"new")
+
+    with_two_mounts(scene)
+
+
+def test_a_change_behind_pages_for_a_recall_does_not_keep_the_other_pages_out() -> None:
+    """They would come after the acknowledgement, and over what others have written since."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, theirs = await looked_at(truth, first, second)
+        assert bytes(await first.read(handle, 0, 5)) == b"old"
+        first.caches(Slow())
+        async with recalled(first, second, handle.ino), trio.open_nursery() as nursery:
+            await first.write(handle, 0, b"new", paged=True)
+            nursery.start_soon(partial(first.setattr, handle.ino, mode=0o400))
+            await trio.sleep(0.8)
+            assert first._session.recalls.giving(handle.ino)
+            await first.write(handle, 3, b"!", paged=True)
+            await second.write(theirs, 0, b"later")
+        await first.fsync(handle)
+        assert bytes(await second.read(theirs, 0, 5)) == b"later"
+
+    with_two_mounts(scene)
+
+
+def test_pages_that_a_full_disk_refuses_can_be_cut_off() -> None:
+    """They have come when all leases were gone, so no recall gives them up."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.world.log_data = False
+        handle, theirs = await looked_at(truth, first, second)
+        await first._session.renew()
+        first.caches(Slow())
+        truth.world.store.full = True
+        truth.elect()
+        truth.nursery.start_soon(first._session.renew)
+        while not first._session.recalls.giving_all:  # noqa: ASYNC110
+            await trio.sleep(0.001)
+        await first.write(handle, 0, b"new", paged=True)
+        await trio.sleep(30)
+        assert handle.file.late and handle.file.dirty
+        await first.setattr(handle.ino, size=0)
+        assert not handle.file.dirty and not bytes(await second.read(theirs, 0, 5))
 
     with_two_mounts(scene)
 
