@@ -146,7 +146,7 @@ class File(Struct, eq=False):
 
     @property
     def unshown(self) -> bool:
-        """Whether a close or sync has to wait for others, who may still see what was before the ``late_writes``."""
+        """Whether others may still see what was before the ``late_writes``, until ``Closing.show`` has waited."""
         return self.shown < self.late_writes and self.dead is None
 
     @property
