@@ -53,8 +53,8 @@ class Committer:
         self._in_vain_until_s = -math.inf
         self._waiting: deque[_Batch] = deque()
         self._arrived = trio.Event()
-        self._idle = trio.Event()
-        self._idle.set()
+        self._submitted = 0  # batches
+        self._committed = trio.Event()  # set when the next group is
         self._checkpoint = trio.Event()
         self._usual_s = 0.0  # how long small groups took lately
         self._overdue_s: dict[int, float] = {}  # by thread, of what it is doing
@@ -64,9 +64,8 @@ class Committer:
         """Have these committed with the next group; ``done`` is called on the loop when their codes are set."""
         size_bytes = sum(RECORD_HEADER_BYTES + len(operation.payload) for operation in operations)
         self._waiting.append(_Batch(operations, size_bytes, done))
+        self._submitted += 1
         self._arrived.set()
-        if self._idle.is_set():
-            self._idle = trio.Event()
 
     def hangs(self) -> bool:
         """Whether the disk has had anything that is ``watched`` for more than STORE_HUNG_S."""
@@ -85,8 +84,10 @@ class Committer:
         return await in_thread(timed, limiter=limiter)
 
     async def flush(self) -> None:
-        """Return when everything submitted so far is committed."""
-        await self._idle.wait()
+        """Return when everything submitted so far is committed. More may wait by then: healing does not pause."""
+        submitted = self._submitted
+        while self._counts["batches"] < submitted:
+            await self._committed.wait()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Commit until cancelled; a group that has begun is finished. Raises FatalDiskError, OSError."""
@@ -95,7 +96,6 @@ class Committer:
             task_status.started()
             while True:
                 if not self._waiting:
-                    self._idle.set()
                     self._arrived = trio.Event()
                     await self._arrived.wait()
                 await self._commit(self._take())
@@ -130,6 +130,8 @@ class Committer:
         self._counts["operations"] += len(operations)
         for batch in group:
             batch.done()
+        self._committed.set()
+        self._committed = trio.Event()
         if self._store.checkpoint_due:
             self._checkpoint.set()
         await trio.lowlevel.checkpoint()

@@ -112,6 +112,25 @@ async def test_what_waits_is_grouped_up_to_a_bound(nursery: trio.Nursery) -> Non
     await committer.flush()
 
 
+async def test_a_flush_does_not_wait_for_what_comes_after_it(nursery: trio.Nursery, store: Store) -> None:
+    """A server that stops goes on healing. Where its disk is the slowest part, something always waits for that."""
+    committer = Committer(cast(BlockStore, store))
+    done: list[int] = []
+
+    def pull(number: int) -> None:
+        def stored() -> None:
+            done.append(number)
+            if number < 100:
+                pull(number + 1)
+
+        committer.submit([operation(10)], stored)
+
+    pull(1)
+    await nursery.start(committer.run)
+    await committer.flush()
+    assert 0 < len(done) < 100
+
+
 @pytest.mark.parametrize("due", [False, True])
 async def test_the_catalog_is_committed(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock, due: bool
