@@ -201,6 +201,30 @@ def test_a_segment_that_was_removed_and_is_still_open_is_written_anew() -> None:
     assert all(read(again, name) for name in names)
 
 
+@pytest.mark.parametrize("met_by", ["cleaner", "list"])
+def test_a_removed_segment_that_is_not_open_does_not_end_the_server_that_has_others(met_by: str) -> None:
+    """Those would go with the process."""
+    disk, catalog = FaultDisk(), MemoryCatalog()
+    store = open_store(disk, catalog)
+    names = fill(store)
+    store.close()
+    store = open_store(disk, catalog)
+    kept = [name for name in names if store.locate(name).segment != 2]
+    assert kept != names and all(read(store, name) for name in kept)
+    disk.remove(segment_name(1))
+    disk.remove(segment_name(2))
+    if met_by == "cleaner":
+        cleaner_of(store)[0].step()
+    else:
+        assert confirm_all(store) == kept
+    scrub(store)
+    clean(store, cleaner_of(store)[0])
+    assert not {1, 2}.intersection(store.journal.segments.numbers)
+    assert {*store.bad_blocks(1000)} == {*names} - {*kept}
+    again = open_store(disk, MemoryCatalog())
+    assert all(read(again, name) for name in kept)
+
+
 @pytest.mark.parametrize("searched", [3, 1000])
 @pytest.mark.parametrize("crashes", [False, True])
 def test_a_segment_is_written_anew_in_steps_that_count_against_the_rate(
