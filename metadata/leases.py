@@ -24,7 +24,7 @@ A lease of which the session is the only holder may be *exclusive*. Then the ses
 brings the changes later, in its journal. So the recall of an exclusive lease comes *before* what conflicts with it: a
 reader is answered from the state after the acknowledgement, and a mutation is not even proposed before (``seize``,
 ``Debts.unsaid``). From when a mutation is proposed until it is applied nobody else is given what it touches exclusively
-(``pend``). An exclusive lease ends with its acknowledgement or with a fence in the log, never by time alone: whoever
+(``pend``). An exclusive lease ends with its acknowledgement, its inode or a fence in the log, never by time alone: who
 is silent until its leases have ended keeps them as long as nobody needs them, so a machine that slept loses nothing.
 An inode that two want to change is given to nobody exclusively for a while. And nobody has any lease on a directory in
 which several change names in turns (``contend``). Neither holds where their turns are long, or are made so
@@ -283,6 +283,14 @@ class LeaseTable:
                 self._unsettled[ino] = (by, sequence)
             self._changes.setdefault(by, deque()).append((sequence, inos))
         return recalls
+
+    def freed(self, inos: Iterable[int], by: int) -> None:
+        """These have ceased to exist, so nothing can be brought of them any more: nobody is fenced for their recall."""
+        for session, mine in self._others(inos, by).items():
+            for ino in mine:
+                self._release(session, ino)
+            if session not in self._silent:
+                self.holdings.add(session, mine)
 
     def vacate(self, inos: Sequence[int], by: int, *, owners_only: bool = False) -> list[Recall]:
         """Recall these from all but one who have leases on them, or may be about to get an old view."""

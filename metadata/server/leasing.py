@@ -187,6 +187,7 @@ class Leasing:
         if outcome.touched:
             self._awaited.changed(outcome.touched, but=_replaced(outcome))
             self._followed.changed(outcome.touched, outcome.session, self._node.running_s)
+            table.freed(outcome.freed, outcome.session)
             made = _made(outcome)
             settled = outcome.settled if outcome.journal else (*outcome.settled, *made)
             for recall in table.change(

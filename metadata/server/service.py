@@ -184,7 +184,8 @@ class Service:
         self.leasing.named(request, outcome)
         about = list(outcome.touched)
         if not about:  # perhaps it was executed before, and those who were recalled for that have not forgotten yet
-            about = [ino for op, result in zip(request.ops, reply.results) for ino in api.changed(op, result)]
+            changes = [(op, result) for op, result in zip(request.ops, reply.results) if type(op) is not api.Release]
+            about = [ino for op, result in changes for ino in api.changed(op, result)]
             about += api.shown(reply.results)
         about += concerned(request.ops, self.machine.child).inos
         if any(map(_is_cycle, request.ops, reply.results)):  # any move may have made it one, and it is rare

@@ -153,8 +153,8 @@ class Inodes:
             return
         inode = self.load(ino)
         inode.holders -= 1
-        if inode.holders:
-            self.save(inode)
+        if inode.holders:  # nobody is shown that, so it is not ``changed``: those who use it would be recalled
+            self._tables.put(keys.inode(ino), encode(inode))
         else:
             self.free(inode, turn)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -15,6 +16,8 @@ from node.wire.limits import SESSION_LEASE_S, SESSION_RENEW_S
 from node.wire.types import ROOT_INO
 
 from .test_leases import Truth, with_two_mounts
+from .test_recalls import look_after
+from .world import own_directory
 
 
 @pytest.mark.parametrize("slept_s, awake_s", [(3600.0, 0.0), (5.0, 0.0), (0.0, LEASE_S)])
@@ -61,5 +64,39 @@ def test_a_renewal_does_not_prolong_what_has_ended_while_all_clocks_stood_still(
         drops = second._session.leases.drops
         await trio.sleep(SESSION_LEASE_S)
         assert second._session.leases.drops == drops, "once is enough"
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("held", [False, True])
+@pytest.mark.parametrize("late", [False, True])
+def test_it_loses_nothing_because_others_let_go_of_what_it_has_removed(held: bool, late: bool) -> None:
+    """They hear of that with their next renewal, and want nothing of its. ``held``: it has the file open still, else
+    that is freed. ``late``: another has it open until the sleeper's leases have ended."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.nursery.start_soon(look_after, truth)
+        directory = await own_directory(first)
+        mine, attr = await first.create(directory, b"gone", 0o600, os.O_RDWR, 0, 0)
+        await first.syncfs()
+        theirs = await second.open(attr.ino, os.O_RDONLY)
+        await first._session.read(api.GetAttr(attr.ino), own=True)
+        if not held:
+            await first.release(mine)
+        await first.unlink(directory, b"gone")
+        await first.syncfs()
+        session = first._session
+        session.journal.delay_s = 1000.0
+        await first.mknod(directory, b"new", 0o100600, 0, 0, 0)
+        assert session.journal and truth.leasing.table._exclusive[attr.ino] == session.id
+        ident, truth.links[0].connected = session.id, False
+        await trio.sleep(1.5 * SESSION_LEASE_S * late)
+        await second.release(theirs)
+        await trio.sleep(1.5 * SESSION_LEASE_S)
+        assert not truth.world.machine.orphans_of(second._session.id)
+        truth.links[0].connected = True
+        await trio.sleep(SESSION_LEASE_S)
+        assert session.id == ident, "it was fenced"
+        await second.lookup(directory, b"new")
 
     with_two_mounts(scene)
