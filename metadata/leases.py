@@ -344,8 +344,10 @@ class LeaseTable:
         return affected
 
     def sharers(self, inos: Iterable[int], asking: int) -> dict[int, list[int]]:
-        """The same, of those that nobody has exclusively."""
-        return self._others([ino for ino in dict.fromkeys(inos) if ino not in self._exclusive], asking)
+        """The same, of those that nobody has exclusively. Not who is silent, and so has only a delegation left: he
+        would be fenced for a claim or its roll call, and that may be a guess."""
+        others = self._others([ino for ino in dict.fromkeys(inos) if ino not in self._exclusive], asking)
+        return {session: mine for session, mine in others.items() if session not in self._silent}
 
     def claim(self, inos: Sequence[int], asking: int, now_s: float) -> list[Recall]:
         """``asking`` is about to change these inodes by itself: recall what others hold and may only look at, and what

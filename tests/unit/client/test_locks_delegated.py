@@ -39,6 +39,7 @@ from tests.seeded import play_schedules, run_seeded
 from tests.sim.beliefs import watched
 
 from . import test_locks_alone
+from .test_changing_shared import listed, served
 from .test_giving_back import hold, lose, never
 from .test_locks_alone import Locks, Program, byte, flock, one_file, scene
 from .test_patience import DATA, chunk_servers
@@ -241,6 +242,34 @@ def test_a_silent_mount_loses_its_locks_only_to_who_wants_them(wanted: bool, qui
             with pytest.raises(FsError, match="LOCKED"):
                 await byte(second, two, 5, True)
             assert bytes(await first.read(one, 0, 5)) == b"first"
+
+    scene(play)
+
+
+@pytest.mark.parametrize("away_s", [7.0, 15.0])
+def test_nor_to_who_has_only_asked_for_the_file_ahead(away_s: float, quick_line: None) -> None:
+    """Its leases end while the claim waits for the roll call, or have ended before."""
+
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        truth.nursery.start_soon(look_after, truth)
+        others = [(await second.mknod(ROOT_INO, name, 0o100644, 0, 0, 0)).ino for name in (b"a", b"b", b"c")]
+        one, two = await readers(truth, first, second)
+        await byte(first, one, 5, False)
+        for volume in (first, second):
+            await listed(volume)
+        truth.links[0].connected = False
+        await trio.sleep(away_s)
+        seen = served(truth)
+        for ino in others:
+            await second.setattr(ino, mode=0o600)
+        assert api.GetAttr(one.ino) in seen
+        await trio.sleep(SESSION_EXPIRY_S / 4)
+        truth.links[0].connected = True
+        await trio.sleep(SESSION_EXPIRY_S / 6)
+        assert not truth.ended
+        with pytest.raises(FsError, match="LOCKED"):
+            await byte(second, two, 5, True)
+        assert bytes(await first.read(one, 0, 5)) == b"first"
 
     scene(play)
 
