@@ -188,7 +188,10 @@ class Service:
             about = [ino for op, result in changes for ino in api.changed(op, result)]
             about += api.shown(reply.results)
         about += concerned(request.ops, self.machine.child).inos
-        if any(map(_is_cycle, request.ops, reply.results)):  # any move may have made it one, and it is rare
+        # Any move may have made it a cycle, and a name may mean another inode by now than it did. Both are rare
+        if any(map(_is_cycle, request.ops, reply.results)) or (
+            outcome.repeated and any(map(_is_refused_for_inode, request.ops, reply.results))
+        ):
             about += self.leasing.table.debts.owed
         about = list(dict.fromkeys(about))
         if not self.leasing.waits(call, about, request.session, partial(settled, late=True)):
@@ -378,6 +381,12 @@ class Service:
 
 def _is_cycle(op: api.Op, result: api.Result) -> bool:
     return isinstance(op, api.Rename) and isinstance(result, api.Failed) and result.code == Code.INVALID
+
+
+def _is_refused_for_inode(op: api.Op, result: api.Result) -> bool:
+    """Whether a name has stayed for the contents or the owner of what it meant, which the result does not tell."""
+    refused = isinstance(result, api.Failed) and result.code in (Code.NOT_EMPTY, Code.PERMISSION)
+    return refused and isinstance(op, (api.Remove, api.Rename))
 
 
 def answer(call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:

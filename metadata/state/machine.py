@@ -54,6 +54,7 @@ class Outcome:
     sequence: int = 0
     journal: bool = False
     settled: tuple[int, ...] = ()  # as in the Submit
+    repeated: bool = False  # it was executed before: ``reply`` is of the state of then
 
 
 class Machine:
@@ -125,7 +126,8 @@ class Machine:
         touched = (*self._shard.inodes.changed(), *turn.freed)
         self._finish(Applied(index, term, time_ns))
         return Outcome(
-            reply, turn.freed, turn.ended, turn.granted, turn.fenced, touched, turn.session, sequence, journal, settled
+            reply, turn.freed, turn.ended, turn.granted, turn.fenced, touched, turn.session, sequence, journal, settled,
+            turn.repeated,
         )
 
     def _drop_locks(self, body: msgspec.Struct | None, turn: Turn) -> None:

@@ -154,6 +154,7 @@ class Shard:
         check_submit(submit)
         recorded = self.sessions.admit(submit)
         if recorded is not None:
+            turn.repeated = True
             return decode_reply(recorded)
         self._check_bases(submit)
         turn.foretold = submit.journal

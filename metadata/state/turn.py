@@ -15,6 +15,7 @@ class Turn:
 
     __slots__ = (
         "time_ns", "session", "live", "gc_epoch", "groups", "work", "freed", "ended", "granted", "fenced", "foretold",
+        "repeated",
     )  # fmt: skip
 
     def __init__(
@@ -26,6 +27,7 @@ class Turn:
         self.gc_epoch = gc_epoch
         self.groups = groups
         self.foretold = False  # the session has done this by itself, and told its programs so
+        self.repeated = False  # it was executed before
         self.work = 0  # rows and extents touched so far, where an operation may touch many
         self.freed: list[int] = []  # inodes that ceased to exist
         self.ended: list[int] = []  # sessions that ceased to exist

@@ -80,7 +80,7 @@ def test_nobody_gets_for_himself_what_a_name_will_mean_to_a_removal_on_its_way()
     with_two_mounts(scene)
 
 
-@pytest.mark.parametrize("case", ["cycle", "clone", "name meant another"])
+@pytest.mark.parametrize("case", ["cycle", "clone", "name meant another", "repeated"])
 def test_an_answer_waits_for_recalls_of_what_it_depends_on(case: str) -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         changer, holder, other = [Stranger(truth, number) for number in (7, 8, 9)]
@@ -102,6 +102,13 @@ def test_an_answer_waits_for_recalls_of_what_it_depends_on(case: str) -> None:
             waiting = changer.submit(api.SetAttr(source, size=5))
             asked = other.submit(api.CloneRange(source, 0, target, 0, 5))
             hold(source)  # when both are proposed: else it is recalled at once, and the clone waits outside the log
+        elif case == "repeated":  # when the name means no longer what was not empty
+            hold(held := await changer.make(ROOT_INO, b"a"))
+            waiting = changer.submit(api.Make(held, b"f", FILE, 0, 0))
+            refused = other.submit(api.Remove(ROOT_INO, b"a", directory=True))
+            changer.submit(api.Rename(ROOT_INO, b"a", ROOT_INO, b"b"))
+            await trio.sleep(1.0)
+            truth.serve(asked := Call(refused.request, b"9"))
         else:
             hold(held := await changer.make(ROOT_INO, b"a"))
             waiting = changer.submit(api.Make(held, b"f", FILE, 0, 0))
