@@ -440,7 +440,7 @@ class Parts:
             standing=lambda: wire.Standing(stable.applied, stable.conf) if stable.conf.voters else None,
             source=stable.view,
             receiver=receiver,
-            lost=stable.store.damaged,
+            lost=lambda: stable.store.damaged,
         )
 
     def _make_duties(self, connect: Callable[[ServerRecord], Connection], wall_ns: Callable[[], int]) -> None:

@@ -125,7 +125,7 @@ class Peers:
         self._later: Callable[[int], bool] = lambda member: False
         self._standing: Callable[[], Optional[Standing]] = lambda: None
         self._told: Optional[Standing] = None  # the newest that a peer has answered with
-        self._lost = False
+        self._lost: Callable[[], bool] = lambda: False
         self._tasks = Tasks()
         self._met: set[int] = set()  # peers that greeted back, in this run
         self._meeting = trio.Event()
@@ -142,10 +142,11 @@ class Peers:
 
     def attach(
         self, node: Steps, first: ConfState, *, later: Callable[[int], bool],
-        standing: Callable[[], Optional[Standing]], source: SnapshotSource, receiver: Receiver, lost: bool,
+        standing: Callable[[], Optional[Standing]], source: SnapshotSource, receiver: Receiver,
+        lost: Callable[[], bool],
     ) -> None:
         """From now on this member has a log, which began with ``first``, and takes part. ``later``: whether a member is
-        no founder. ``lost``: this one lost entries."""
+        no founder. ``lost``: whether this one has lost entries, and does not have them again yet."""
         self._node, self.first, self._source, self._receiver = node, first, source, receiver
         self._later, self._standing, self._lost = later, standing, lost
 
@@ -244,7 +245,7 @@ class Peers:
     async def _greet(self, peer: Peer) -> bool:
         own = self.own
         where = (own.name, own.address, own.peer_address, own.public_key) if own is not None else ("", "", "", "")
-        greet = Greet(self.member, self.incarnation, peer.member.id, self._lost, *where, self._members)
+        greet = Greet(self.member, self.incarnation, peer.member.id, self._lost(), *where, self._members)
         reply: GreetReply = (await peer.control.call(greet, timeout_s=5.0)).body
         if reply.member != peer.member.id:
             log.error("another member answers there", peer=peer.member.name, answers=reply.member)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -305,6 +306,11 @@ async def test_a_member_whose_log_lost_entries_fetches_them_again(tmp_path: Path
         await caught_up(made, 1, 2, 3)
         await made.until(lambda: not node_of(made, victim).stable.store.damaged)
         assert len({node_of(made, number).machine.digest() for number in (1, 2, 3)}) == 1
+        peers = made[victim].peers
+        with mock.patch.object(node_of(made, leader), "entries_lost") as told:
+            peers.peers[leader].again.set()  # as with each new connection
+            await peers._meeting.wait()
+        assert not told.called, "it has them again"
 
 
 async def test_reads_share_rounds(tmp_path: Path) -> None:
