@@ -86,9 +86,10 @@ class Profile:
         return sum(row.count for row in self.operations.values())
 
     def slower(self, took_s: float) -> int:
-        """How many requests have kept a handler for about so long or longer."""
+        """How many requests have kept a handler for about so long or longer. Without releases: they never fail, so
+        nobody knows whether they have waited in vain."""
         first = bucket_of(int(took_s * 1e9))
-        return sum(sum(self.operations[name].buckets[first:]) for name in OPERATIONS)
+        return sum(sum(self.operations[name].buckets[first:]) for name in OPERATIONS if name != "release")
 
 
 def bucket_of(took_ns: int) -> int:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import pyfuse3
@@ -16,8 +18,14 @@ import trio.testing
 from fusefs.mount.loop import Loop, noticing
 from fusefs.mount.operations import Operations
 from fusefs.mount.profile import OPERATIONS
+from fusefs.mount.run import _Kernel
+from node.wire.limits import REQUEST_TIMEOUT_S
+from node.wire.types import ROOT_INO
+from storage.api import Put
+from tests.unit.client.world import Gate, World
 
 from .attrs import until
+from .test_operations import CTX, FakeDropper
 
 WORKERS = 4
 
@@ -130,6 +138,25 @@ async def test_no_more_are_read_while_some_are_served(monkeypatch: pytest.Monkey
         await until(lambda: len(begun) == 3)
         away = False
         await until(lambda: not loop.Lock().roomy())
+
+
+async def test_a_release_that_has_waited_in_vain_is_not_taken_for_served(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It never fails. While writers end one after the other in an outage, no more requests would be read."""
+    monkeypatch.setattr("fusefs.mount.errors.perf_counter_ns", lambda: int(trio.current_time() * 1e9))
+    world, away = World(), Gate(lambda request: isinstance(request, Put))
+    world.store.before.append(away)
+    async with world.mount() as volume:
+        operations = Operations(volume, FakeDropper())
+        kernel: Any = SimpleNamespace(_operations=operations)
+        info, _ = await operations.create(ROOT_INO, b"f", 0o600, os.O_WRONLY, CTX)
+        await operations.write(info.fh, 0, b"data")
+        served, began_s = _Kernel._served(kernel), trio.current_time()
+        await operations.release(info.fh)
+        assert trio.current_time() - began_s >= REQUEST_TIMEOUT_S
+        assert _Kernel._served(kernel) == served
+        away.opened.set()
 
 
 async def test_all_are_answered_and_slow_ones_overlap(loop: Loop) -> None:
