@@ -164,6 +164,7 @@ class Kernel:
         self._writes = 0
         self._filled: dict[int, int] = {}  # file -> what programs see in a page of it that they have mapped
         self._held: dict[int, int] = {}  # file -> reads under way for such a page
+        self.lingers = False  # it takes a while to say that it has forgotten, and programs fault meanwhile
 
     def attr(self, ino: int) -> Optional[int]:
         value, until_s = self._attrs.get(ino, (0, 0.0))
@@ -268,6 +269,8 @@ class Kernel:
             self._mapped.pop(ino, None)
             self._pages.pop(ino, None)
         self.renames(*[key for key in self._names if key[0] in inos])
+        if self.lingers:
+            await self._pass()
 
     async def forget_all(self) -> None:
         await self._pass()

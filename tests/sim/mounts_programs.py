@@ -32,6 +32,7 @@ DATA = b"data"  # instead of a name: what is in a file, a number of BYTES; 0: no
 SIZE = b"size"  # the same for its size: 0, BYTES once something was written, and then one that no other file had
 BYTES = 8
 ROUNDS = 12  # of each task
+LOOKS = 20  # at one mapped page
 AWAY = 0.3  # how often a program works in a directory of another mount
 DIRECTORIES_MAX = 2  # of one mount, that programs work in
 MAY_HAPPEN = frozenset(
@@ -52,6 +53,7 @@ class Mount:
         self.homes: list[int] = []  # directories in which its programs work most of the time: the first, and new ones
         self.away: list[int] = []  # others that they have come upon
         self._locks: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)  # the kernel's, of inodes that are changed
+        self._stored: set[int] = set()  # in mapped pages
         lease_bytes_max = sea.rng.choice((LEASE_CACHE_BYTES, LEASE_CACHE_BYTES, 5000))
         self.volume = wire.make_volume(ClientOptions(lease_bytes_max=lease_bytes_max))
         self.kernel = Kernel(wire, self.volume)
@@ -149,6 +151,8 @@ class Mount:
         values, synced = sea.history.of((ino, DATA)), sea.synced.get(ino, 0)
         if value in sea.failed or value in sea.unsynced or synced not in values:
             return
+        if self.kernel.lingers and value in self._stored and self.volume._session.recalls._running:
+            return  # its own, which it has dropped when the write-back is answered: that takes a moment
         if value not in values[values.index(synced) :]:
             story = f"{self._at('page')}: {ino} is {value}, but {synced} of {values} is synced"
             raise Violation("nothing stale is mapped", story)
@@ -291,6 +295,17 @@ class Mount:
         async with self._released(handle):
             await self._fault(handle)
 
+    async def stare(self, parent: int, name: bytes) -> None:
+        """The same again and again: the page is asked for soon after each time that it was dropped."""
+        handle = await self._open(parent, name, os.O_RDWR)
+        if handle is None:
+            return
+        async with self._released(handle):
+            for _ in range(LOOKS):
+                await self._paged_in(handle)
+                await trio.sleep(self.sea.rng.choice((0.001, 0.01, 0.1)))
+                self.look_at_mapped()
+
     async def _fault(self, handle: Handle) -> None:
         async def read() -> int:
             return int.from_bytes(bytes(await self.volume.read(handle, 0, BYTES, held=True)), "big")
@@ -298,14 +313,20 @@ class Mount:
         await self.wire.running()
         await self.kernel.fill(handle.ino, read)
 
+    async def _paged_in(self, handle: Handle) -> bool:
+        """Fault where the kernel has no page of the file; return whether it has one then."""
+        if handle.ino not in self.kernel.filled():
+            await self._fault(handle)
+        return handle.ino in self.kernel.filled()
+
     def _lost_to_another(self, ino: int) -> bool:
         """Whether leases have just ended here, and another mount has the file to itself. The kernel has no page of it
         then, or a stale one, for which README promises nothing."""
         files = [mount.volume._files.get(ino) for mount in self.sea.mounts if mount is not self]
         return self.volume._session.recalls.giving_all > 0 and any(file and file.exclusive for file in files)
 
-    async def store(self, parent: int, name: bytes) -> None:
-        """Map a file, change it, and wait until that is durable."""
+    async def store(self, parent: int, name: bytes, *, closes: bool = False) -> None:
+        """Map a file, change it, and wait until that is durable; or only close it, after which others see it too."""
         handle = await self._open(parent, name, os.O_RDWR)
         if handle is None:
             return
@@ -314,15 +335,18 @@ class Mount:
         async with self._released(handle), self._locks[handle.ino]:
             if self._lost_to_another(handle.ino):
                 await self._fault(handle)
+            if self.kernel.lingers and not await self._paged_in(handle):  # else the page would outlast a recall unseen
+                return
             if self.kernel.size(handle.ino) < BYTES:
                 return  # there is no page
             sea.contents[name_block(plain)] = value
             floor = sea.history.floor(key)
             sea.unsynced.add(value)
+            self._stored.add(value)
             self.kernel.stores(handle.ino, value)
             try:
                 await self.volume.write(handle, 0, plain, paged=True)
-                await self.volume.fsync(handle)
+                await (self.volume.flush if closes else self.volume.fsync)(handle)
             except FsError:
                 sea.doomed(handle.ino, value)
                 sea.retried.add(value)
@@ -430,6 +454,16 @@ class Mount:
             name = rng.choice(NAMES[:2])
             for _ in range(rng.choice((2, 6))):
                 await self._act(self.remove if rng.random() < 0.02 else rng.choice(acts), parent, name)
+
+    async def share_a_page(self) -> None:
+        """The same where all have one file mapped."""
+        rng, parent = self.sea.rng, self.sea.mounts[0].homes[0]
+        acts = [self.stare, self.stare, self.write, self.store, partial(self.store, closes=True)]
+        self.kernel.lingers = True
+        await self._act(self.copy, parent, NAMES[0])
+        for _ in range(ROUNDS):
+            await trio.sleep(rng.choice((0.0, 0.01, 0.1, 1.0)) * rng.random())
+            await self._act(rng.choice(acts), parent, NAMES[0])
 
     async def _act(self, act: Callable[[int, bytes], Awaitable[object]], parent: int, name: bytes) -> None:
         self.look_at_mapped()

@@ -280,10 +280,10 @@ class Sea(Troubled):
                     await mount.stat(other.homes[0], name)
 
 
-async def _play(number: int, crowded: bool, unruly: bool) -> dict[str, int]:
+async def _play(number: int, crowded: bool, unruly: bool, mapped: bool) -> dict[str, int]:
     rng = random.Random(number)
     async with trio.open_nursery() as nursery:
-        sea = Sea(rng, nursery, rng.choice((0.0, 0.0, 0.05)), 3 if crowded else rng.choice((2, 2, 3)))
+        sea = Sea(rng, nursery, rng.choice((0.0, 0.0, 0.05)), 3 if crowded or mapped else rng.choice((2, 2, 3)))
         await sea.prepare()
         nursery.start_soon(sea.tick)
         async with trio.open_nursery() as disturbing:
@@ -297,7 +297,7 @@ async def _play(number: int, crowded: bool, unruly: bool) -> dict[str, int]:
             with trio.fail_after(WORK_S), sea.troubled():
                 async with trio.open_nursery() as programs:
                     for mount in sea.mounts * TASKS:
-                        programs.start_soon(mount.crowd if crowded else mount.work)
+                        programs.start_soon(mount.share_a_page if mapped else mount.crowd if crowded else mount.work)
             disturbing.cancel_scope.cancel()
         with trio.fail_after(SETTLE_S):
             await sea.settle()
@@ -305,9 +305,9 @@ async def _play(number: int, crowded: bool, unruly: bool) -> dict[str, int]:
     return sea.counts
 
 
-def play(number: int, *, crowded: bool = False, unruly: bool = False) -> dict[str, int]:
+def play(number: int, *, crowded: bool = False, unruly: bool = False, mapped: bool = False) -> dict[str, int]:
     """Play one schedule; return how often things happened. Raises Violation. ``crowded``: three mounts work on the
     same two files. ``unruly``: leaders come and go all the time, while mounts are stopped and servers away; in every
-    other such schedule all new names count as awaited."""
+    other such schedule all new names count as awaited. ``mapped``: three mounts look at one page and change it."""
     with mock.patch("metadata.sharing.awaited.IN_A_ROW", 0 if unruly and number % 2 else IN_A_ROW):
-        return judged(number, _play, number, crowded, unruly)
+        return judged(number, _play, number, crowded, unruly, mapped)

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from fusefs.client.closing import Closing
 from fusefs.client.exclusive import Exclusive
 from fusefs.client.leases import Leases
 from fusefs.client.recalls import Recalls
@@ -66,6 +67,12 @@ def test_nothing_stale_is_read_where_leaders_come_and_go_all_the_time() -> None:
     play_all(seeds(base, SCHEDULES // 4), unruly=True)
 
 
+@pytest.mark.timeout(7200)
+def test_nothing_stale_is_mapped_where_all_look_at_one_page() -> None:
+    base = seed("mapped")
+    play_all(seeds(base, SCHEDULES // 2), mapped=True)
+
+
 def test_a_schedule_is_its_seeds() -> None:
     assert play(1) == play(1) != play(2)
 
@@ -120,15 +127,16 @@ WEAKENINGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "tell a new leader what is kept": lambda patch: patch.setattr(LeaseTable, "reclaim", lambda *_: True),
     "show what is written when it is committed": lambda patch: patch.setattr(WriteBack, "written_through", nothing),
     "late answers": lambda patch: patch.setattr(Leases, "fresh", lambda self, ticket, ino: True),
+    "forget once more what was read meanwhile": lambda patch: patch.setattr(
+        Recalls, "passes", lambda self, held: any(map(self._claimed, held))
+    ),
+    "wait for others behind late pages": lambda patch: patch.setattr(Closing, "show", nothing),
 }
 RARE: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     # tests/unit/client/test_pages.py notices this one each time
     "cover what is mapped": lambda patch: patch.setattr(Session, "_learn", without_a_cover(Session._learn)),
     "forget before the term is named": lambda patch: patch.setattr(Recalls, "forgotten", nothing),
     "look what the kernel shows": lambda patch: patch.setattr(Kernel, "expire", without_a_look(Kernel.expire)),
-    "forget once more what was read meanwhile": lambda patch: patch.setattr(
-        Recalls, "passes", lambda self, held: any(map(self._claimed, held))
-    ),
     "end by a fence": lambda patch: patch.setattr(LeaseTable, "_silence", LeaseTable.drop),
 }
 
@@ -138,6 +146,8 @@ AIMED = {
     "grace": {"unruly": True},
     "tell a new leader what is kept": {"unruly": True},
     "show what is written when it is committed": {"crowded": True},
+    "forget once more what was read meanwhile": {"mapped": True},
+    "wait for others behind late pages": {"mapped": True},
 }
 
 
