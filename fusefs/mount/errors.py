@@ -101,7 +101,7 @@ def handler(
             if under_locks:
                 self.complaints.queues.note(SOME_LOCK, thread, came_s, error)
             if has_context:
-                self.complaints.gaps.failed(thread, error)
+                self.complaints.gaps.returns_error(thread, error)
             raise _answer(self.complaints, name, error) from None
         finally:
             if has_context:
@@ -131,7 +131,7 @@ def locked(
         except Exception as error:
             row.errors += 1
             queues.note(parent, thread, came_s, error)
-            self.complaints.gaps.failed(thread, error)
+            self.complaints.gaps.returns_error(thread, error)
             raise _answer(self.complaints, name, error) from None
         finally:
             self.busy.leave(parent)

@@ -96,6 +96,13 @@ class Gaps:
         if isinstance(error, FsError) and error.code is Code.IO:
             self._last.pop(thread, None)
 
+    def returns_error(self, thread: int, error: Exception) -> None:
+        """``failed``, just before ``returns``. Where that request is a change, the one before it stays the last."""
+        self.failed(thread, error)
+        last = self._last.get(thread)
+        if last is not None and thread and last.before is not None:
+            self._last[thread] = last.before
+
     def _begin(self, thread: int, ino: int, before: Optional[_Change]) -> None:
         self._last[thread] = _Change(ino, self._losses, before=before)
         if len(self._last) > GAP_THREADS_MAX:

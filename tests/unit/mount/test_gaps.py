@@ -137,6 +137,21 @@ def test_what_is_lost_while_the_next_change_is_under_way_fails_the_one_after(los
     assert refused(gaps, 10) == (lost == "meanwhile") and not refused(gaps, 10)
 
 
+@pytest.mark.parametrize("code", [Code.NOT_EMPTY, Code.TIMEOUT])
+@pytest.mark.parametrize("call", ["rmdir", "removexattr"])
+async def test_a_change_that_fails_is_not_the_last_one(call: str, code: Code) -> None:
+    """As those that time out while the session ends: who tries until one succeeds must not go on with a gap."""
+    operations, _ = mounted(create=(handle_of(os.O_WRONLY), attr(5)), **{call: FsError(code)})
+    ctx: Any = CTX
+    await operations.create(1, b"f", 0o644, os.O_WRONLY, ctx)
+    for _ in range(2):
+        with pytest.raises(pyfuse3.FUSEError) as caught:
+            await getattr(operations, call)(2, b"user.a", ctx)
+        assert caught.value.errno == FsError(code).errno
+    operations.complaints.gaps.lost(5, 0.0)
+    assert refused(operations.complaints.gaps, ctx.pid)
+
+
 async def test_who_opens_a_file_after_another_has_lost_something_of_it_is_not_told(autojump_clock: object) -> None:
     """As a shell that appends to a log now and then."""
     operations, _ = mounted(open=handle_of(os.O_WRONLY))
