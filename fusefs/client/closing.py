@@ -80,6 +80,8 @@ class Closing:
     async def show(self, file: File) -> None:
         """Return when nobody sees any more what was before that which was brought for a recall: the service has
         answered that at once. Whoever asks it waits for those who have not forgotten."""
+        if not file.unshown:
+            return
         late_writes = file.late_writes
         try:
             await self._session.query(GetAttr(file.ino), AttrResult)

@@ -220,8 +220,7 @@ class FileIO:
             except FsError:
                 told()
                 raise
-        if file.unshown:
-            await self._closing.show(file)
+        await self._closing.show(file)
 
     async def release(self, handle: Handle) -> None:
         if handle.closed:

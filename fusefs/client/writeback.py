@@ -434,7 +434,7 @@ class WriteBack:
                     return ()
                 results = await self._flushing.flush(file, ops if own else (), cut, carry, written=written)
             if own:
-                if ops and file.unshown and not file.private:  # along with late bytes they were answered at once
+                if ops and not file.private:  # along with late bytes they were answered at once
                     await self._closing.show(file)
                 return results
             # What concerns others is not for the file's task, which may work for the journal
@@ -462,8 +462,7 @@ class WriteBack:
                 if error.code in PASSING or file.running:
                     raise
                 self._unwritten.lose(file, error)
-        if file.unshown:
-            await self._closing.show(file)
+        await self._closing.show(file)
 
     async def flush_all(self, files: Collection[File]) -> None:
         """Commit everything written before to these files; tries all and raises the first error."""

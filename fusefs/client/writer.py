@@ -348,8 +348,9 @@ class Writer:
         if sum([outbox.waiting_bytes for outbox in self._outboxes.values()]) <= STUCK_ALL_BYTES_MAX:
             return
         kept_bytes = 0
-        for outbox in sorted(self._outboxes.values(), key=_Outbox.spare_bytes):
-            kept_bytes += outbox.spare_bytes()
+        spare_bytes = {outbox: outbox.spare_bytes() for outbox in self._outboxes.values()}
+        for outbox in sorted(spare_bytes, key=spare_bytes.__getitem__):
+            kept_bytes += spare_bytes[outbox]
             if kept_bytes > STUCK_ALL_BYTES_MAX:
                 outbox.keep(lambda item: item.needed > 0)
 
