@@ -25,18 +25,21 @@ class Debts:
         self.recalls: dict[Debt, tuple[int, ...]] = {}  # debt -> inodes
         self.owed: dict[int, set[Debt]] = {}  # inode -> debts
         self.exclusive: dict[int, set[Debt]] = {}  # of these, those that bring changes or locks made by the session
+        self._unwanted: set[Debt] = set()  # recalled for no other session's sake
         self._again: dict[Debt, tuple[float, float]] = {}  # debt -> when its recall is sent again, and the pause then
         self._waiting: dict[Debt, list[_Waiter]] = {}
         self.released = 0  # how many have waited, and were called
 
     def clear(self) -> None:
         """Forget all; those who wait are not told."""
-        for table in (self.recalls, self.owed, self.exclusive, self._again, self._waiting):
+        for table in (self.recalls, self.owed, self.exclusive, self._unwanted, self._again, self._waiting):
             table.clear()
 
-    def incur(self, debt: Debt, inos: tuple[int, ...], exclusive: Iterable[int]) -> None:
+    def incur(self, debt: Debt, inos: tuple[int, ...], exclusive: Iterable[int], *, wanted: bool = True) -> None:
         """These are recalled now, none of them twice. Those in ``exclusive`` were leased so, or delegated."""
         self.recalls[debt] = inos
+        if not wanted:
+            self._unwanted.add(debt)
         for ino in inos:
             self.owed.setdefault(ino, set()).add(debt)
         for ino in exclusive:
@@ -50,6 +53,7 @@ class Debts:
         """The session has dropped what a recall named. Unknown ones are ignored."""
         debt = (session, number)
         self._again.pop(debt, None)
+        self._unwanted.discard(debt)
         for ino in self.recalls.pop(debt, ()):
             debts = self.owed[ino]
             debts.discard(debt)
@@ -70,6 +74,10 @@ class Debts:
     def outstanding(self, session: int) -> list[Recall]:
         """What the session has not acknowledged."""
         return [(*debt, inos) for debt, inos in self.recalls.items() if debt[0] == session]
+
+    def pressed(self) -> set[int]:
+        """The sessions that owe something which another wanted when it was recalled, or has come to wait for."""
+        return {debt[0] for debt in self.recalls if debt not in self._unwanted or debt in self._waiting}
 
     def unanswered(self, now_s: float, but: Collection[int]) -> list[Recall]:
         """Recalls to be sent once more, because they may have been lost; ``but`` not to these sessions. To be asked

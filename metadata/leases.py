@@ -293,7 +293,8 @@ class LeaseTable:
                 self.holdings.add(session, mine)
 
     def vacate(self, inos: Sequence[int], by: int, *, owners_only: bool = False) -> list[Recall]:
-        """Recall these from all but one who have leases on them, or may be about to get an old view."""
+        """Recall these from all but one who have leases on them, or may be about to get an old view. ``by`` 0:
+        the leader has changed them by itself, as when it removes the rows of a hole."""
         if owners_only:
             inos = [ino for ino in inos if ino in self._exclusive]
         affected = self._others(inos, by)
@@ -301,7 +302,7 @@ class LeaseTable:
             last = self._unsettled.get(ino)
             if last is not None and last[0] != by and ino not in affected.get(last[0], ()):
                 affected.setdefault(last[0], []).append(ino)
-        return [self.recall(session, tuple(mine)) for session, mine in affected.items()]
+        return [self.recall(session, tuple(mine), wanted=bool(by)) for session, mine in affected.items()]
 
     def foresee(self, inos: Sequence[int], by: int) -> list[Recall]:
         """A mutation that was just proposed will probably change these: recall them now. Not behind another's, which
@@ -385,11 +386,12 @@ class LeaseTable:
                 affected.setdefault(last[0], []).append(ino)
         return [self.recall(session, tuple(dict.fromkeys(mine))) for session, mine in affected.items()]
 
-    def recall(self, session: int, inos: tuple[int, ...]) -> Recall:
-        """Take leases from a session: it owes an acknowledgement."""
+    def recall(self, session: int, inos: tuple[int, ...], *, wanted: bool = True) -> Recall:
+        """Take leases from a session: it owes an acknowledgement. Unless they are ``wanted`` by another, it is not
+        fenced for that before somebody waits for it."""
         inos = tuple(dict.fromkeys(inos))  # a session may name one twice that it gives back
         number = self._next_number()
-        self.debts.incur((session, number), inos, [ino for ino in inos if self._release(session, ino)])
+        self.debts.incur((session, number), inos, [ino for ino in inos if self._release(session, ino)], wanted=wanted)
         for ino in inos:
             if self._unsettled.get(ino, (0, 0))[0] == session:
                 del self._unsettled[ino]
@@ -447,7 +449,7 @@ class LeaseTable:
         return bool(self.debts.exclusive) or len(self._owned) > (session in self._owned)
 
     def unanswered(self, now_s: float) -> list[Recall]:
-        """Recalls to be sent once more. Not to a session whose leases have ended: a fence is on its way."""
+        """Recalls to be sent once more. Not to a session whose leases have ended, until it is back."""
         found = self.debts.unanswered(now_s, but=self._silent)
         self.counts["recalled_again"] += len(found)
         return found
@@ -531,8 +533,7 @@ class LeaseTable:
     def unfenced(self) -> list[int]:
         """Sessions that must be fenced in the log, and then be reported by ``fenced`` or ``ended``, before others can
         go on. Who comes back before that is granted nothing."""
-        owing = {debt[0] for debt in self.debts.recalls}
-        self._condemned |= self._silent & owing | (self._doubtful if self._late else set())
+        self._condemned |= self._silent & self.debts.pressed() | (self._doubtful if self._late else set())
         return sorted(self._condemned)
 
     def fenced(self, session: int) -> None:

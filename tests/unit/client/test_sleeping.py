@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import os
 from typing import Any
+from unittest import mock
 from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
 from fusefs.client.registration import LEASE_S, WATCH_S
+from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
 from fusefs.client.volume import Volume
 from metadata import api
-from node.wire.limits import SESSION_LEASE_S, SESSION_RENEW_S
+from metadata.state import data
+from metadata.state.command import CommandKind, Reclaim, encode_command
+from node.wire.limits import MIB, SESSION_LEASE_S, SESSION_RENEW_S
 from node.wire.types import ROOT_INO
 
 from .test_leases import Truth, with_two_mounts
@@ -98,5 +102,57 @@ def test_it_loses_nothing_because_others_let_go_of_what_it_has_removed(held: boo
         await trio.sleep(SESSION_LEASE_S)
         assert session.id == ident, "it was fenced"
         await second.lookup(directory, b"new")
+
+    with_two_mounts(scene)
+
+
+async def hole_and_sleep(truth: Truth, first: Volume) -> int:
+    """The first mount punches a hole, makes a name that it does not bring, and is cut off before the leader removes the
+    rows of the hole. Return the file."""
+    truth.nursery.start_soon(look_after, truth)
+    directory = await own_directory(first)
+    handle, attr = await first.create(directory, b"image", 0o600, os.O_RDWR, 0, 0)
+    for offset in range(0, 20 * MIB, MIB):
+        await first.write(handle, offset, b"x")
+    await first.fsync(handle)
+    with mock.patch.object(data, "ERASE_ROWS_MAX", 2):
+        await first.allocate(handle, PUNCH_HOLE | KEEP_SIZE, 0, 19 * MIB)
+        await first.syncfs()
+    first._session.journal.delay_s = 1000.0
+    await first.mknod(directory, b"new", 0o100600, 0, 0, 0)
+    assert first._session.journal and truth.leasing.table._exclusive[attr.ino] == first._session.id
+    truth.links[0].connected = False
+    assert attr.ino in truth.apply(encode_command(CommandKind.RECLAIM, truth.world.clock(), Reclaim(100))).touched
+    return attr.ino
+
+
+async def wakes_unharmed(truth: Truth, first: Volume) -> None:
+    ident = first._session.id
+    await trio.sleep(1.5 * SESSION_LEASE_S)
+    truth.links[0].connected = True
+    await trio.sleep(SESSION_LEASE_S)
+    await first.syncfs()
+    assert first._session.id == ident and not truth.leasing.table.counts["fenced"]
+    assert not truth.leasing.table.debts.recalls
+
+
+def test_nor_because_the_leader_removes_the_rows_of_its_hole() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        ino = await hole_and_sleep(truth, first)
+        await wakes_unharmed(truth, first)
+        assert (await first.getattr(ino)).stored == 1
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("after_s", [1.0, 1.5 * SESSION_LEASE_S])
+@pytest.mark.parametrize("changes", [False, True])
+def test_who_comes_for_that_file_has_it_fenced_all_the_same(after_s: float, changes: bool) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        ino = await hole_and_sleep(truth, first)
+        await trio.sleep(after_s)
+        with trio.fail_after(max(SESSION_LEASE_S - after_s, 0.0) + 2.0):
+            await (second.setattr(ino, mode=0o400) if changes else second.getattr(ino))
+        assert truth.leasing.table.counts["fenced"] == 1
 
     with_two_mounts(scene)
