@@ -178,14 +178,14 @@ class Service:
                 return
             call.reply(self.leasing.submitted(request, reply.results, outcome.touched, late=late))
 
-        if request.journal:
-            settled(call)  # it concerns nobody else
+        # A journal concerns nobody else. A release shows nothing, and a silent mount would be fenced for its waiting
+        if request.journal or all(type(op) is api.Release for op in request.ops):
+            settled(call)
             return
         self.leasing.named(request, outcome)
         about = list(outcome.touched)
         if not about:  # perhaps it was executed before, and those who were recalled for that have not forgotten yet
-            changes = [(op, result) for op, result in zip(request.ops, reply.results) if type(op) is not api.Release]
-            about = [ino for op, result in changes for ino in api.changed(op, result)]
+            about = [ino for op, result in zip(request.ops, reply.results) for ino in api.changed(op, result)]
             about += api.shown(reply.results)
         about += concerned(request.ops, self.machine.child).inos
         # Any move may have made it a cycle, and a name may mean another inode by now than it did. Both are rare

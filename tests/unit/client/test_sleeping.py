@@ -106,7 +106,7 @@ def test_it_loses_nothing_because_others_let_go_of_what_it_has_removed(held: boo
     with_two_mounts(scene)
 
 
-async def hole_and_sleep(truth: Truth, first: Volume) -> int:
+async def hole_and_sleep(truth: Truth, first: Volume, *, removed: bool = False) -> int:
     """The first mount punches a hole, makes a name that it does not bring, and is cut off before the leader removes the
     rows of the hole. Return the file."""
     truth.nursery.start_soon(look_after, truth)
@@ -117,6 +117,10 @@ async def hole_and_sleep(truth: Truth, first: Volume) -> int:
     await first.fsync(handle)
     with mock.patch.object(data, "ERASE_ROWS_MAX", 2):
         await first.allocate(handle, PUNCH_HOLE | KEEP_SIZE, 0, 19 * MIB)
+        await first.syncfs()
+    if removed:
+        await first.release(handle)
+        await first.unlink(directory, b"image")
         await first.syncfs()
     first._session.journal.delay_s = 1000.0
     await first.mknod(directory, b"new", 0o100600, 0, 0, 0)
@@ -154,5 +158,17 @@ def test_who_comes_for_that_file_has_it_fenced_all_the_same(after_s: float, chan
         with trio.fail_after(max(SESSION_LEASE_S - after_s, 0.0) + 2.0):
             await (second.setattr(ino, mode=0o400) if changes else second.getattr(ino))
         assert truth.leasing.table.counts["fenced"] == 1
+
+    with_two_mounts(scene)
+
+
+def test_nor_because_another_lets_go_of_that_file_meanwhile() -> None:
+    """That frees it, while the sleeper owes its recall."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        ino = await hole_and_sleep(truth, first, removed=True)
+        await trio.sleep(SESSION_RENEW_S + 1.0)
+        assert isinstance(truth.world.machine.query([api.GetAttr(ino)])[0], api.Failed)
+        await wakes_unharmed(truth, first)
 
     with_two_mounts(scene)
