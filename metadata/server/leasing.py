@@ -259,7 +259,7 @@ class Leasing:
         shared = None if self._node.full else table.own(session, inos, now_s)
         surplus = table.surplus(session)
         if surplus:
-            self._send(*table.recall(session, surplus))
+            self._send(*table.recall(session, surplus, wanted=False))
         return Grant(table.term, shared, locked)
 
     def _grant_living(self, session: int, inos: Sequence[int]) -> Grant:

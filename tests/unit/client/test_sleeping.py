@@ -172,3 +172,30 @@ def test_nor_because_another_lets_go_of_that_file_meanwhile() -> None:
         await wakes_unharmed(truth, first)
 
     with_two_mounts(scene)
+
+
+def cut_off_at_recall(truth: Truth) -> None:
+    """The first mount is out of reach from when the leader next recalls something."""
+
+    def cut() -> bool:
+        truth.links[0].connected = False
+        truth.lose_recall = lambda: False
+        return True
+
+    truth.nursery.start_soon(look_after, truth)
+    truth.lose_recall = cut
+
+
+def test_nor_because_it_has_too_many_leases() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        directory = await own_directory(first)
+        await first.syncfs()
+        truth.leasing.table._max = 1
+        cut_off_at_recall(truth)
+        await first.mknod(directory, b"one more", 0o100600, 0, 0, 0)
+        await trio.sleep(2.0)
+        assert truth.leasing.table.debts.exclusive
+        truth.leasing.table._max = 100
+        await wakes_unharmed(truth, first)
+
+    with_two_mounts(scene)
