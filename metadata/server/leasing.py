@@ -216,7 +216,7 @@ class Leasing:
         """A session has changed these without knowing: recall them from it as from anybody."""
         held = tuple([ino for ino in inos if self.table.holds(session, ino)])
         if held:
-            self._send(*self.table.recall(session, held))
+            self._send(*self.table.recall(session, held, wanted=False))
 
     def named(self, request: api.Submit, outcome: Outcome) -> None:
         """A mutation was applied. Where others are likely to come at once for what it has named, that is made ready for

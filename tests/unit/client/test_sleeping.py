@@ -174,10 +174,12 @@ def test_nor_because_another_lets_go_of_that_file_meanwhile() -> None:
     with_two_mounts(scene)
 
 
-def cut_off_at_recall(truth: Truth) -> None:
-    """The first mount is out of reach from when the leader next recalls something."""
+def cut_off_at_recall(truth: Truth, ino: int = 0) -> None:
+    """The first mount is out of reach from when the leader next recalls this; 0: anything."""
 
     def cut() -> bool:
+        if ino and ino not in truth.leasing.table.debts.owed:
+            return False
         truth.links[0].connected = False
         truth.lose_recall = lambda: False
         return True
@@ -197,5 +199,26 @@ def test_nor_because_it_has_too_many_leases() -> None:
         assert truth.leasing.table.debts.exclusive
         truth.leasing.table._max = 100
         await wakes_unharmed(truth, first)
+
+    with_two_mounts(scene)
+
+
+def test_nor_because_it_has_removed_a_name_without_knowing_what_that_meant() -> None:
+    """The file is recalled from the mount itself then."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        directory = await own_directory(first)
+        ino = (await first.lookup(directory, b"first")).ino
+        await first.link(ino, directory, b"other")
+        await second.mknod(directory, b"theirs", 0o100600, 0, 0, 0)
+        first._holds.drop_hint(directory, b"other")  # as after many other names
+        await first._session.read(api.GetAttr(ino), own=True)
+        assert truth.leasing.table._exclusive[ino] == first._session.id
+        await second.syncfs()
+        cut_off_at_recall(truth, ino)
+        await first.unlink(directory, b"other")
+        assert ino in truth.leasing.table.debts.exclusive
+        await wakes_unharmed(truth, first)
+        assert (await first.getattr(ino)).nlink == 1
 
     with_two_mounts(scene)
