@@ -2,11 +2,14 @@
 
 Only to drop pages makes it write them back and wait for that, so the clean ones go too. And before Linux 6.16 it does
 not wait for those that it has begun with by itself: copies of them stand in its queue of background requests. That is
-empty when it could send one and does not.
+empty when it could send one and does not. It cannot be told there which pages were stored later, so those are waited
+for too, and programs may never pause.
 """
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Callable
 
 import trio
@@ -17,6 +20,7 @@ from node.wire.errors import Code, FsError
 
 BACKGROUND_MAX = 12  # requests that the kernel has under way for nobody in particular
 AHEAD_MAX = 1024  # requests that may stand before one of those, where the mount is never idle
+WAITS_FROM = (6, 16)  # the first Linux in which a drop waits for all pages that are being written back
 
 
 class Handover:
@@ -29,6 +33,7 @@ class Handover:
         self._dropper = dropper
         self._idle = idle
         self._answered = answered
+        self._copies = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < WAITS_FROM
         self._begun = self._taken = self._refused = 0
         self._waits: dict[trio.CancelScope, float] = {}  # and how long each may see nothing come
 
@@ -57,7 +62,8 @@ class Handover:
                 for ino in inos:
                     await self._dropper.drop_now(ino)
                     wait.deadline = trio.current_time() + timeout_s
-                await self._queued(inos)
+                if self._copies:
+                    await self._queued(inos)
             finally:
                 del self._waits[wait]
         if wait.cancelled_caught:

@@ -16,10 +16,11 @@ INO, TIMEOUT_S = 7, 0.5
 
 
 class Kernel:
-    def __init__(self) -> None:
+    def __init__(self, release: str = "6.1.0-28-amd64") -> None:
         self.idle, self.answered, self.mappable = True, 0, Mappable()
         self.mappable.opened(mock.Mock(ino=INO, flags=os.O_RDWR), 1)
-        self.handover = Handover(self.mappable, mock.AsyncMock(), lambda: self.idle, lambda: self.answered)
+        with mock.patch("os.uname", return_value=mock.Mock(release=release)):
+            self.handover = Handover(self.mappable, mock.AsyncMock(), lambda: self.idle, lambda: self.answered)
 
     async def sends(self, *taken: bool) -> None:
         for one in taken:
@@ -33,6 +34,17 @@ async def test_for_as_long_as_they_come(nursery: trio.Nursery, autojump_clock: o
     nursery.start_soon(kernel.sends, *[True] * 6)
     await kernel.handover.everything(TIMEOUT_S)
     assert trio.current_time() >= 3 * TIMEOUT_S
+
+
+@pytest.mark.parametrize(("release", "waits"), [("6.15.11", True), ("?", True), ("6.16.0-rc7", False), ("7.3", False)])
+async def test_a_new_kernel_has_none_left_after_the_drop(
+    release: str, waits: bool, nursery: trio.Nursery, autojump_clock: object
+) -> None:
+    """What comes then was stored later, and programs may go on with that for ever."""
+    kernel = Kernel(release)
+    nursery.start_soon(kernel.sends, *[True] * 100)
+    await kernel.handover.everything(TIMEOUT_S)
+    assert (trio.current_time() > TIMEOUT_S) == waits
 
 
 async def test_one_that_is_refused_is_told(nursery: trio.Nursery, autojump_clock: object) -> None:
