@@ -83,6 +83,7 @@ class Questions(Registration):
         again, drained, behind = 0, False, 0
         held_inos = tuple(named(queries)) if held else ()
         only, reading = NO_FILE if held_inos else None, partial(self._reading, queries, own, delegate)
+        concerned = None if held_inos else set(named(queries))
         while True:
             await self.ready(deadline)
             merge = merging(self.leases, self.journal, queries, self.now_s(), listing=teach)
@@ -91,7 +92,7 @@ class Questions(Registration):
             asked = self.id
             tickets: list[Ticket] = []
             try:
-                answer = await self._ask(reading, deadline, None, tickets, only=only)
+                answer = await self._ask(reading, deadline, None, tickets, only=only, about=concerned)
             except FsError as error:
                 if error.code not in ENDED:
                     raise
@@ -110,6 +111,8 @@ class Questions(Registration):
                 self.leases.arrived(filter(lambda ino: self.journal.concerns((ino,)), late))
                 results = renewed(results, set(late), self._newest)
             again += 1
+            if concerned is not None:  # what it may be asked again for
+                concerned.update(subjects(about, results))
             written = () if self.leases.calm(ticket) else filter(self.written, subjects(about, results))
             if not held and again <= ASKED_AGAIN_MAX:
                 if self.leases.barred_since(ticket, written):

@@ -197,14 +197,16 @@ class Recalls:
                     await task.done.wait()
             await trio.sleep(HELD_S)
 
-    async def quiet(self, deadline: float, only: Optional[int] = None) -> None:
+    async def quiet(self, deadline: float, only: Optional[int] = None, about: Optional[Collection[int]] = None) -> bool:
         """Wait for what is under way now, and as ``forgotten``. TIMEOUT at the deadline."""
         for task in list(reversed(self._running.values())):  # the newest is mostly done last: one wait for hundreds
             if not task.done.is_set() and not task.spares(only):
                 await _happens(task.done, deadline)
-        await self.forgotten(deadline, only)
+        return await self.forgotten(deadline, only, about)
 
-    async def forgotten(self, deadline: float, only: Optional[int] = None) -> None:
+    async def forgotten(
+        self, deadline: float, only: Optional[int] = None, about: Optional[Collection[int]] = None
+    ) -> bool:
         """Return when the kernel has nothing left to forget, not of recalls that came meanwhile either: whoever asks
         next may name a new term, and be told what is newer. For what is still brought it waits only where that has
         taken longer than others have to wait for it. TIMEOUT at the deadline.
@@ -212,9 +214,20 @@ class Recalls:
         Who serves a read or write of the kernel's does not wait while that forgets what is recalled, but for ``only``
         this file: it may need the place of his request to hand over mapped pages. For the service it is as if he had
         crossed the recall. Who holds a page says ``NO_FILE``, because the recall of his own waits for that page; of
-        others' changes it may show a part, for a moment, before the rest of the file does."""
-        while (event := self._holds_up(only)) is not None:
+        others' changes it may show a part, for a moment, before the rest of the file does.
+
+        Who says what he asks ``about`` does not wait for recalls of other inodes that come meanwhile: where mapped
+        files are changed elsewhere, each begins before another has ended. The result is whether he has to take his
+        request for one that has crossed such."""
+        came = self._number
+
+        def crosses(number: int, task: _Task) -> bool:
+            later = number > came and bool(task.inos) and task.term >= self._leases.term
+            return later and about is not None and not any(ino in about for ino in task.inos)
+
+        while (event := self._holds_up(only, crosses)) is not None:
             await _happens(event, deadline)
+        return self._number > came and any(crosses(*running) for running in self._running.items())
 
     async def lapsed(self, now_s: float, deadline: float) -> None:
         """Return when the kernel has forgotten what leases covered that have ended, as while a mount is stopped.
@@ -224,11 +237,11 @@ class Recalls:
             if not task.inos:
                 await _happens(task.forgotten, deadline)
 
-    def _holds_up(self, only: Optional[int]) -> Optional[trio.Event]:
+    def _holds_up(self, only: Optional[int], crosses: Callable[[int, _Task], bool]) -> Optional[trio.Event]:
         now_s = trio.current_time()
-        for task in self._running.values():
+        for number, task in self._running.items():
             if not task.forgotten.is_set():
-                if not task.spares(only):
+                if not (task.spares(only) or crosses(number, task)):
                     return task.forgotten
             elif now_s >= task.patience:
                 return task.done

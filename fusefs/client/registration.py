@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Optional
 
 import msgspec
@@ -177,6 +177,7 @@ class Registration(ABC):
                 lambda: api.RenewSession(asked, self._orphans_after, self.leases.term, fence=self._fence),
                 self.deadline(),
                 tickets=tickets,
+                about=(),
             )
         except FsError as error:
             if error.code not in ENDED:
@@ -342,16 +343,18 @@ class Registration(ABC):
     async def _ask(
         self, request: Callable[[], msgspec.Struct], deadline: float, misses: Optional[list[FsError]] = None,
         tickets: Optional[list[Ticket]] = None, changing: bool = False, only: Optional[int] = None,
+        about: Optional[Collection[int]] = None,
     ) -> Answer:
         """Ask the leader, in the name of the term that we know; where that has passed, adopt the new one and ask again.
 
         Naming the term is a promise that nothing is cached under an earlier leader's lease. A new leader waits for it
         from every session before it answers anybody. ``tickets`` gets one for each request sent, the last one for what
-        was answered. ``changing``: not before what is recalled was brought. ``only``: as in ``Recalls.forgotten``.
+        was answered. ``changing``: not before what is recalled was brought. ``only`` and ``about``: as in
+        ``Recalls.forgotten``.
         """
         while True:
-            self.leases.held(self.now_s())  # where they have run out the kernel has to forget, before we ask for more
-            await (self.recalls.quiet if changing else self.recalls.forgotten)(deadline, only)
+            came = self.leases.ask(self.now_s())  # where leases have run out the kernel has to forget first
+            crossed = await (self.recalls.quiet if changing else self.recalls.forgotten)(deadline, only, about)
             named = self.leases.term
             try:
                 if self.exclusive.term not in (0, named):
@@ -359,7 +362,7 @@ class Registration(ABC):
                     continue
                 ticket = self.leases.ask(self.now_s())
                 if tickets is not None:
-                    tickets.append(ticket)
+                    tickets.append(Ticket(came.at, ticket.sent_s) if crossed else ticket)
                 return await self._leader.call(request(), deadline, misses)
             except FsError as error:
                 if error.code is not Code.LEASES_GONE or error.hint == named == self.leases.term:

@@ -127,7 +127,7 @@ class Session(Questions):
             return await self._insist(mutation, deadline)
         first = not (mutation.sequence or mutation.doubtful)  # else it has had its turn behind the journal
         if first and not self.journal.open:  # as while a recall is served
-            await self.recalls.quiet(deadline, _written(mutation.ops))
+            await self.recalls.quiet(deadline, _written(mutation.ops), ())  # ``_send`` looks again
         self._check_session(mutation)
         # What a name leads to may not be known here, and must not be changed by ourselves while it is taken away
         unnames = any(isinstance(op, (api.Remove, api.Rename)) for op in mutation.ops)
@@ -201,9 +201,10 @@ class Session(Questions):
         """One that may have arrived waits for no recall any more, which may wait for the journal."""
         misses: list[FsError] = []
         request, written = partial(self._submission, mutation, lowest), _written(mutation.ops)
+        about = mutation.change.inos if mutation.change is not None and written is None else None
         while True:
             try:
-                answer = await self._ask(request, deadline, misses, tickets, not mutation.doubtful, only=written)
+                answer = await self._ask(request, deadline, misses, tickets, not mutation.doubtful, written, about)
                 return cast(api.SubmitReply, answer.body)
             except FsError as error:
                 if not self._goes_on(mutation.session, error):

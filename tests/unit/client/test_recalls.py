@@ -15,6 +15,7 @@ from metadata import api
 from metadata.debts import AGAIN_S_MAX, AGAIN_S_MIN
 from metadata.leases import LeaseTable
 from node.wire.errors import Code, FsError
+from node.wire.limits import RECALLS_BITS
 from node.wire.types import ROOT_INO
 
 from .test_leases import Call, Reply, Truth, change_here, names_of, with_two_mounts
@@ -252,6 +253,55 @@ async def test_who_asks_waits_also_for_what_came_while_he_waited(changing: bool,
             await trio.sleep(0.5)
             session.recalls._dropped()  # as when a new leader is heard of
         assert trio.current_time() - begin == pytest.approx(1.5) and not kernel.at_work
+
+
+@pytest.mark.parametrize("asked", ["question", "change", "renewal"])
+def test_recalls_of_other_files_that_overlap_for_ever_keep_nobody_from_asking(asked: str) -> None:
+    """As of mapped files that another mount writes to: who reads them takes a new lease after each."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await first.getattr(ROOT_INO)
+        session = first._session
+        session.recalls.kernel = Slow()
+
+        async def recall() -> None:
+            for number in range(1000, 2000):
+                first.pushed(1, api.Recall(session.id, session.leases.term << RECALLS_BITS | number, (number,)))
+                await trio.sleep(0.6)
+
+        truth.nursery.start_soon(recall)
+        await trio.sleep(0.1)
+        with trio.fail_after(3.0):
+            if asked == "question":
+                await session.read(api.Lookup(ROOT_INO, b"a"))
+            elif asked == "change":
+                await session.change(api.SetAttr(ROOT_INO, mode=0o700), api.AttrResult)
+            else:
+                await session.renew()
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+def test_nothing_newer_is_told_of_a_file_that_is_recalled_while_the_question_waits(by_name: bool) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 100.0  # so nobody has it exclusively
+        _, attr = await second.create(ROOT_INO, b"a", 0o600, os.O_RDWR, 0, 0)
+        await second.syncfs()
+        await first.getattr(attr.ino)
+        session = first._session
+        kernel = session.recalls.kernel = Slow()
+
+        async def change() -> None:
+            await trio.sleep(0.5)
+            await second.setattr(attr.ino, mode=0o640)
+
+        first.pushed(1, api.Recall(session.id, session.leases.term << RECALLS_BITS | 1000, (1000,)))
+        truth.nursery.start_soon(change)
+        found = await session.query(api.Lookup(ROOT_INO, b"a") if by_name else api.GetAttr(attr.ino), api.AttrResult)
+        assert found.attr.mode == 0o100640 and not kernel.at_work
+
+    with_two_mounts(scene)
 
 
 async def test_who_asks_again_after_the_leases_ran_out_waits_until_nothing_is_shown(autojump_clock: object) -> None:
