@@ -83,7 +83,10 @@ class Session(Questions):
             )
             try:
                 self.believe(under)
-                return await self.finish(mutation, deadline)
+                results = await self.finish(mutation, deadline)
+                if any(map(_tells_of_other_names, ops, results)):  # the service has waited for all kernels but ours
+                    await self.recalls.forgotten(deadline, about=())
+                return results
             except FsError as error:
                 refused = error.code in NO_ROOM and not (mutation.journal and _written(ops))  # those bytes stay dirty
                 if refused and await self._may_be_made(mutation, deadline):  # noqa: ASYNC120  cancelled, it may be too
@@ -430,6 +433,12 @@ def _worth_repeating(mutation: Mutation, code: Code, tried_s: float) -> bool:
     if code is Code.MEMBER_FULL:
         return tried_s < 2 * FULL_S  # who drains was told first
     return code in UNDECIDED and code is not Code.TIMEOUT
+
+
+def _tells_of_other_names(op: api.Op, result: api.Result) -> bool:
+    """Whether a name has stayed because its directory is not empty, or would have been moved into itself."""
+    refused = isinstance(result, api.Failed) and result.code in (Code.NOT_EMPTY, Code.INVALID)
+    return refused and isinstance(op, (api.Remove, api.Rename))
 
 
 def _written(ops: Sequence[api.Op]) -> Optional[int]:

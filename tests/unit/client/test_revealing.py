@@ -8,9 +8,11 @@ import trio
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
+from node.wire.limits import RECALLS_BITS
 from node.wire.types import ROOT_INO
 
 from .test_leases import Call, Truth, with_two_mounts
+from .test_recalls import Slow
 
 DIRECTORY, FILE = 0o40755, 0o100644
 
@@ -119,5 +121,47 @@ def test_an_answer_waits_for_recalls_of_what_it_depends_on(case: str) -> None:
         while recalls := truth.leasing.table.debts.outstanding(holder.id):
             truth.serve(Call(api.Recalled(*recalls[0][:2]), b"9"))
         assert waiting.body and asked.body
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("recalled", ["while it waits", "on its way"])
+@pytest.mark.parametrize("case", ["cycle", "not empty"])
+def test_a_refusal_waits_until_the_own_kernel_has_forgotten_what_it_depends_on(case: str, recalled: str) -> None:
+    """The service waits for all others. Who is told would go on to see a directory where it was, or empty."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 100.0
+        changer, session = Stranger(truth, 7), first._session
+        top, moved = await changer.make(ROOT_INO, b"top"), await changer.make(ROOT_INO, b"from")
+        held = await changer.make(top, b"held")
+        bottom = await changer.make(await changer.make(moved, b"p"), b"bottom")
+        truth.leasing.table.cooling.begin((held,), 100.0, trio.current_time())  # so nobody has it exclusively
+        await first.getattr(held)
+        kernel = session.recalls.kernel = Slow()
+        if case == "cycle":
+            refused, code = api.Rename(ROOT_INO, b"top", bottom, b"top"), Code.INVALID
+        else:
+            refused, code = api.Remove(top, b"held", directory=True), Code.NOT_EMPTY
+        change, serve = api.Rename(moved, b"p", held, b"p"), truth.serve
+
+        async def change_behind_other_recalls() -> None:
+            for number in (1000, 1001):
+                first.pushed(1, api.Recall(session.id, session.leases.term << RECALLS_BITS | number, (number,)))
+                await trio.sleep(0.6)
+            changer.submit(change)
+
+        def overtaken(call: Call) -> None:
+            if isinstance(call.request, api.Submit) and call.request.ops == (refused,):
+                changer.submit(change)
+            serve(call)
+
+        if recalled == "on its way":
+            truth.serve = overtaken
+        else:
+            truth.nursery.start_soon(change_behind_other_recalls)
+            await trio.sleep(0.1)
+        (result,) = await session.submit(refused)
+        assert result.code == code and session.leases.recalls and not kernel.at_work
 
     with_two_mounts(scene)
