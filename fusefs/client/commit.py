@@ -402,7 +402,8 @@ class Committer:
         for group in groups:  # each has all that is as old between its ends
             file.dirty.clean(group.start, group.end, group.generation)
         if file.uncovered:
-            file.uncovered = bool(file.dirty)
+            to_be_recalled = file.private and self._session.leases.held(self._session.now_s())
+            file.uncovered = bool(file.dirty) and not to_be_recalled  # else this might go on, and nobody could ask
             self._session.recalls.doubted((file.ino,))
         self._tell_fragmented(file, groups)
         if file.append_base is not None:
