@@ -147,6 +147,11 @@ class Closing:
         """Whether chunk servers had room for all that is unwritten, when they were last heard of."""
         return self._unwritten.bytes <= self._session.room_bytes
 
+    @property
+    def out_of_numbers(self) -> bool:
+        """Whether the journal cannot go on before the oldest mutation that is under way is answered."""
+        return self._session.out_of_numbers
+
     def close(self, file: File) -> bool:
         """Have what is dirty committed by the journal, soon; False where the caller has to wait for that himself: it
         is not leased exclusively, the journal is full, or there may be no room for it (rule 13)."""

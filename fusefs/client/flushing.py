@@ -90,7 +90,13 @@ class Flushing:
         """Wish that everything written before (``upto``: up to that generation) is committed, and ``ops`` executed in
         the same step (after an append, the next). ``cut``: they truncate to there. ``carry``: little data may travel
         with its commit. ``written``: a write of this generation returns with the error, if there is one."""
-        request = Flush(upto or file.dirty.seal(), ops, cut, self.deadline(), carry, written)
+        return self._wish(file, Flush(upto or file.dirty.seal(), ops, cut, self.deadline(), carry, written))
+
+    def settle(self, file: File) -> None:
+        """Wish for no more than to learn what became of an append or a cut that is in doubt."""
+        self._wish(file, Flush(0, (), None, self.deadline(), False, 0))
+
+    def _wish(self, file: File, request: Flush) -> Flush:
         file.requests.append(request)
         if not file.running:
             self.start(file)

@@ -45,6 +45,11 @@ class Session(Questions):
         """Differs from what it was when anything was changed since, in the journal or past it."""
         return self.journal.newest, self._window.newest
 
+    @property
+    def out_of_numbers(self) -> bool:
+        """As ``Window.full``."""
+        return self._window.full
+
     @cached_property
     def _sparing(self) -> Sparing:
         return Sparing()

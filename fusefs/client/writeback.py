@@ -398,6 +398,8 @@ class WriteBack:
             await trio.sleep(TICK_S)
             now = trio.current_time()
             for file in self._unwritten:
+                if self._committer.doubts(file) and not file.running and self._closing.out_of_numbers:
+                    self._flushing.settle(file)  # left to the journal it would be behind what waits for its number
                 if now >= max(file.dirtied_at + self._options.flush_after_s, file.retry_at) and not file.requests:
                     file.dirtied_at = now
                     if not self._closing.take(file):

@@ -374,6 +374,38 @@ async def test_an_append_in_doubt_and_a_long_journal_do_not_wait_for_each_other(
         assert await contents(volume, attr.ino) in ((b"line",) if sent else (b"", b"line"))
 
 
+@pytest.mark.parametrize("made", [False, True])
+async def test_nor_where_that_journal_has_something_of_the_file(
+    made: bool, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its write-back is left to the journal then, which gets that far only with more numbers."""
+    monkeypatch.setattr(window, "RESULT_WINDOW", 4)
+    monkeypatch.setattr(batching, "BATCH_OPS", 1)
+
+    def silent(request: Any) -> None:
+        if isinstance(request, api.Submit):
+            raise FsError(Code.TIMEOUT, "injected")
+
+    world = World(alone=True)
+    async with world.mount(write_through=True, flush_after_s=1.0) as volume:
+        home = await own_directory(volume)
+        log, attr = await volume.create(home, b"log", 0o600, APPEND, 0, 0)
+        await volume.fsync(log)
+        (world.member.after if made else world.member.before).append(silent)
+        volume._session.leases.facts.drop(attr.ino)  # as if others saw it
+        with pytest.raises(FsError, match="TIMEOUT"):
+            await volume.write(log, 0, b"line")
+        for number in range(10):
+            await volume.mkdir(home, b"%d" % number, 0o700, 0, 0)
+        volume._session.put_locks(api.PutLocks(attr.ino, ()), 1)
+        await trio.sleep(2 * REQUEST_TIMEOUT_S)
+        assert volume._writeback._committer.doubts(log.file) and volume._session.journal.concerns((attr.ino,))
+        world.member.before[:] = world.member.after[:] = []
+        await trio.sleep(REQUEST_TIMEOUT_S)
+        assert not volume._session.journal and not log.file.dirty
+        assert await contents(volume, attr.ino) == b"line"
+
+
 async def test_what_is_written_comes_before_what_is_done_later_also_with_a_full_journal(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
