@@ -87,7 +87,8 @@ class Sea(Troubled):
         if outcome.journal:
             self.counts["batches"] += 1
             body: Any = decode_command(data).body
-            if body.ops[0] != api.Release(()):  # else it asks what became of a mutation, which may have failed
+            # Else it was judged when it was executed, or asks what became of a mutation, which may have failed
+            if not outcome.repeated and body.ops[0] != api.Release(()):
                 self._brought(outcome, body.ops)
             for ino in outcome.touched:
                 for key in (ino, (ino, DATA), (ino, SIZE)):
