@@ -210,9 +210,9 @@ def test_claims_in_a_row_pay_for_one_roll_call() -> None:
         recalled: list[tuple[int, ...]] = []
         recall = truth.leasing.table.recall
 
-        def noted(session: int, inos: tuple[int, ...]) -> Recall:
+        def noted(session: int, inos: tuple[int, ...], *, wanted: bool = True) -> Recall:
             recalled.append(inos)
-            return recall(session, inos)
+            return recall(session, inos, wanted=wanted)
 
         truth.leasing.table.recall = noted  # type: ignore[method-assign]
         await sweep(first, empty, JOBS)
