@@ -127,15 +127,22 @@ class ShortCircuit:
             store.keep_tables(self._bytes_max // 2 // PIECE_TABLE_BYTES // len(self._stores))
 
     async def _readable(self, server: int, store: SegmentReader, place: Located) -> bool:
-        with trio.move_on_after(SHORT_CIRCUIT_S):
-            try:
+        try:
+            with trio.fail_after(SHORT_CIRCUIT_S):
                 await in_thread(store.check, place, limiter=self._threads, abandon_on_cancel=True)
-                self._keep_tidy()
-                return True
-            except (OSError, FsError) as error:
-                log.debug("the files of %s are not read here: %s", self._placement.name_of(server), error)
-        self._avoid(server, SHORT_CIRCUIT_AGAIN_S)
-        return False
+        except trio.TooSlowError:  # which says nothing of whose files these are
+            self._too_slow(server)
+            return False
+        except (OSError, FsError) as error:
+            log.debug("the files of %s are not read here: %s", self._placement.name_of(server), error)
+            self._avoid(server, SHORT_CIRCUIT_AGAIN_S)
+            return False
+        self._keep_tidy()
+        return True
+
+    def _too_slow(self, server: int) -> None:
+        log.warning("%s: its disk does not answer", self._placement.name_of(server))
+        self._avoid(server, SHORT_CIRCUIT_PAUSE_S)
 
     def _avoid(self, server: int, pause_s: float) -> None:
         self._avoided[server] = trio.current_time() + pause_s
@@ -170,8 +177,7 @@ class ShortCircuit:
             self.reads += 1
             return plain
         except trio.TooSlowError:
-            log.warning("%s: its disk does not answer", self._placement.name_of(server))
-            self._avoid(server, SHORT_CIRCUIT_PAUSE_S)
+            self._too_slow(server)
         except FileNotFoundError:
             self._places.pop(block, None)  # compaction has moved it
         except OSError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -12,7 +13,7 @@ from typing import Any
 import pytest
 import trio
 
-from fusefs.client import reader
+from fusefs.client import reader, shortcircuit
 from fusefs.client.handles import Handle
 from fusefs.client.shortcircuit import ShortCircuit
 from fusefs.client.volume import Volume
@@ -275,6 +276,23 @@ async def test_a_disk_that_does_not_answer_costs_half_a_second_once(
         assert trio.current_time() - begun < 0.4
         assert short._avoided[1] > trio.current_time() + SHORT_CIRCUIT_PAUSE_S - 5
         stuck.write_bytes(b"")
+
+
+async def test_a_disk_that_is_slow_at_the_first_look_is_not_taken_for_another_host(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shortcircuit, "SHORT_CIRCUIT_PAUSE_S", 0.0)
+    awake = threading.Event()
+    monkeypatch.setattr(storage.SegmentReader, "check", lambda *_: awake.wait(10))
+    async with reading(World(), tmp_path, known=False) as (volume, handle, short):
+        await check(volume, handle, 100_000)
+        await settled(short)
+        awake.set()
+        assert 1 in short._avoided
+        for at in (300_000, 700_000):
+            await check(volume, handle, at)
+            await settled(short)
+        assert short.reads == 1
 
 
 async def test_a_server_that_is_silent_about_places_is_asked_for_bytes(tmp_path: Path) -> None:
