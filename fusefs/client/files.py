@@ -15,7 +15,7 @@ from fusefs.client.dirty import Dirty
 from fusefs.client.ledger import Ledger
 from fusefs.client.newest import keep_newest
 from metadata.api import Attr, Op, Result
-from node.wire.errors import FsError
+from node.wire.errors import Code, FsError
 
 NEWEST_MAX = 4096
 BOUNDS_MAX = 1024  # files
@@ -51,6 +51,7 @@ class File(Struct, eq=False):
     writable: bool = False  # a handle was opened for writing at some time
     removed: bool = False  # its last name is gone; release it after the last handle
     needless: bool = False  # and no other mount can have it open: what is dirty goes with the last handle
+    maybe_removed: bool = False  # a removal that said that it is not open here was not answered
     dead: Optional[FsError] = None  # the session has ended: every use raises this
     dirty: Dirty = field(default_factory=Dirty)
     ledger: Ledger = field(default_factory=Ledger)
@@ -143,6 +144,10 @@ class File(Struct, eq=False):
     def left(self) -> bool:
         """Whether it is removed and closed here: what is dirty is only for those who have it open elsewhere."""
         return self.removed and not self.handles and self.dead is None
+
+    def is_freed(self, error: FsError) -> bool:
+        """Whether this error of write-back only says that a removal has ended the file, which nobody has open."""
+        return error.code is Code.STALE and (self.removed or self.maybe_removed) and not self.handles
 
     @property
     def unshown(self) -> bool:

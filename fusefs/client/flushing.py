@@ -179,7 +179,7 @@ class Flushing:
                 raise FsError(Code.TIMEOUT, "data could not be written back in time")
             return await self._serve_whole(file, request)
         except FsError as error:
-            if request.ops or not file.left:
+            if request.ops or not (file.left or file.is_freed(error)):
                 raise
             failure = error
         if not await self._goes(file, began_s + LET_GO_S):

@@ -98,6 +98,8 @@ class Holds:
         except BaseException as error:
             if vouches and (not isinstance(error, FsError) or error.code in UNDECIDED):
                 keep_newest(self._doubted, ino, None, RELEASED_MAX)
+                if (file := self._files.get(ino)) is not None:
+                    file.maybe_removed = True
             raise
         finally:
             self.on_unlinked(ino, True, 0)

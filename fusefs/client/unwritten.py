@@ -146,7 +146,7 @@ class Unwritten:
 
     def _give_up(self, file: File, error: FsError) -> None:
         """Of a removed file there is nothing to tell where a call has failed for it, or nobody has it open any more."""
-        if file.removed and (file.ledger.failed_a_call or error.code is Code.STALE):
+        if file.is_freed(error) or (file.removed and file.ledger.failed_a_call):
             self.drop(file)
         else:
             self.lose(file, error)

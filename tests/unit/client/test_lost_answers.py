@@ -232,6 +232,28 @@ async def test_no_file_is_opened_that_an_unanswered_removal_frees(made: bool, au
                 world.serve(sent[0])
 
 
+@pytest.mark.parametrize("timer", [False, True])
+@pytest.mark.parametrize("made", [True, False])
+async def test_no_bytes_count_as_lost_that_an_unanswered_removal_has_freed(
+    made: bool, timer: bool, autojump_clock: object
+) -> None:
+    world = World()
+    async with world.mount() as volume:
+        handle, attr = await volume.create(ROOT_INO, b"f", 0o600, os.O_WRONLY, 0, 0)
+        world.store.before.append(losing(lambda request: True))
+        await volume.write(handle, 0, b"closed, and not stored yet")
+        await fails(lambda: volume.flush(handle))
+        await volume.release(handle)
+        rules = world.member.after if made else world.member.before
+        rules.append(losing(submits(api.Remove)))
+        await fails(lambda: volume.unlink(ROOT_INO, b"f"))
+        rules.clear()
+        world.store.before.clear()
+        await trio.sleep(120.0 if timer else 0.0)
+        await volume.syncfs()
+        assert made or await contents(volume, attr.ino) == b"closed, and not stored yet"
+
+
 async def test_an_append_that_was_in_doubt_moves_no_later_one(autojump_clock: object) -> None:
     async def slowly(request: Any) -> None:
         if isinstance(request, Put):
