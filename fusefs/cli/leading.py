@@ -34,9 +34,13 @@ async def asking_leader(
     It raises FsError: UNREACHABLE when no leader is found in ``find_s``. One that cluster.toml does not name yet is
     found through those that it does. A refusal counts where all refuse, or where none has let this command in within
     the time that ``status`` gives them: a single member may have been replaced at its address.
+
+    Once a question has been answered, each further one may go unanswered once, and the leader is looked for anew then:
+    a command that asks for hours is not to end because a member has stood still.
     """
     connections: dict[int, Connection] = {}
     patient_until = trio.current_time() + REACHED_TIMES * ASK_TIMEOUT_S
+    leader = 0  # who has answered last
 
     async def connect(number: int, entry: Member | MemberAddress) -> None:
         security = client_security(config, keys, entry.public_key)
@@ -53,10 +57,10 @@ async def asking_leader(
                     await connect(entry.member, entry)
 
     async def ask(request: msgspec.Struct, timeout_s: float) -> Any:
-        nonlocal patient_until
+        nonlocal patient_until, leader
         last = FsError(Code.UNREACHABLE, "no metadata member answers")
         deadline = trio.current_time() + find_s
-        target = 0
+        target, may_miss = leader, bool(leader)
         while trio.current_time() < deadline:
             refusals = [connection.failure for connection in connections.values() if connection.failure is not None]
             able = [number for number, connection in connections.items() if connection.connected]
@@ -66,9 +70,13 @@ async def asking_leader(
                 patient_until = math.inf
                 target = target if target in able else able[0]
                 try:
-                    return (await connections[target].call(request, timeout_s=timeout_s)).body
+                    reply = await connections[target].call(request, timeout_s=timeout_s)
+                    leader = target
+                    return reply.body
                 except FsError as error:
-                    if not error.retryable:
+                    if may_miss and error.code in (Code.TIMEOUT, Code.UNREACHABLE):
+                        may_miss, deadline = False, trio.current_time() + find_s
+                    elif not error.retryable:
                         raise
                     if error.code is Code.NOT_LEADER and error.hint and error.hint not in connections:
                         await meet(connections[target])

@@ -44,3 +44,37 @@ async def test_a_member_that_was_replaced_at_its_address_does_not_make_an_outage
                     await made.running[number].crash()
                 await ask(api.GetStatus(), 1)
         assert failed.value.code is Code.UNREACHABLE
+
+
+@pytest.mark.parametrize("timeout_s", [10.0, 30.0])
+async def test_a_long_command_outlasts_one_answer_that_does_not_come(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, timeout_s: float
+) -> None:
+    """The leader stands still for longer than one is looked for; then the question times out, or its connection
+    breaks."""
+
+    async def stall(number: int) -> None:
+        made.transport.pause(made.config.member(number).address)
+        await trio.sleep(leading.FIND_TIMEOUT_S + 5)
+        await made.running[number].crash()
+
+    async with world(tmp_path, 3) as made:
+        monkeypatch.setattr(leading, "Transport", lambda: made.transport)
+        async with leading.asking_leader(made.config, None) as ask:
+            await ask(api.GetHealing(), timeout_s)
+            made.nursery.start_soon(stall, await made.leader())
+            await trio.sleep(0.1)
+            assert isinstance(await ask(api.GetHealing(), timeout_s), api.HealingReply)
+
+
+async def test_a_long_command_ends_when_answers_stay_away(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with world(tmp_path, 1) as made:
+        monkeypatch.setattr(leading, "Transport", lambda: made.transport)
+        with pytest.raises(FsError) as failed, trio.fail_after(30):
+            async with leading.asking_leader(made.config, None) as ask:
+                await ask(api.GetHealing(), 10)
+                made.transport.pause(made.config.member(1).address)
+                await ask(api.GetHealing(), 10)
+        assert failed.value.code is Code.TIMEOUT
