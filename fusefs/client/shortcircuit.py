@@ -16,6 +16,7 @@ import trio
 
 from fusefs.client.placement import Placement
 from fusefs.client.tasks import dispensable
+from node.host.disk import PASSING
 from node.host.diskreads import DiskReads
 from node.threads import in_thread
 from node.wire.errors import Code, FsError
@@ -135,7 +136,8 @@ class ShortCircuit:
             return False
         except (OSError, FsError) as error:
             log.debug("the files of %s are not read here: %s", self._placement.name_of(server), error)
-            self._avoid(server, SHORT_CIRCUIT_AGAIN_S)
+            passing = isinstance(error, OSError) and error.errno in PASSING
+            self._avoid(server, SHORT_CIRCUIT_PAUSE_S if passing else SHORT_CIRCUIT_AGAIN_S)
             return False
         self._keep_tidy()
         return True

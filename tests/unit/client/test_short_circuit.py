@@ -27,6 +27,7 @@ from node.wire.limits import (
 from node.wire.types import ROOT_INO, Buffer
 from storage import api as storage
 from storage.segments import segment_name
+from tests.shortage import no_descriptors
 
 from .world import Gate, World, always
 
@@ -293,6 +294,26 @@ async def test_a_disk_that_is_slow_at_the_first_look_is_not_taken_for_another_ho
             await check(volume, handle, at)
             await settled(short)
         assert short.reads == 1
+
+
+async def test_a_lack_of_descriptors_at_the_first_look_is_not_taken_for_another_host(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shortcircuit, "SHORT_CIRCUIT_PAUSE_S", 0.0)
+    look = storage.SegmentReader.check
+
+    def first_look(store: storage.SegmentReader, place: storage.Located) -> None:
+        monkeypatch.setattr(storage.SegmentReader, "check", look)
+        with no_descriptors():
+            look(store, place)
+
+    monkeypatch.setattr(storage.SegmentReader, "check", first_look)
+    async with reading(World(), tmp_path, known=False) as (volume, handle, short):
+        for at in range(100_000, 1_000_000, 200_000):
+            await check(volume, handle, at)
+            await settled(short)
+        assert 1 in short._avoided
+        assert short.reads
 
 
 async def test_a_server_that_is_silent_about_places_is_asked_for_bytes(tmp_path: Path) -> None:
