@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 import time
 from collections.abc import Sequence
 from typing import Optional
@@ -11,7 +12,7 @@ import trio
 
 from node.host.disk import SystemFile
 from node.host.uring import Done, Ring, open_ring
-from node.wire.limits import DISK_READ_PATIENCE_S, DISK_READ_SLOW_S, DISK_READS_MAX
+from node.wire.limits import DISK_READ_PATIENCE_S, DISK_READ_SLOW_S, DISK_READS_MAX, DISK_RING_AGAIN_S
 from node.wire.types import Buffer
 
 # Not the disk's: the kernel does not do it this way, or not now.
@@ -36,7 +37,7 @@ class DiskReads:
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
         self._ring: Optional[Ring] = None
-        self._opened = False
+        self._open_s = -math.inf  # when to ask for one: descriptors or memory may have lacked only for a moment
         self._waiting: dict[int, _Waiting] = {}
         self._patient_s = 0.0  # when it makes sense again to wait for a read, by the monotonic clock
 
@@ -78,10 +79,11 @@ class DiskReads:
         return _data([waiting.done[token] for token in tokens])
 
     def _open(self) -> Optional[Ring]:
-        if not self._opened:
-            self._opened = True
+        if self._ring is None and trio.current_time() >= self._open_s:
+            self._open_s = trio.current_time() + DISK_RING_AGAIN_S
             self._ring = open_ring(DISK_READS_MAX, DISK_READ_SLOW_S)
             if self._ring is not None:
+                self._open_s = math.inf
                 self._nursery.start_soon(self._listen, self._ring)
         return self._ring
 

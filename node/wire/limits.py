@@ -348,6 +348,7 @@ SHORT_CIRCUIT_AGAIN_S = 300.0  # and a server whose files cannot be read for so 
 SHORT_CIRCUIT_FILES_MAX = 64  # open segments of one server
 SHORT_CIRCUIT_IDLE_S = 1.0  # an open segment is let go when it was removed, or not read for so long
 DISK_READS_MAX = 64  # reads that are under way without a thread
+DISK_RING_AGAIN_S = 10.0  # where the kernel has refused those, until it is asked again
 DISK_READ_PATIENCE_S = 0.0002  # that a loop waits for one; another turn of it takes about as long
 DISK_READ_SLOW_S = 0.02  # while one takes longer, a loop waits for no other one
 LEASE_CACHE_BYTES = 64 * MIB  # what a mount remembers of inodes under its leases

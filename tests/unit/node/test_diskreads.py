@@ -20,6 +20,7 @@ from node.host.diskreads import IMPATIENT, DiskReads
 from node.host.uring import Ring, open_ring
 from node.wire.limits import DISK_READ_PATIENCE_S, DISK_READS_MAX
 from node.wire.types import Buffer
+from tests.shortage import no_descriptors
 
 from .test_uring import DATA, Pipe
 
@@ -71,6 +72,16 @@ async def test_what_is_for_a_thread(file: SystemFile, monkeypatch: pytest.Monkey
     monkeypatch.setattr(diskreads, "open_ring", lambda *_: None)
     async with reads() as disk:
         assert await disk.read(file, [(5, 0)], TIMEOUT_S) is None
+
+
+async def test_a_ring_is_asked_for_again_after_a_lack_of_descriptors(
+    file: SystemFile, mock_clock: trio.testing.MockClock
+) -> None:
+    async with reads() as disk:
+        with no_descriptors():
+            assert await disk.read(file, [(5, 0)], TIMEOUT_S) is None
+        mock_clock.jump(10)
+        assert await disk.read(file, [(5, 0)], TIMEOUT_S) == [DATA[:5]]
 
 
 async def test_what_the_disk_says(tmp_path: Path) -> None:
