@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 import trio
 
+from node.host.disk import PASSING
 from node.host.logging import get_logger
 
 log = get_logger(__name__)
@@ -55,10 +56,14 @@ class Wakeup:
         return False
 
     def _hold(self) -> bool:
+        """False where it is of no use to try again."""
         try:
             self._fd = os.open(self._device, os.O_WRONLY | os.O_CLOEXEC)
             os.write(self._fd, struct.pack("i", 0))
         except OSError as error:
+            if error.errno in PASSING:
+                self._release()
+                return True
             log.warning("the CPUs cannot be kept awake", device=self._device, error=str(error))
             return False
         self.holds += 1
