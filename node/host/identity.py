@@ -13,6 +13,8 @@ import signal
 from functools import cache
 from pathlib import Path
 
+from node.host.disk import PASSING
+
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 STATE, FLAGS, THREADS, STARTED, EXIT_CODE = 0, 6, 17, 19, 49  # of ``stat_fields``
 _PF_EXITING = 4
@@ -110,14 +112,24 @@ def status_fields(pid: int | str) -> dict[str, str]:
     return dict(line.split(":", 1) for line in text.split("\n") if ":" in line)
 
 
-@cache
 def _view() -> str:
-    """What this process sees: the boot and the namespaces. "" where /proc shows the processes of another namespace."""
+    """What this process sees: the boot and the namespaces. "" where /proc shows the processes of another namespace, or
+    cannot be read just now."""
+    try:
+        return _lasting_view()
+    except OSError:
+        return ""
+
+
+@cache
+def _lasting_view() -> str:
     try:
         if int(Path("/proc/self/stat").read_text(errors="replace").split()[0]) != os.getpid():
             return ""
         boot = _BOOT.read_text().strip()
         namespaces = [str(os.stat(f"/proc/self/ns/{kind}").st_ino) for kind in ("pid", "time")]
-    except (OSError, ValueError, IndexError):
+    except (OSError, ValueError, IndexError) as error:
+        if isinstance(error, OSError) and error.errno in PASSING:
+            raise  # and is not remembered
         return ""
     return "/".join([boot, *namespaces]) if boot else ""

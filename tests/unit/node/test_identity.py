@@ -12,8 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from node.host import identity
 from node.host.identity import certainly_gone, own_identity
 from tests.harness import need_fuse, run, wait_for
+from tests.shortage import no_descriptors
 
 TELL = "import time; from node.host.identity import own_identity; print(own_identity(), flush=True); time.sleep(600)"
 
@@ -96,3 +98,11 @@ def test_a_process_in_other_namespaces_is_not_judged() -> None:
     assert run("unshare", "--time", "--boottime", "9", sys.executable, "-c", judge, own_identity()).stdout == "False\n"
     hidden = run("unshare", "--pid", "--fork", sys.executable, "-c", judge, own_identity())
     assert hidden.stdout == "False\n", "its /proc shows other processes than kill(2) reaches"
+
+
+def test_a_lack_of_descriptors_at_the_first_look_does_not_blind_for_good() -> None:
+    with sleeper() as (_, name):
+        identity._lasting_view.cache_clear()
+        with no_descriptors():
+            assert not certainly_gone(name)
+    assert certainly_gone(name)
