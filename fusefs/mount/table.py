@@ -176,7 +176,9 @@ def _tables() -> Iterator[tuple[str, str]]:
                 continue
             with open(f"/proc/{process}/mountinfo", encoding="utf-8", errors="surrogateescape", newline="") as file:
                 text = file.read(TABLES_BYTES_MAX)
-        except OSError:
+        except OSError as error:
+            if error.errno in (errno.EMFILE, errno.ENFILE):  # which does not say that nothing is mounted there
+                raise
             continue  # it has ended, or is another user's
         if text:  # a thread of the kernel has none
             seen.add(namespace)

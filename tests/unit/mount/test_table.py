@@ -6,6 +6,7 @@ import fcntl
 import os
 import shutil
 import signal
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from hypothesis import strategies as st
 from fusefs.mount import table
 from fusefs.mount.state import MountState, claim, find_state, label_of, states_of, take_failures
 from node.wire.errors import Code, FsError
+from tests.shortage import no_descriptors
 
 TEXT = r"""22 1 254:0 / / rw,relatime - ext4 /dev/vda rw
 90 22 0:57 / /mnt/with\040space rw,nosuid,nodev shared:1 - fuse.fusefs /c/cluster.toml rw,user_id=0
@@ -76,6 +78,16 @@ def test_tables_that_are_too_long_to_read_may_hide_anything(monkeypatch: pytest.
     assert not table.carries_mounts("0:0")
     monkeypatch.setattr(table, "TABLES_BYTES_MAX", 10)
     assert table.carries_mounts("0:0")
+
+
+def test_tables_that_cannot_be_opened_just_now_are_not_taken_for_empty(monkeypatch: pytest.MonkeyPatch) -> None:
+    def list_with_the_last_descriptor(path: str) -> list[str]:
+        shortage.enter_context(no_descriptors())
+        return []
+
+    with pytest.raises(OSError, match="Too many open files"), ExitStack() as shortage, monkeypatch.context() as patch:
+        patch.setattr(os, "listdir", list_with_the_last_descriptor)
+        table.carries_mounts("0:0")
 
 
 def test_mounts_of_a_cluster_by_any_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
