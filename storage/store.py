@@ -342,9 +342,10 @@ class BlockStore:
         encoded = blocks.read_encoded(read, hint, block, entry.stored, entry.plain, offset, length)
         return _choose(encoded, blocks.PieceTable(encoded, block), offset, length)
 
-    def intact(self, block: bytes) -> bool:
+    def intact(self, block: bytes, *, surely: bool = False) -> bool:
         """Read a block whole, down to its hash. Where it is missing or damaged it is one of ``bad_blocks`` from then
-        on, reported to the metadata service. One that this process cannot read at the moment counts as intact."""
+        on, reported to the metadata service. One that this process cannot read at the moment counts as intact;
+        ``surely``: it raises OVERLOADED instead."""
         try:
             entry = self.locate(block)
         except FsError:
@@ -355,6 +356,8 @@ class BlockStore:
             blocks.verify(self.fetch(block), block, entry.plain)
         except FsError as error:
             if error.code is Code.OVERLOADED:
+                if surely:
+                    raise
                 return True
             if block not in self._bad:
                 self.damaged(block, entry, error.detail)

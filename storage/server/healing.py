@@ -340,12 +340,13 @@ class Healing:
 
     async def _check(self, job: _Sync, source: int, listed: Sequence[api.GroupBlock]) -> None:
         """Read our copies of what a source is about to drop, once for each order: they will be the only ones, and may
-        have rotted unnoticed. Those count as damaged then, and so are pulled."""
+        have rotted unnoticed. Those count as damaged then, and so are pulled. OVERLOADED where one cannot be read at
+        the moment: then the source does not count as read, and the next round goes on from there."""
         for found in listed:
             key, entry = key_of(found.block), self._store.find(found.block)
             if key > job.checked.get(source, b"") and entry is not None and entry.state == State.LIVE:
                 await self._check_pacer.spend(entry.stored)
-                await self._in_thread(partial(self._store.intact, found.block), limiter=self._threads)
+                await self._in_thread(partial(self._store.intact, found.block, surely=True), limiter=self._threads)
                 job.checked[source] = key
 
     def _local(self, block: bytes) -> Optional[int]:

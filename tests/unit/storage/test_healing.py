@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import threading
 import time
 from collections.abc import Callable
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -382,6 +384,21 @@ async def test_the_only_one_to_stay_does_not_rest_on_copies_that_have_rotted(sha
         one.healing.take(api.SyncGroup(1, 0, 1, 5, (2,)))
         await _told(one, lambda report: report.complete)
         assert await get(one.client, *map(api.BlockRange, names)) == datas
+
+
+async def test_a_copy_that_cannot_be_read_at_the_moment_does_not_count_as_checked() -> None:
+    data = plain(1)
+    name = api.name_block(data)
+    async with chunk_servers(2) as (one, two):
+        await fill(one, [data])
+        await fill(two, [data])
+        flip(one, name)
+        one.table.take(TableDifference((0, 0), place_of(5), 5, 1, (GroupRow(0, 5, (1, 2), (), (2,)),)))
+        with mock.patch.object(one.store.journal.segments, "read", side_effect=OSError(errno.EMFILE, "none")) as read:
+            one.healing.take(api.SyncGroup(1, 0, 1, 5, (2,)))
+            await until(lambda: read.called)
+        await _told(one, lambda report: report.complete)
+        assert await get(one.client, api.BlockRange(name)) == [data]
 
 
 @pytest.mark.parametrize("servers, read", [((1, 2), 3), ((1, 2, 3), 0)], ids=["alone", "with another"])
