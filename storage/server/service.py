@@ -457,7 +457,7 @@ class Service:
         if not wanted.length:
             return stored
         first, last = wanted.offset // PIECE_BYTES, (wanted.offset + wanted.length - 1) // PIECE_BYTES
-        return min(stored, (last - first + 1) * PIECE_BYTES)
+        return min(stored, max(last - first + 1, 0) * PIECE_BYTES)  # a negative length makes no room for others
 
     # -- about itself
 

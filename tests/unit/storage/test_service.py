@@ -288,6 +288,9 @@ async def test_a_get_has_a_bound() -> None:
         await send(server.client, [data])
         name = api.name_block(data)
         assert await refused(server.client, api.Get((api.BlockRange(name),) * 9)) == Code.TOO_BIG
+        negative = api.BlockRange(name, 0, -(1 << 40))
+        assert await get(server.client, negative, api.BlockRange(name, -1, 2)) == [Code.INVALID] * 2
+        assert await refused(server.client, api.Get((negative, *[api.BlockRange(name)] * 9))) == Code.TOO_BIG
         small = api.BlockRange(name, 500_000, 10)
         assert await get(server.client, *[small] * 60) == [data[500_000:500_010]] * 60
 
