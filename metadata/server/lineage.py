@@ -12,18 +12,28 @@ from __future__ import annotations
 import struct
 
 from metadata.raft.core import Role
+from metadata.raft.storage import Compacted
 from metadata.server.node import Node
 from metadata.state.machine import Machine
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
 
-_STANDING = struct.Struct("<QQQ")  # the last founding, the entry that was applied last, the mark of its history
+_STANDING = struct.Struct("<QQQQ")  # the last founding; the entry that was applied last, its history's mark, its term
 _ANOTHER = "it has another volume than this mount has known: start it on that disk, or mount anew"
 
 
 def standing(machine: Machine) -> bytes:
     """What a mount is to remember."""
-    return _STANDING.pack(machine.foundings[-1], machine.applied, machine.mark_at(machine.applied))
+    return _STANDING.pack(machine.foundings[-1], machine.applied, machine.mark_at(machine.applied), machine.term)
+
+
+def _is_of(node: Node, index: int, term: int) -> bool:
+    """Whether an entry may be of this term (0: earlier releases tell none). A leader's first entry comes before its
+    mark, so where it has taken the place of the only one that is lost, the marks agree."""
+    try:
+        return not term or node.core.log.term(index) == term
+    except Compacted:
+        return True
 
 
 def admit(call: Call, node: Node, machine: Machine) -> bool:
@@ -33,12 +43,12 @@ def admit(call: Call, node: Node, machine: Machine) -> bool:
     """
     if node.role is not Role.LEADER:
         return True  # it is told who leads
-    founded_ns, index, mark = _STANDING.unpack(call.known.ljust(_STANDING.size, b"\0")[: _STANDING.size])
+    founded_ns, index, mark, term = _STANDING.unpack(call.known.ljust(_STANDING.size, b"\0")[: _STANDING.size])
 
     def continues() -> bool:
         """Who goes on alone has lost entries, and leaves out the numbers that they may have given."""
         *former, last = machine.foundings
-        same = index <= node.core.log.last and machine.mark_at(index) in (mark, None)
+        same = index <= node.core.log.last and machine.mark_at(index) in (mark, None) and _is_of(node, index, term)
         return founded_ns in former or (founded_ns == last and same)
 
     def refusal() -> FsError:

@@ -10,6 +10,7 @@ import trio
 
 from metadata import api
 from metadata.store.layout import DIFFERS
+from node.rpc.client import Connection
 from node.wire.errors import Code, FsError
 from tests.unit.metaserver.test_alone import recover
 from tests.unit.metaserver.world import Session, World, make, without_a_thread, world
@@ -57,3 +58,54 @@ async def test_a_member_ends_whose_leader_lacks_what_it_has_committed(
         await recover(made, 3)
         session = await Session.open(made)
         assert isinstance(await session.look(b"late9"), api.AttrResult)
+
+
+async def ask_knowing(made: World, known: bytes, request: api.RenewSession) -> None:
+    """As a mount that connects again."""
+    (member,), cluster = made.config.members, made.config.cluster_id_bytes
+    connection = Connection(made.transport, member.address, api.CATALOGUE, cluster_id=cluster, known=lambda: known)
+    await made.nursery.start(connection.run)
+    await made.leader()
+    await trio.sleep(1)
+    await connection.call(request)
+
+
+@pytest.mark.parametrize("lacking", [0, 1, 2])
+async def test_a_mount_is_refused_by_a_copy_that_lacks_any_entry(
+    tmp_path: Path, autojump_clock: object, monkeypatch: pytest.MonkeyPatch, lacking: int
+) -> None:
+    """The first entry of the next leader takes the place of one that is lost, and comes before its mark."""
+    monkeypatch.setattr("trio.to_thread.run_sync", without_a_thread)
+    async with world(tmp_path) as made:
+        session = await Session.open(made)
+        await trio.sleep(2)
+        shutil.copytree(tmp_path / "metadata-1", tmp_path / "copy")
+        for number in range(lacking):
+            await session.do(make(b"%d" % number))
+        renewal = api.RenewSession(session.ident)
+        known = (await made.ask(renewal)).standing
+        await made.running[1].crash()
+        shutil.rmtree(tmp_path / "metadata-1")
+        (tmp_path / "copy").rename(tmp_path / "metadata-1")
+        await made.start(1)
+        if lacking:
+            with pytest.raises(FsError, match="put back to an earlier state"):
+                await ask_knowing(made, known, renewal)
+        else:
+            await ask_knowing(made, known, renewal)
+            await ask_knowing(made, known[:24], renewal)  # as an earlier release has told it
+
+
+async def test_a_mount_goes_on_whose_entry_has_left_the_log(
+    tmp_path: Path, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("trio.to_thread.run_sync", without_a_thread)
+    async with world(tmp_path, trailing=5) as made:
+        session = await Session.open(made)
+        renewal = api.RenewSession(session.ident)
+        known, node = (await made.ask(renewal)).standing, made.parts(1).node
+        index = node.machine.applied
+        for number in range(20):
+            await session.do(make(b"%d" % number))
+        await made.until(lambda: node.stable.store.first_index() > index + 1)
+        await ask_knowing(made, known, renewal)
