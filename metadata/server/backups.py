@@ -25,6 +25,16 @@ from node.wire.limits import BACKUP_AGAIN_S, BACKUP_AGE_S, BACKUP_LOOK_S, BACKUP
 log = get_logger(__name__)
 
 
+async def _is_whole(path: str) -> bool:
+    """Wait until a backup can be read: there may be no room for another."""
+    while True:
+        try:
+            return await in_thread(is_whole_copy, path)
+        except OSError as error:
+            log.debug("the backup of the state cannot be read now", reason=str(error))
+        await trio.sleep(BACKUP_LOOK_S)
+
+
 class Backups:
     """Of one member; from its making on, the log is not compacted beyond the backup."""
 
@@ -54,7 +64,7 @@ class Backups:
         if self._engine.doubtful:
             return  # whatever is left may be of use to a person
         path = self._directory.backup_path(self._index)
-        if self._index and not await in_thread(is_whole_copy, path):
+        if self._index and not await _is_whole(path):
             log.error("the backup of the state is damaged, and is made anew", path=path)
             self._index = 0
         self._keep(self._index)

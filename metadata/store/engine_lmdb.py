@@ -122,7 +122,8 @@ def note_damage(disk: Disk, path: str, found: str) -> None:
 
 
 def is_whole_copy(path: str) -> bool:
-    """Whether a directory holds what ``LmdbEngine.copying`` has put there. Reads all of it; any thread."""
+    """Whether a directory holds what ``LmdbEngine.copying`` has put there. Reads all of it; any thread.
+    OSError where this process cannot read it at the moment."""
     return is_as_sealed(Path(path, _name(1)))
 
 

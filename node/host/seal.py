@@ -12,6 +12,7 @@ from pathlib import Path
 
 from xxhash import xxh3_64_digest, xxh3_128
 
+from node.host.disk import PASSING
 from node.host.paths import fsync_directory, replace_file
 from node.wire.limits import MIB, SEALED_BYTES_MAX
 
@@ -34,10 +35,12 @@ def write_seal(path: Path) -> None:
 
 
 def is_as_sealed(path: Path) -> bool:
-    """Whether a file has a seal, can be read, and is what it was. The seal stays."""
+    """Whether a file has a seal, can be read, and is what it was. The seal stays. Raises only what is PASSING."""
     try:
         return seal_path(path).read_bytes() == _seal_of(path)
-    except OSError:
+    except OSError as error:
+        if error.errno in PASSING:
+            raise
         return False
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 from pathlib import Path
 from unittest import mock
@@ -21,6 +22,7 @@ from tests.unit.metaserver.world import Session, World, make, without_a_thread, 
 from tests.unit.store.test_damaged_member import agreed, compacted, damage
 
 NAME = b"1999 photograph"
+NO_DESCRIPTOR = OSError(errno.EMFILE, "Too many open files")
 
 
 @pytest.fixture(autouse=True)
@@ -62,6 +64,36 @@ async def test_state_and_backup_are_damaged_one_after_the_other(tmp_path: Path, 
             await made.start(1)
             assert await has(session, *names), what
             await made.until(lambda backup=backup: backups(made) not in ([], [backup]))
+
+
+async def test_a_start_that_lacks_a_descriptor_does_not_take_the_backup_for_damaged(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    """It would go on with the damaged state, and let go of the log that the backup needs."""
+    async with world(tmp_path, 1, trailing=5) as made:
+        session = await at_rest(made, 1)
+        await made.running[1].crash()
+        unseal(state_of(made))  # as after a kill
+        rot(state_of(made), NAME)
+        with mock.patch("node.host.seal._seal_of", side_effect=NO_DESCRIPTOR), pytest.raises(OSError):
+            with made.make(1)._opened():
+                pass
+        await made.start(1)
+        assert await has(session, NAME)
+
+
+async def test_a_backup_that_cannot_be_read_at_the_moment_stays(tmp_path: Path, autojump_clock: object) -> None:
+    async with world(tmp_path, 1, trailing=5) as made:
+        session = await at_rest(made, 1)
+        await made.running[1].crash()
+        with mock.patch("node.host.seal._seal_of", side_effect=NO_DESCRIPTOR):
+            await made.start(1)
+            await trio.sleep(5)
+            assert backups(made) and made[1].statistics()["backup_protects"]
+        before = backups(made)
+        for index in range(20):
+            await session.do(make(b"%d" % index))
+        await made.until(lambda: backups(made) not in ([], before))
 
 
 async def test_damage_in_what_the_state_has_of_the_log_costs_nothing_behind_it(
