@@ -107,7 +107,10 @@ class _Rechecks:
     def _is_whole(self, block: bytes, entry: Entry) -> bool:
         try:
             return self._store.is_whole(block, entry)
-        except OSError:
+        except OSError as error:
+            if error.errno in PASSING:
+                self._left = None  # this round begins anew with the next step: the one after it may be a day away
+                raise
             self._all_read = False
             return False
 

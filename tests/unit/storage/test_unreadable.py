@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from node.wire.errors import Code, FatalDiskError, FsError
-from node.wire.limits import COMPACTION_AGAIN_S
+from node.wire.limits import COMPACTION_AGAIN_S, SCRUB_INTERVAL_S
 from storage.catalog import MemoryCatalog
 from storage.cleaning import Cleaner
 from storage.records import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES
@@ -391,6 +391,32 @@ def test_a_whole_block_stays_doubtful_while_that_cannot_be_written(monkeypatch: 
     for _ in range(3):
         scrubber.step()
     assert [block for block, _ in store.group_listed(0, 1, b"", 10)] == [name]
+
+
+def test_damage_is_not_doubtful_for_a_day_because_a_descriptor_lacked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its group would not move meanwhile."""
+    disk, clock = FaultDisk(), Clock()
+    store = open_store(disk)
+    (name,) = fill(store, 1)
+    entry = store.locate(name)
+    disk.flip(segment_name(entry.segment), 8 * (entry.offset + entry.stored // 2))
+    scrubber = Scrubber(store, clock=clock)
+    for _ in range(20):  # rounds become rare
+        clock.now_s += SCRUB_INTERVAL_S / 4
+        while scrubber.step():
+            pass
+    assert outcome(store, name) == Code.CORRUPT_BLOCK
+    clock.now_s += SCRUB_INTERVAL_S
+
+    def short(*arguments: Any) -> None:
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(store.journal.segments, "verified", short)
+        scrubber.step()
+    while scrubber.step():
+        pass
+    assert not store.doubtful
 
 
 def test_a_scrub_that_mends_leaves_room_for_deletions() -> None:
