@@ -86,12 +86,19 @@ class Compactor:
             file = self._files.get(ino)
             if file is not None and not file.idle_data:
                 continue  # its commit will say so again
+            if waiting is self._found and self._taken(ino):
+                continue  # and so will the next reader
             try:
                 read_bytes = await self._merge(ino, chunk)
             except FsError as error:
                 log.debug("chunk %d of inode %d stays fragmented: %s", chunk, ino, error)
                 continue
             await trio.sleep(read_bytes / COMPACT_BYTES_PER_S)
+
+    def _taken(self, ino: int) -> bool:
+        """Whether another mount may have a file to itself by now. If it sleeps, a question would have it fenced."""
+        leases, now_s = self._session.leases, self._session.now_s()
+        return leases.held(now_s) and leases.attr(ino, now_s) is None
 
     async def _merge(self, ino: int, chunk: int) -> int:
         """Put one chunk together; return how much was read."""

@@ -16,12 +16,12 @@ from fusefs.client.volume import Volume
 from metadata import api
 from metadata.state import data
 from metadata.state.command import CommandKind, Reclaim, encode_command
-from node.wire.limits import MIB, SESSION_LEASE_S, SESSION_RENEW_S
+from node.wire.limits import COMPACT_EXTENTS_MIN, COMPACT_FOUND_S, MIB, SESSION_LEASE_S, SESSION_RENEW_S
 from node.wire.types import ROOT_INO
 
 from .test_leases import Truth, with_two_mounts
 from .test_recalls import look_after
-from .world import own_directory
+from .world import contents, own_directory
 
 
 @pytest.mark.parametrize("slept_s, awake_s", [(3600.0, 0.0), (5.0, 0.0), (0.0, LEASE_S)])
@@ -220,5 +220,33 @@ def test_nor_because_it_has_removed_a_name_without_knowing_what_that_meant() -> 
         assert ino in truth.leasing.table.debts.exclusive
         await wakes_unharmed(truth, first)
         assert (await first.getattr(ino)).nlink == 1
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("written", [True, False])
+def test_nor_because_another_has_found_its_file_fragmented_a_minute_ago(written: bool) -> None:
+    """That one puts together only what nobody has taken from it since."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        async def append(lines: range) -> None:
+            for line in lines:
+                await first.write(handle, 4 * line, b"%04d" % line)
+                await first.fsync(handle)
+                await trio.sleep(1.0)
+
+        truth.nursery.start_soon(look_after, truth)
+        handle, _ = await first.create(await own_directory(first), b"log", 0o600, os.O_RDWR, 0, 0)
+        await append(range(COMPACT_EXTENTS_MIN))
+        first._compactor._since.clear()  # as if it had ended
+        await contents(second, handle.ino)
+        due_s = trio.current_time() + COMPACT_FOUND_S
+        if written:
+            await append(range(COMPACT_EXTENTS_MIN, COMPACT_EXTENTS_MIN + 3))
+            assert truth.leasing.table._exclusive[handle.ino] == first._session.id
+        await trio.sleep_until(due_s - 1.0)
+        truth.links[0].connected = False
+        await wakes_unharmed(truth, first)
+        assert second._compactor.statistics()["chunks"] == (not written)
 
     with_two_mounts(scene)
