@@ -148,12 +148,15 @@ class Reader:
         what the file consists of."""
         end, ahead = offset + length, -(-ahead_bytes // BLOCK_BYTES_MAX)
         (pieces, dirty_end), cleans = noted, file.dirty.cleans
+        behind = missed is None and self._session.journal.concerns((file.ino,))
         if missed is None:
             attr, extents = await self.extents(file.ino, offset, end, deadline, ahead=ahead, wide=True, held=held)
         else:
             attr, extents = await self.committed(file.ino, offset, end, deadline, held=held)
             if missed.is_lost([extent for extent in extents if extent.offset < end]):
                 raise missed.error.anew()
+        if behind:  # the question may have waited for the journal, which has no deadline while data move
+            deadline = self._session.deadline()
         if len(extents) >= COMPACT_EXTENTS_MIN:
             self._tell_fragmented(file.ino, extents)
         end = min(end, max(attr.size, dirty_end))

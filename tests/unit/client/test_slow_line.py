@@ -199,6 +199,28 @@ async def test_a_file_is_found_that_is_written_on_and_on_behind_a_long_journal(a
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("length", [4096, MIB])
+async def test_a_file_is_read_that_was_renamed_behind_a_long_journal(length: int, autojump_clock: object) -> None:
+    """The question for its extents waits for more than the time of a request, and its blocks have yet to come."""
+    world, rng = World(servers=1, replicas=1, alone=True), random.Random(1)
+    data = rng.randbytes(MIB)
+    async with world.mount() as volume:
+        await volume.fsync(await write(volume, b"old", data))
+    world.stores[1].before.append(Line(2 * 125_000))
+    async with world.mount() as volume:
+        directory = await own_directory(volume)
+        old = await volume.open((await volume.lookup(ROOT_INO, b"old")).ino, os.O_RDONLY)
+        volume._session.leases.facts.put_layout(old.ino, None)  # in case they have come along
+        for number in range(100):
+            handle, _ = await volume.create(directory, b"%d" % number, 0o600, os.O_WRONLY, 0, 0)
+            await volume.write(handle, 0, rng.randbytes(100_000))
+            await volume.flush(handle)
+        await volume.rename(ROOT_INO, b"old", directory, b"new")
+        began_s = trio.current_time()
+        assert bytes(await volume.read(old, 0, length)) == data[:length]
+        assert trio.current_time() > began_s + REQUEST_TIMEOUT_S
+
+
 async def test_who_writes_hears_in_time_of_servers_that_take_nothing(autojump_clock: object) -> None:
     """Though another one takes all that it is sent."""
     world = World(servers=3, replicas=3)
