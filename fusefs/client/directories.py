@@ -29,7 +29,7 @@ class DirHandle:
     """
 
     __slots__ = (
-        "ino", "whole", "unchanged", "kept", "unleased", "thread", "times_lost", "trail", "bare", "disproofs",
+        "ino", "whole", "unchanged", "kept", "unleased", "thread", "changes_lost", "trail", "bare", "disproofs",
         "_start", "_page", "_end", "_marks",
     )  # fmt: skip
 
@@ -40,7 +40,7 @@ class DirHandle:
         self.kept = False  # the mount's own: the kernel keeps what it is told
         self.unleased = False  # the mount's own: and no recall will come for some of that
         self.thread = 0  # the mount's own: who opened it
-        self.times_lost = 0  # ``Volume.times_lost`` when it was opened
+        self.changes_lost = 0  # ``Losses.changes`` when it was opened
         self.restart()
 
     def restart(self) -> None:

@@ -36,6 +36,7 @@ class Losses:
         # Those that neither their writer nor the master of the mount has been told of, numbered as they came
         self._unsynced: dict[int, int] = {}
         self._count = 0
+        self.changes = 0  # how often ``of_changes`` was told of some
         self._heard_by: dict[int, int] = {}  # other users, up to which number
         # Lost with the session, or refused by the service; and when the first of that was done, by trio's clock
         self.on_unheard: Callable[[int, float], None] = lambda ino, since_s: None
@@ -49,6 +50,7 @@ class Losses:
 
     def of_changes(self, inos: Iterable[int], why: str, since_s: float) -> None:
         """Changes of these, or of names in them, have returned from ``since_s`` on and will never arrive."""
+        self.changes += 1
         error = FsError(Code.IO, why)
         for ino in inos:
             before = self._losses.get(ino)

@@ -455,7 +455,7 @@ class Volume:
     def opendir(self, ino: int) -> DirHandle:
         """Open a directory for reading."""
         handle = self._directories.open(ino)
-        handle.times_lost = self.times_lost
+        handle.changes_lost = self.losses.changes
         return handle
 
     async def readdir(self, handle: DirHandle, offset: int, *, plus: bool = True) -> list[tuple[bytes, Attr, int]]:
@@ -471,15 +471,15 @@ class Volume:
         self._directories.close(handle)
 
     async def fsyncdir(self, handle: DirHandle) -> None:
-        """Make all completed operations on names in this directory durable. IO: any change through this volume was lost
+        """Make all completed operations on names in this directory durable. IO: any change in the journal was lost
         since the handle was opened, or an earlier loss in this directory has not been reported yet."""
         await self._namespace.collect(handle.ino)  # first: a recall that comes meanwhile needs the kernel's lock
         await self._session.journal.drain(self._session.deadline(), patient=False, while_moving=True)
         self.losses.tell(handle.ino)
-        self._check_lost(handle.times_lost)
+        self._check_lost(handle.changes_lost != self.losses.changes)
 
-    def _check_lost(self, before: int) -> None:
-        if before != self.times_lost:
+    def _check_lost(self, lost: bool) -> None:
+        if lost:
             self.losses.told()
             raise FsError(Code.IO, "something that was not synced yet is lost; the log says what")
 
@@ -514,7 +514,7 @@ class Volume:
         mount that is slow to forget. Tries every file and raises the first error. IO: something was lost meanwhile."""
         before = self.times_lost
         await self.flush_all(patient=True)
-        self._check_lost(before)
+        self._check_lost(before != self.times_lost)
 
     async def flush_all(self, *, patient: bool = False) -> None:
         """``syncfs``, except that losses are left in ``losses`` instead of raised. MEMBER_FULL where the service has

@@ -185,3 +185,16 @@ async def test_offsets_of_a_page_that_was_read_anew_stay_good(
         page = await volume.readdir(handle, first[2])
         await volume.readdir(handle, page[-1][2])
         assert [page[0][0], (await volume.readdir(handle, page[0][2]))[0][0]] == [b"c", b"d"]
+
+
+async def test_a_directory_is_synced_after_a_session_that_has_lost_nothing(autojump_clock: object) -> None:
+    """As by a program that keeps it open, on a laptop that has slept."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        directory = await own_directory(volume)
+        await volume.fsyncdir(handle := volume.opendir(directory))
+        world.expire(volume._session.id)
+        await trio.sleep(10)
+        await volume.mkdir(directory, b"later", 0o755, 0, 0)
+        await volume.fsyncdir(handle)
+        assert volume._session.incarnation == 2 and not volume._session.journal
