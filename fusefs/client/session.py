@@ -89,8 +89,8 @@ class Session(Questions):
             try:
                 self.believe(under)
                 results = await self.finish(mutation, deadline)
-                if any(map(_tells_of_other_names, ops, results)):  # the service has waited for all kernels but ours
-                    await self.recalls.forgotten(deadline, about=())
+                if any(map(_tells_of_others, ops, results)):  # the service has waited for all kernels but ours
+                    await self.recalls.forgotten(self.deadline(), about=())  # the journal may have taken all its time
                 return results
             except FsError as error:
                 refused = error.code in NO_ROOM and not (mutation.journal and _written(ops))  # those bytes stay dirty
@@ -440,10 +440,13 @@ def _worth_repeating(mutation: Mutation, code: Code, tried_s: float) -> bool:
     return code in UNDECIDED and code is not Code.TIMEOUT
 
 
-def _tells_of_other_names(op: api.Op, result: api.Result) -> bool:
-    """Whether a name has stayed because its directory is not empty, or would have been moved into itself."""
-    refused = isinstance(result, api.Failed) and result.code in (Code.NOT_EMPTY, Code.INVALID)
-    return refused and isinstance(op, (api.Remove, api.Rename))
+def _tells_of_others(op: api.Op, result: api.Result) -> bool:
+    """Whether a result depends on an inode that was not changed: the source of a copy; or what a name means that has
+    stayed for its owner, because its directory is not empty, or because it would have been moved into itself."""
+    if isinstance(result, api.Failed):
+        refused = result.code in (Code.PERMISSION, Code.NOT_EMPTY, Code.INVALID)
+        return refused and isinstance(op, (api.Remove, api.Rename))
+    return isinstance(op, api.CloneRange)
 
 
 def _written(ops: Sequence[api.Op]) -> Optional[int]:

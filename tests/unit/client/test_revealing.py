@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import stat
+
 import pytest
 import trio
 
@@ -163,5 +165,34 @@ def test_a_refusal_waits_until_the_own_kernel_has_forgotten_what_it_depends_on(c
             await trio.sleep(0.1)
         (result,) = await session.submit(refused)
         assert result.code == code and session.leases.recalls and not kernel.at_work
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("case", ["clone", "owner"])
+def test_so_does_a_copy_for_its_source_and_a_refusal_for_its_owner(case: str) -> None:
+    """Who is answered would go on to see an original that is older than its copy, or a file of his own."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 100.0
+        changer, session = Stranger(truth, 7), first._session
+        sticky = await changer.make(ROOT_INO, b"tmp", DIRECTORY | stat.S_ISVTX)
+        held, target = [await changer.make(sticky, name, FILE) for name in (b"held", b"target")]
+        await changer.submit(api.SetAttr(held, uid=5)).done.wait()
+        truth.leasing.table.cooling.begin((held,), 100.0, trio.current_time())  # so nobody has it exclusively
+        await first.getattr(held)
+        kernel, serve = Slow(), truth.serve
+        session.recalls.kernel = kernel
+        op = api.CloneRange(held, 0, target, 0, 9) if case == "clone" else api.Remove(sticky, b"held", owners=(5,))
+
+        def overtaken(call: Call) -> None:
+            if isinstance(call.request, api.Submit) and call.request.ops == (op,):
+                changer.submit(api.SetAttr(held, uid=6, size=9))
+            serve(call)
+
+        truth.serve = overtaken
+        (result,) = await session.submit(op)
+        assert result.attr.size == 9 if case == "clone" else result.code == Code.PERMISSION
+        assert session.leases.recalls and not kernel.at_work
 
     with_two_mounts(scene)
