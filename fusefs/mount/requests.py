@@ -157,6 +157,8 @@ class KernelRequests:
         except FsError as error:
             if error.code >= Code.IO:
                 self._complaints.make(name, error)
+            if name in ("fallocate", "copy_file_range"):  # as of a write
+                self._complaints.gaps.failed(request.pid, error)
             request.finish(error.errno)
         except Killed:
             request.finish(errno.EINTR)

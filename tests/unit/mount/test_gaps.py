@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 from typing import Any
 
@@ -14,6 +15,7 @@ from fusefs.mount.gaps import Gaps
 from node.wire.errors import Code, FsError
 from node.wire.limits import GAP_THREADS_MAX, GAP_TOLD_S
 from tests.unit.mount.test_operations import CTX, attr, handle, handle_of, mounted
+from tests.unit.mount.test_requests import FakeRequest, FakeVolume, requests_of
 
 
 def refused(gaps: Gaps, thread: int, ino: int = 1) -> bool:
@@ -117,6 +119,21 @@ async def test_one_error_is_enough(call: str, code: Code) -> None:
             await operations.unlink(1, b"original", ctx)
         assert caught.value.errno == errno.EIO
     await operations.unlink(1, b"original", ctx)
+
+
+@pytest.mark.parametrize("code", [Code.IO, Code.NO_SPACE])
+@pytest.mark.parametrize("call", ["fallocate", "copy_file_range", "flock"])
+async def test_also_that_of_a_hole_or_a_copy_but_not_of_a_lock(call: str, code: Code) -> None:
+    arguments = {"fallocate": (9, 5, 0, 0, 1), "copy_file_range": (6, 0, 5, 0, 1, 0), "flock": (9, 5, 7, fcntl.LOCK_EX)}
+    request = FakeRequest()
+    async with trio.open_nursery() as nursery:
+        requests = requests_of(FakeVolume(FsError(code)), nursery)
+        gaps = requests._complaints.gaps
+        gaps.changes(request.pid, 9)
+        gaps.lost(9, trio.current_time())
+        requests.handle(call, request, arguments[call])
+    assert request.answer == ("finish", FsError(code).errno)
+    assert refused(gaps, request.pid) == (call == "flock" or code is not Code.IO)
 
 
 @pytest.mark.parametrize("creates", [False, True])
