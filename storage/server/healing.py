@@ -18,7 +18,7 @@ from node.threads import in_thread
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
     DROP_BATCH_BLOCKS, DROP_PAUSE_S, SYNC_BYTES_PER_S, SYNC_CALL_S, SYNC_CALL_S_MAX, SYNC_GROUPS_MAX,
-    SYNC_PAGE_BLOCKS, SYNC_UNASKED_ROUNDS_MAX,
+    SYNC_PAGE_BLOCKS, SYNC_PAUSE_S_MIN, SYNC_UNASKED_ROUNDS_MAX,
 )
 from node.wire.types import BLOCK_ID_BYTES
 from storage import api
@@ -256,7 +256,8 @@ class Healing:
     async def _renew(self, key: Key, job: _Sync) -> None:
         """Give a new record to all that this server brings along into a row, as pulled blocks get one. What was
         collected while it was outside would never be listed again; and a start may have taken some out of quarantine
-        without a record, which the next one might take back. Where the disk takes none, the group is still made whole.
+        without a record, which the next one might take back. Where the disk is full, the group is still made whole;
+        what is refused only for the moment is waited for.
         """
         order, after = job.order, b""
         if self._renewed.get(key) == order.pg_epoch or not self._table.fills(order.group, order.groups, order.pg_epoch):
@@ -267,8 +268,12 @@ class Healing:
             if not found:
                 self._renewed[key] = order.pg_epoch
                 return
-            await self._commit([Operation(Kind.TOUCH, block, entry.epoch, anew=True) for block, entry in found])
-            after = found[-1][0]
+            touches = [Operation(Kind.TOUCH, block, entry.epoch, anew=True) for block, entry in found]
+            await self._commit(touches)
+            if any(touch.code == Code.OVERLOADED for touch in touches):
+                await trio.sleep(SYNC_PAUSE_S_MIN)
+            else:
+                after = found[-1][0]
 
     async def _go_on(self, key: Key, job: Union[_Sync, _Drop], resume_s: float) -> None:
         await trio.sleep_until(resume_s)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Sequence
+from unittest import mock
 
 import pytest
 import trio
@@ -80,6 +82,16 @@ async def test_who_has_no_source_is_not_complete_before_that_is_done(monkeypatch
             go_on.set()
         told = [report.complete for report in (*early, *one.reports()) if isinstance(report, api.GroupReport)]
         assert told == [False, True]
+
+
+async def test_records_that_are_refused_for_the_moment_are_written_before_it_is_complete() -> None:
+    async with chunk_servers(2) as (one, _):
+        await fill(one, DATAS, 3)
+        confirm_all(one.store)
+        segments, refusals = one.store.journal.segments, [OSError(errno.ENOMEM, "none"), mock.DEFAULT]
+        with mock.patch.object(segments, "append", wraps=segments.append, side_effect=refusals):
+            await sync(one, FILLING)
+        assert set(one.store.unconfirmed(3, 100)[0]) == set(NAMES)
 
 
 def test_what_is_deleted_just_before_its_new_record_stays_deleted() -> None:
