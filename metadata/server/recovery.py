@@ -218,7 +218,11 @@ class Recovery:
             self._disk.sync_directory(directory.path)
 
     def _state_anew(self, store: LogStore) -> LmdbEngine:
-        """The damaged one goes first: a crash in between leaves a state that is gone, and a log that says so."""
+        """The damaged one goes first: a crash in between leaves a state that is gone, and a log that says so.
+
+        One that has got nothing since it was made anew does not take the place of that which was set aside then."""
+        if store.damaged and not store.last_index() and self._disk.exists(self._directory.damaged_state_path):
+            self._disk.remove_directory(self._directory.state_path)
         self._set_aside()
         if not store.whole:
             log.warning("this member takes its state anew from the others, and does not lead before it has it")

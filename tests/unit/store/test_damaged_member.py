@@ -194,7 +194,8 @@ def change(made: World, number: int) -> Path:
     return seal_path(state)
 
 
-async def test_state_and_log_can_be_put_back_where_all_states_were_found_damaged(tmp_path: Path) -> None:
+@pytest.mark.parametrize("again", [False, True], ids=["once", "also those made anew"])
+async def test_state_and_log_can_be_put_back_where_all_states_were_found_damaged(tmp_path: Path, again: bool) -> None:
     async with world(tmp_path, 3, trailing=5) as made:
         session = await compacted(made, 1, 2, 3)
         with mock.patch("metadata.server.stable.Stable.commit"):
@@ -205,6 +206,8 @@ async def test_state_and_log_can_be_put_back_where_all_states_were_found_damaged
         for _ in range(2):
             await made.start(1, 2, 3)
             await crash_all(made)
+            for number in (1, 2, 3) if again else ():
+                change(made, number)
         home, other = tmp_path / "metadata-1", tmp_path / "metadata-2"
         for kept, place in (("damaged", "state"), ("log/damaged", "log")):
             (home / kept).rename(home / "kept")
