@@ -53,6 +53,11 @@ class Backups:
         return self._stable.conf.has_only(self._directory.identity.member) and not self._engine.doubtful
 
     @property
+    def doubtful(self) -> bool:
+        """Whether the state is damaged, and nothing could stand in for it."""
+        return self._engine.doubtful
+
+    @property
     def protected(self) -> bool:
         """Whether this member could make its state anew by itself."""
         store = self._stable.store

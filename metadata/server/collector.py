@@ -71,16 +71,20 @@ class Round(NamedTuple):
 
 
 class Collector:
-    """Collects while its member leads. ``fleet`` gives the leader's present view of the chunk servers."""
+    """Collects while its member leads. ``fleet`` gives the leader's present view of the chunk servers.
+
+    A ``doubtful`` state, one that is known to be damaged, takes no sweep: files may need what it does not know."""
 
     def __init__(
-        self, group: RaftGroup, machine: Machine, fleet: Callable[[], Fleet], call: CallServer, *, interval_s: float
+        self, group: RaftGroup, machine: Machine, fleet: Callable[[], Fleet], call: CallServer, *, interval_s: float,
+        doubtful: bool = False,
     ) -> None:
         self._group = group
         self._machine = machine
         self._fleet = fleet
         self._call = call
         self._interval_s = interval_s
+        self._doubtful = doubtful
         self._after: tuple[int, bytes] = (0, b"")  # candidates up to here were sent to whoever could be asked
         self._able: object = None  # under which circumstances they were
         self._again = False  # some are to be tried again in a later epoch
@@ -146,7 +150,7 @@ class Collector:
         """Sweep, delete, advance. Raises FsError where this member leads no more."""
         async with self._turn:
             epoch = self._machine.gc_epoch
-            listed, adopted = await self._sweep()
+            listed, adopted = (0, 0) if self._doubtful else await self._sweep()
             deleted, kept = await self._delete()
             advanced = self._machine.gc_epoch == epoch and await self._advance()  # else another one led meanwhile
             done = Round(listed, adopted, deleted, kept, advanced)

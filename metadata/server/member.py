@@ -449,7 +449,7 @@ class Parts:
         group = NodeGroup(node, lambda kind, body: encode_command(kind, wall_ns(), body))
         self.chunk_servers = ChunkServers(connect)
         common = group, node.machine, lambda: leader.fleet, self.chunk_servers.call
-        self.collector = Collector(*common, interval_s=options.gc_interval)
+        self.collector = Collector(*common, interval_s=options.gc_interval, doubtful=self.backups.doubtful)
         self.mover = Mover(*common, now_s=lambda: node.running_s)
         self.healer = Healer(
             *common,

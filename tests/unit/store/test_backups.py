@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import mmap
 import shutil
 from pathlib import Path
 from unittest import mock
@@ -12,14 +13,16 @@ import pytest
 import trio
 
 from metadata import api
+from metadata.state import keys
 from metadata.store import layout
 from metadata.store.disk import RealDisk
 from metadata.store.log import LogStore
 from node.host.seal import unseal
 from node.wire.errors import Code, FsError
+from storage.api import Delete, Heartbeat, ListUnconfirmed, ServerStatus, Unconfirmed
 from tests.harness import rot
 from tests.unit.metaserver.world import Session, World, make, without_a_thread, world
-from tests.unit.store.test_damaged_member import agreed, compacted, damage
+from tests.unit.store.test_damaged_member import agreed, compacted, damage, lose_backup
 
 NAME = b"1999 photograph"
 NO_DESCRIPTOR = OSError(errno.EMFILE, "Too many open files")
@@ -172,6 +175,49 @@ async def test_without_a_backup_all_is_served_that_is_whole(tmp_path: Path, auto
         with pytest.raises(FsError) as failed:
             await session.look(NAME)
         assert failed.value.code is Code.IO and await has(session, b"39") and backups(made)
+
+
+def hide_last_row(state: Path, key: bytes) -> None:
+    """Damage the header of each page that has this key."""
+    content = bytearray(state.read_bytes())
+    for page in range(0, len(content), mmap.PAGESIZE):
+        if key in content[page : page + mmap.PAGESIZE] and content[page + 10] == 2:  # a leaf
+            content[page + 12] -= 2  # where its list of rows ends
+    state.write_bytes(content)
+
+
+async def test_no_block_is_collected_because_a_damaged_state_does_not_know_it(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    """While the files are being copied out."""
+    blocks = tuple([bytes([number]) * 32 for number in range(200)])
+    deleted: list[bytes] = []
+
+    async def chunk_server(_: object, record: object, request: object, *, timeout_s: float) -> object:
+        if isinstance(request, ListUnconfirmed):
+            return Unconfirmed(() if request.confirm == (1, 1) else blocks, (1, 1), False, 0)
+        deleted.extend(request.blocks if isinstance(request, Delete) else ())
+        raise FsError(Code.UNREACHABLE)
+
+    beat = Heartbeat(ServerStatus(0, bytes(16), "ipc://s1", 0, 1 << 30, 0, unconfirmed_bytes=1))
+    async with world(tmp_path, 1, trailing=5, servers=1) as made:
+        await made.ask(beat)
+        session = await Session.open(made)
+        (file,) = await session.do(make(NAME))
+        extents = tuple([api.Extent(at << 20, 1, block, 0, 1) for at, block in enumerate(blocks)])
+        await session.do(api.Commit(file.attr.ino, extents, 0, 0, made.parts(1).node.machine.gc_epoch))
+        await compacted(made, 1)
+        await made.running[1].stop()
+        lose_backup(made)
+        assert unseal(state_of(made))
+        hide_last_row(state_of(made), keys.count(blocks[100]))
+        with mock.patch("metadata.server.outbound.ChunkServers.call", chunk_server):
+            await made.start(1)
+            assert not all(map(made.parts(1).node.machine.knows, blocks)) and await has(session, NAME)
+            for _ in range(4):
+                await made.ask(beat)
+                await made.ask(api.CollectGarbage(advance=True))
+        assert not deleted
 
 
 async def test_the_log_does_not_grow_for_a_backup_that_finds_no_room(tmp_path: Path, autojump_clock: object) -> None:
