@@ -19,7 +19,7 @@ from metadata.store.engine_lmdb import LmdbEngine, is_whole_copy
 from metadata.store.layout import MemberDirectory
 from node.host.logging import get_logger
 from node.threads import in_thread
-from node.wire.errors import FsError
+from node.wire.errors import Code, FsError
 from node.wire.limits import BACKUP_AGAIN_S, BACKUP_AGE_S, BACKUP_LOOK_S, BACKUP_REST, BACKUP_STEP_ROWS
 
 log = get_logger(__name__)
@@ -88,6 +88,9 @@ class Backups:
             try:
                 self._keep(await self._make())
             except FsError as error:
+                if error.code is Code.OVERLOADED and self.protected:
+                    log.warning("no new backup of the state for the moment: the log is kept", reason=error.detail)
+                    return BACKUP_AGAIN_S
                 log.warning("no new backup of the state: a bad sector in it can cost the volume", reason=error.detail)
                 self._do_without()
                 return BACKUP_AGAIN_S

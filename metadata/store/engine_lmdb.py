@@ -30,6 +30,7 @@ from xxhash import xxh3_128
 from metadata.state.tables import KEY_BYTES_MAX
 from metadata.store.disk import Disk, prepare_file, publish_file, read_file, write_error, write_file
 from node.host import lmdbrows
+from node.host.disk import PASSING
 from node.host.lmdbfile import allocate_lock, is_cut_off, read_through
 from node.host.seal import is_as_sealed, seal, seal_path, unseal, write_seal
 from node.wire.errors import Code, FatalDiskError, FsError
@@ -101,7 +102,7 @@ class _Environment:
         except lmdbrows.DAMAGE:
             raise
         except (lmdb.Error, OSError) as error:
-            raise FsError(Code.IO, f"{path}: {error}") from error
+            raise FsError(_code_of(error), f"{path}: {error}") from error
 
     def retire(self) -> None:
         self.retired = True
@@ -109,6 +110,12 @@ class _Environment:
             self.lmdb.close()
             self.disk.remove(self.path)
             self.disk.remove(f"{self.path}-lock")
+
+
+def _code_of(error: Exception) -> Code:
+    """OVERLOADED for what is PASSING, be it told by LMDB or by the system; else IO."""
+    number = error.errno if isinstance(error, OSError) else getattr(error, "code", None)
+    return Code.OVERLOADED if number in PASSING else Code.IO
 
 
 def _name(number: int) -> str:
@@ -329,7 +336,8 @@ class LmdbEngine:
     @contextmanager
     def copying(self) -> Iterator[Callable[[str], None]]:
         """Give what copies the last commit into an empty directory, durably and sealed, in any thread. An engine can be
-        opened on that. NO_SPACE where it would take more than half of the room; IO where it is not written."""
+        opened on that. NO_SPACE where it would take more than half of the room; IO where it is not written;
+        OVERLOADED where this process lacks something at the moment."""
         environment = self._environment
         room = self._disk.free_bytes(self._path)
         if room < 2 * environment.used_bytes() + STATE_MARGIN_BYTES:
@@ -346,7 +354,7 @@ class LmdbEngine:
         except lmdbrows.DAMAGE as error:
             self._fail("copy", error)
         except lmdb.Error as error:
-            raise FsError(Code.IO, str(error)) from error
+            raise FsError(_code_of(error), str(error)) from error
 
     # --- inside -----------------------------------------------------------------------------------------------
 

@@ -229,6 +229,26 @@ async def test_the_log_does_not_grow_for_a_backup_that_finds_no_room(tmp_path: P
         assert not list(tmp_path.glob("metadata-1/backup-*"))
 
 
+@pytest.mark.parametrize("where", ["metadata.store.engine_lmdb.write_seal", "node.host.lmdbrows.copy", "lmdb.open"])
+async def test_the_old_backup_keeps_its_log_while_a_new_one_cannot_be_made_at_the_moment(
+    tmp_path: Path, where: str, autojump_clock: object
+) -> None:
+    """Making the new one is what would find damage that nobody has met."""
+    of_lmdb = lmdb.LockError("no thread")
+    of_lmdb.code = errno.EAGAIN
+    async with world(tmp_path, 1, trailing=5) as made:
+        session = await at_rest(made, 1)
+        with mock.patch(where, side_effect=of_lmdb if "seal" not in where else NO_DESCRIPTOR) as failing:
+            for index in range(40):
+                await session.do(make(b"more %d" % index))
+            await made.until(lambda: failing.called)
+            await trio.sleep(5)
+        await made.running[1].crash()
+        rot(state_of(made), NAME)
+        await made.start(1)
+        assert await has(session, NAME, b"more 39")
+
+
 async def test_there_is_a_backup_while_there_is_no_other_voter(tmp_path: Path, autojump_clock: object) -> None:
     async with world(tmp_path, 1, trailing=5) as made:
         await compacted(made, 1)
