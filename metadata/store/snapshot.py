@@ -78,38 +78,39 @@ class SnapshotSource:
         self._view = view
         self._chunk_bytes = chunk_bytes
         self._starts = [b""]  # first key of each chunk known so far
-        self._digests = [_first_digest(name)]  # before each chunk known so far
+        self._digests = [_first_digest(name)]  # before each chunk that was cut, and behind the last of them
         self._items = view.items()
-        self._next = 0  # the chunk that _items continues with
         self._held: tuple[bytes, bytes] | None = None  # read from _items, not yet in a chunk
         self.chunks: int | None = None  # how many, once known
 
     def chunk(self, number: int) -> bytes:
         """Return chunk ``number``, encoded. Any that was cut before, or the next one; else INVALID."""
-        if number >= len(self._starts) or self.chunks is not None and number >= self.chunks:
+        if number >= len(self._starts):
             raise FsError(Code.INVALID, f"snapshot chunk {number} of {self.chunks or len(self._starts)}")
-        if number != self._next:
-            self._items, self._held, self._next = self._view.items(self._starts[number]), None, number
-        items: list[tuple[bytes, bytes]] = [self._held] if self._held is not None else []
-        self._held = None
+        if number == len(self._digests) - 1:
+            items = self._cut()
+        else:  # by a walk of its own: only one that goes from end to end notices rows that are hidden
+            high = None if number + 1 == self.chunks else self._starts[number + 1]
+            items = list(self._view.items(self._starts[number], high))
+        last, payload = number + 1 == self.chunks, msgspec.msgpack.encode(items)
+        digest = _next_digest(self._digests[number], number, last, payload)
+        if number == len(self._digests) - 1:
+            self._digests.append(digest)
+        return msgspec.msgpack.encode(Chunk(number, last, digest, payload))
+
+    def _cut(self) -> list[tuple[bytes, bytes]]:
+        """Return the items of the first chunk that was not cut yet."""
+        items = [self._held] if self._held is not None else []
         size = sum(_item_bytes(item) for item in items)
         for item in self._items:
             size += _item_bytes(item)
             if size > self._chunk_bytes and items:
                 self._held = item
-                break
+                self._starts.append(item[0])
+                return items
             items.append(item)
-        last = self._held is None
-        payload = msgspec.msgpack.encode(items)
-        digest = _next_digest(self._digests[number], number, last, payload)
-        self._next = number + 1
-        if last:
-            self.chunks = number + 1
-        elif number + 1 == len(self._starts):
-            assert self._held is not None
-            self._starts.append(self._held[0])
-            self._digests.append(digest)
-        return msgspec.msgpack.encode(Chunk(number, last, digest, payload))
+        self.chunks = len(self._starts)
+        return items
 
 
 class SnapshotSpool:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import struct
+from mmap import PAGESIZE
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -9,9 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from metadata.raft.messages import ConfState, SnapshotMeta
+from metadata.store.disk import RealDisk
+from metadata.store.engine_lmdb import LmdbEngine
 from metadata.store.engine_memory import MemoryEngine
 from metadata.store.snapshot import SnapshotName, SnapshotSource, SnapshotSpool, decode_chunk
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from tests.sim.disk import FaultDisk, PowerCut
 
 NAME = SnapshotName(SnapshotMeta(7, 2, ConfState(voters=(1, 2, 3))), bytes(range(16)))
@@ -159,3 +164,20 @@ def test_power_cuts_while_receiving_cost_only_chunks() -> None:
         except PowerCut:
             disk.crash(random)
     assert len(list(spool.items())) == 40
+
+
+def test_rows_that_a_page_hides_are_missed_also_where_a_chunk_was_sent_again(tmp_path: Path) -> None:
+    engine = LmdbEngine(RealDisk(), f"{tmp_path}/state")
+    engine.replace((b"%04d" % index, b"value%04d" % index) for index in range(1000))
+    (state,) = tmp_path.glob("state/*.mdb")
+    with open(state, "r+b") as file:
+        content = file.read()
+        file.seek(at := content.index(b"0500value0500") // PAGESIZE * PAGESIZE + 12)  # where its list of rows ends
+        file.write(struct.pack("=H", struct.unpack_from("=H", content, at)[0] - 2))
+    with pytest.raises(FatalDiskError, match="too few"), engine.snapshot() as view:
+        source = SnapshotSource(view, NAME, chunk_bytes=2000)
+        sent = [source.chunk(number) for number in range(3)]
+        assert source.chunk(2) == sent[2]
+        while source.chunks is None:
+            sent.append(source.chunk(len(sent)))
+    engine.close()
