@@ -443,6 +443,11 @@ class StatusReply(msgspec.Struct, frozen=True, array_like=True):
     unreached: tuple[int, ...] = ()  # chunk servers whose heartbeats arrive, and that do not answer the leader
 
 
+ANSWERS_TOO = (  # why a member does not go on alone, behind the name of another one
+    "answers too. Where there is no leader all the same, take the one that has applied most, and stop the others"
+)
+
+
 class ChangeMembers(msgspec.Struct, frozen=True, array_like=True):
     """Change who belongs to the metadata service, or who leads it. ``action`` is one of
 

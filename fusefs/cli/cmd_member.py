@@ -19,7 +19,7 @@ from fusefs.cli.query import Answers, ask_all
 from fusefs.cli.remains import holds_member
 from fusefs.cli.rewriting import about_process, check_address, check_name, listeners, open_cluster, stop
 from fusefs.cli.rows import DOWN, member_rows
-from metadata.api import ChangeMembers
+from metadata.api import ANSWERS_TOO, ChangeMembers
 from node.host.cluster import ClusterConfig, Member
 from node.host.editing import add_process, alone_with, remove_process
 from node.host.exitcodes import Exit, UsageError
@@ -117,9 +117,13 @@ def recover(context: click.Context, cluster: str, name: str, key: Path | None, l
     survivor, keys = config.member(name), client_keys(config, path, key)
     if not lost:
         raise UsageError("this gives all other members up, with what only they know: say --others-are-lost")
-    leader = trio.run(ask_all, config, keys).leader
+    answers = trio.run(ask_all, config, keys)
+    leader = answers.leader
     if leader is not None and leader.status.name != name:
         raise Failure(f"{leader.status.name} leads: remove members that are lost with `fusefs member remove`")
+    for other, answer in sorted(answers.members.items()):
+        if other != name and not isinstance(answer, FsError):  # the survivor knows only whom it reaches itself
+            raise Failure(f"{other} {ANSWERS_TOO}")
     only = msgspec.structs.replace(config, members=(survivor,))
     with Progress(f"waiting for {name} to lead"):
         _ask(only, path, key, ChangeMembers("recover", name))

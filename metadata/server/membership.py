@@ -13,7 +13,7 @@ from typing import Optional
 
 import msgspec
 
-from metadata.api import ChangeMembers, ChangeMembersReply
+from metadata.api import ANSWERS_TOO, ChangeMembers, ChangeMembersReply
 from metadata.raft.core import Role
 from metadata.raft.messages import ConfChange, ConfChangeItem, ConfChangeKind
 from metadata.raft.progress import State
@@ -163,11 +163,7 @@ class Membership:
         node = self._node
         others = [other for other in self._members().values() if other.id != node.member]
         if living := [peer.member.name for number, peer in self._peers.peers.items() if self._lives(number)]:
-            raise FsError(
-                Code.BUSY,
-                f"{living[0]} answers too. Where there is no leader all the same, take the one that has applied most, "
-                "and stop the others",
-            )
+            raise FsError(Code.BUSY, f"{living[0]} {ANSWERS_TOO}")
         if node.stable.store.damaged or not node.machine.formatted:
             raise lacks_state(request.name[:64])
         member = self._find(request.name)  # only now: without a state it knows no members

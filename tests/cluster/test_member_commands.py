@@ -208,6 +208,19 @@ def test_one_member_goes_on_where_the_others_are_lost(three: Cluster, tmp_path: 
     assert (three.mount(tmp_path / "other") / "later").read_text() == "too"
 
 
+def test_no_member_is_given_up_that_only_the_survivor_does_not_reach(three: Cluster, tmp_path: Path) -> None:
+    leader, survivor = three.elected(), follower(three)
+    (other,) = rows(three).keys() - {leader, survivor}
+    three.kill(three.server_pids()[survivor])
+    write_synced(tmp_path / "mnt" / "photograph", "the only copy")
+    run(FUSEFS, "umount", tmp_path / "mnt")
+    three.kill(three.server_pids()[leader])
+    (three.directory / load_cluster(three.config).member(other).peer_address.removeprefix("ipc://")).unlink()
+    three.start(survivor)
+    assert f"{other} answers too" in member(three, "recover", survivor, "--others-are-lost", code=1)
+    assert len(load_cluster(three.config).members) == 3
+
+
 def test_a_wiped_member_returns_only_as_a_new_one(three: Cluster, tmp_path: Path) -> None:
     (tmp_path / "mnt" / "before").write_text("x")
     victim = follower(three)
