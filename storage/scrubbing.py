@@ -2,9 +2,9 @@
 
 A pass goes through the segments in their order, from the cursor that the catalog keeps. Every block whose record is
 found in its place has its payload's checksum, its pieces and its BLAKE3 verified. One that is bad counts as damaged
-from then on (it is not served) and is reported; a bad one in quarantine is forgotten. Where a record's header
-is bad or a stretch cannot be read, the blocks that the catalog has there are looked at one by one: what is whole is
-written anew, as compaction does, so that the next rebuild of the catalog finds it.
+from then on (it is not served) and is reported; a bad one in quarantine is forgotten, unless it is only unread. Where a
+record's header is bad or a stretch cannot be read, the blocks that the catalog has there are looked at one by one: what
+is whole is written anew, as compaction does, so that the next rebuild of the catalog finds it.
 
 Damaged blocks are read again, after longer and longer pauses and when a pass begins: a disk that was away for a
 moment has made all look damaged that were read then, and there may be no other copies. Until a round has read each of

@@ -379,12 +379,17 @@ class BlockStore:
         _log.error("corrupt block %s in segment %s: %s", block.hex(), where, detail)
 
     def condemn(self, block: bytes, entry: Entry, detail: str) -> None:
-        """As ``damaged``, but a block in quarantine is forgotten. May wait for a commit."""
-        if entry.state == State.QUARANTINED:
-            with self.journal.writing:
-                self.journal.forget(block, entry)
-        else:
-            self.damaged(block, entry, detail)
+        """As ``damaged``, but a block in quarantine is forgotten, if the disk reads it and it is bad: else it may be
+        whole, and goes at its time. May wait for a commit."""
+        if entry.state != State.QUARANTINED:
+            return self.damaged(block, entry, detail)
+        try:
+            if self.is_whole(block, entry):
+                return
+        except OSError:
+            return
+        with self.journal.writing:
+            self.journal.forget(block, entry)
 
     def current(self, pg_epoch: int) -> bool:
         """Note the epoch of a leader's placement table; whether no leader told of a later one. Remembered lazily."""

@@ -438,3 +438,34 @@ def test_a_scrub_that_mends_leaves_room_for_deletions() -> None:
         assert commit(store, delete(name, 1)) == [0], disk.free_bytes()
         clean(store, cleaner)
     assert store.used_bytes < 200_000
+
+
+@pytest.mark.parametrize("met_by", ["a scrub", "compaction", "a touch"])
+@pytest.mark.parametrize("passes", [True, False])
+def test_a_block_stays_in_quarantine_that_the_disk_does_not_read(met_by: str, passes: bool) -> None:
+    """Files may need it after the metadata were put back. It goes at its time all the same."""
+    disk, clock = FaultDisk(), Clock()
+    store = open_store(disk, quarantine_s=3600, now_s=clock)
+    cleaner = Cleaner(store, clock=clock)
+    only, *others = fill(store, 60)
+    assert not any(commit(store, *[delete(name, 1) for name in others]))
+    store_all(store, [plain(1000, 65_000)])
+    clock.now_s += 3600
+    assert commit(store, delete(only, 1)) == [0]
+    disk.spoil(segment_name(1), store.locate(only).offset + 1000)
+    if met_by == "a scrub":
+        scrub(store)
+    elif met_by == "compaction":
+        clean(store, cleaner)
+    else:
+        store.check_copies([early := touch(only, 2)])
+        assert commit(store, early) == [Code.MISSING_BLOCK]
+    assert store.find(only) is not None
+    if passes:
+        disk.mend(segment_name(1))
+        store.check_copies([late := touch(only, 2)])
+        assert commit(store, late) == [0]
+    clock.now_s += 3600
+    clean(store, cleaner)
+    assert segment_name(1) not in disk.list()
+    assert outcome(store, only) == (plain(1, SIZE) if passes else Code.MISSING_BLOCK)
