@@ -68,7 +68,7 @@ class Disk(Protocol):
         ...
 
     def exists(self, path: str) -> bool:
-        """Return whether anything has this name."""
+        """Return whether anything has this name. FatalDiskError where the disk does not tell."""
         ...
 
     def list(self, path: str) -> list[str]:
@@ -193,7 +193,13 @@ class RealDisk:
             raise write_error(error, path) from error
 
     def exists(self, path: str) -> bool:
-        return os.path.lexists(path)
+        try:
+            os.lstat(path)
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        except OSError as error:
+            raise FatalDiskError(f"{path}: {error.strerror}") from error
+        return True
 
     def list(self, path: str) -> list[str]:
         try:
@@ -227,7 +233,7 @@ class RealDisk:
             raise write_error(error, path) from error
 
     def remove_directory(self, path: str) -> None:
-        if not self.exists(path):
+        if not os.path.lexists(path):  # one that cannot be looked up stays, and keeps no member from starting
             return
         for name in self.list(path):
             self.remove(f"{path}/{name}")

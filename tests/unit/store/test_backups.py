@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import mmap
+import os
 import shutil
 from pathlib import Path
 from unittest import mock
@@ -18,7 +19,7 @@ from metadata.store import layout
 from metadata.store.disk import RealDisk
 from metadata.store.log import LogStore
 from node.host.seal import unseal
-from node.wire.errors import Code, FsError
+from node.wire.errors import Code, FatalDiskError, FsError
 from storage.api import Delete, Heartbeat, ListUnconfirmed, ServerStatus, Unconfirmed
 from tests.harness import rot
 from tests.unit.metaserver.world import Session, World, make, without_a_thread, world
@@ -291,3 +292,27 @@ async def test_the_voter_that_is_left_does_not_wait_for_a_removed_one(tmp_path: 
                 await made.running[number].crash()
         await made.start(leader)
         assert await has(await Session.open(made), NAME)
+
+
+@pytest.mark.parametrize("name", [layout.DIFFERS, "state"])
+async def test_a_file_that_cannot_be_looked_up_is_not_taken_for_absent(
+    tmp_path: Path, name: str, autojump_clock: object
+) -> None:
+    """A member would serve a state that is known to be wrong, or give up a sound one and its log."""
+
+    def lstat(path: str) -> os.stat_result:
+        if path == str(tmp_path / "metadata-1" / name):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return os.stat(path, follow_symlinks=False)
+
+    async with world(tmp_path, 3, trailing=5) as made:
+        await at_rest(made, 1, 2, 3)
+        await made.running[1].stop()
+        if name == layout.DIFFERS:
+            (tmp_path / "metadata-1" / name).write_text("its state differs")
+        member = made.make(1)
+        with mock.patch("os.lstat", lstat), pytest.raises(FatalDiskError, match="Input/output error"):
+            with member._fit_to_serve(), member._opened():
+                pass
+        with member._opened() as parts:
+            assert not parts.node.stable.store.damaged
