@@ -224,6 +224,8 @@ def _warn_of_missing(output: Output, reply: HealingReply, name: str) -> None:
     if reply.under_replicated_blocks:
         doubt = f"copies of blocks are missing, which {name} may have if it was away or its disk is not mounted"
         output.warning(f"{doubt}: {KEEP_DISK}")
+    elif reply.unsure:
+        output.warning(f"the leader does not know yet whether copies are missing that {name} may have: {KEEP_DISK}")
 
 
 def _serve_again(config: ClusterConfig, path: Path, key: Path | None, name: str, *, new: bool = False) -> None:

@@ -337,7 +337,9 @@ class Healer:
         view = self.healing.view(volume, fleet, now_s)
         records = fleet.records(volume.servers)
         reply = self.healing.progress(volume, view, self.healing.candidates(volume, fleet), records)
-        return replace(reply, under_replicated_blocks=self._with_losses(reply.under_replicated_blocks))
+        compared = {server for server, _ in self._compared}
+        unsure = not all([compared.issuperset(group.servers) for group in volume.groups])
+        return replace(reply, under_replicated_blocks=self._with_losses(reply.under_replicated_blocks), unsure=unsure)
 
     # --- for people ------------------------------------------------------------------------------------------
 

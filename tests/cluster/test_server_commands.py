@@ -166,6 +166,16 @@ def test_one_that_is_away_with_the_only_good_copies_is_not_called_empty(cluster:
     cluster.audit(60)
 
 
+def test_a_leader_that_has_not_asked_the_others_yet_does_not_vouch_for_their_copies(cluster: Cluster) -> None:
+    cluster.flags = ["--servers", "2", "--replicas", "1"]
+    cluster.up()
+    wait_for(lambda: cluster.status()["health"] == "healthy", 60, "all to be compared")
+    assert "keep its disk" not in run(FUSEFS, "server", "drain", cluster.config, "storage-1").stderr
+    cluster.kill(*cluster.server_pids().values())
+    cluster.start("metadata-1")
+    assert "keep its disk" in run(FUSEFS, "server", "remove", cluster.config, "storage-1").stderr
+
+
 def test_a_name_means_the_store_that_answers_by_it_at_whatever_address(cluster: Cluster, tmp_path: Path) -> None:
     cluster.flags = ["--servers", "2"]
     cluster.up("--no-start")
