@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import cached_property, partial
 from typing import Optional, TypeVar, cast
 
@@ -29,6 +29,7 @@ from metadata import api
 from node.host.sparing import Sparing, and_more
 from node.wire.codec import encode
 from node.wire.errors import BOTCHED, NO_ROOM, UNDECIDED, Code, FsError
+from node.wire.limits import SESSION_LEASE_S
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +91,7 @@ class Session(Questions):
                 self.believe(under)
                 results = await self.finish(mutation, deadline)
                 if any(map(_tells_of_others, ops, results)):  # the service has waited for all kernels but ours
-                    await self.recalls.forgotten(self.deadline(), about=())  # the journal may have taken all its time
+                    await self._own_kernel()
                 return results
             except FsError as error:
                 refused = error.code in NO_ROOM and not (mutation.journal and _written(ops))  # those bytes stay dirty
@@ -101,6 +102,12 @@ class Session(Questions):
             finally:
                 open_end = bool(mutation.sequence) and not mutation.over
                 self.abandon(mutation, keep=open_end and keeps is not None and keeps(mutation))
+
+    async def _own_kernel(self) -> None:
+        """Wait until it has forgotten what is recalled now. What was answered does not fail for that, or nobody would
+        take note of it; and once the leases are over no other mount waits either."""
+        with suppress(FsError):
+            await self.recalls.forgotten(max(self.deadline(), trio.current_time() + SESSION_LEASE_S), about=())
 
     async def _may_be_made(self, mutation: Mutation, deadline: float) -> bool:
         """Of one that is refused now. A try that was not answered may have been executed by another leader, or be the

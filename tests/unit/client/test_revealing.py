@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import stat
+from dataclasses import replace
 
 import pytest
 import trio
@@ -10,11 +12,12 @@ import trio
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import RECALLS_BITS
+from node.wire.limits import MIB, RECALLS_BITS
 from node.wire.types import ROOT_INO
 
 from .test_leases import Call, Truth, with_two_mounts
 from .test_recalls import Slow
+from .world import submits
 
 DIRECTORY, FILE = 0o40755, 0o100644
 
@@ -193,6 +196,31 @@ def test_so_does_a_copy_for_its_source_and_a_refusal_for_its_owner(case: str) ->
         truth.serve = overtaken
         (result,) = await session.submit(op)
         assert result.attr.size == 9 if case == "clone" else result.code == Code.PERMISSION
+        assert session.leases.recalls and not kernel.at_work
+
+    with_two_mounts(scene)
+
+
+def test_a_copy_that_was_made_does_not_time_out_for_the_own_kernel() -> None:
+    """Nobody would drop the old pages of its target: the kernel does so for a success, we for a change in doubt."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 100.0
+        changer, session, serve = Stranger(truth, 7), first._session, truth.serve
+        inos = [await changer.make(ROOT_INO, name, FILE) for name in (b"source", b"target")]
+        truth.leasing.table.cooling.begin(inos, 100.0, trio.current_time())
+        await first.getattr(inos[0])
+        source, target = [await first.open(ino, os.O_RDWR) for ino in inos]
+        session.recalls.kernel = kernel = Slow()
+        session._options = replace(session._options, request_timeout_s=0.8)
+
+        def overtaken(call: Call) -> None:
+            if submits(api.CloneRange)(call.request):
+                changer.submit(api.SetAttr(source.ino, size=9))
+            serve(call)
+
+        truth.serve = overtaken
+        assert await first.copy(source, 0, target, 0, MIB) == 9
         assert session.leases.recalls and not kernel.at_work
 
     with_two_mounts(scene)
