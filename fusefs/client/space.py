@@ -175,6 +175,15 @@ class Space:
     async def seek(self, handle: Handle, offset: int, *, data: bool, unit: int) -> int:
         file = handle.file
         file.check()
+        try:
+            found = await self._seek(file, offset, data=data, unit=unit)
+        except FsError:
+            file.check()  # or who copies it would take that for its end
+            raise
+        file.check()  # since then: what was dirty may be lost, and others may have changed what was locked here
+        return found
+
+    async def _seek(self, file: File, offset: int, *, data: bool, unit: int) -> int:
         await self._closing.given(file)
         if not file.placed:
             await self._writeback.flush(file)

@@ -198,3 +198,25 @@ async def test_a_directory_is_synced_after_a_session_that_has_lost_nothing(autoj
         await volume.mkdir(directory, b"later", 0o755, 0, 0)
         await volume.fsyncdir(handle)
         assert volume._session.incarnation == 2 and not volume._session.journal
+
+
+@pytest.mark.parametrize("offset, data", [(0, False), (0, True), (4, True)])
+async def test_a_seek_tells_nothing_of_a_file_that_has_died_meanwhile(offset: int, data: bool) -> None:
+    """It would mix bytes that are lost with what others have made of the file since its locks ended."""
+    world = World()
+    async with world.mount(leases=False) as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"lost")
+        assert handle.file.dirty
+
+        async def end(request: object) -> None:
+            if isinstance(request, api.Read) and handle.file.dead is None:
+                world.expire(volume._session.id)
+                volume._session._wake.set()
+                await trio.testing.wait_all_tasks_blocked()
+                assert handle.file.dead is not None
+
+        world.member.before.append(end)
+        with pytest.raises(FsError) as raised:
+            await volume.seek(handle, offset, data=data)
+        assert raised.value.code is Code.IO
