@@ -198,7 +198,9 @@ class Holds:
             else:
                 with trio.move_on_at(deadline) as scope:
                     await event.wait()
-                if scope.cancelled_caught:
+                if scope.cancelled_caught and self._session.journal:  # the removal waits for that while data move
+                    deadline = await self._session.behind_journal(deadline)
+                elif scope.cancelled_caught:
                     raise FsError(Code.TIMEOUT, f"inode {ino} is being removed, without an answer in time")
             await self._session.ready(deadline)  # it may have ended during either wait
 

@@ -43,7 +43,7 @@ class Questions(Registration):
         the answer, and a recall of these inodes waits for that. ``own``: they are about to be changed here. ``teach``:
         a listing is wanted for what is remembered of it, and may be returned without what was made here meanwhile.
         ``delegate``: as in api.Read."""
-        deadline = deadline or self.deadline()
+        deadline = self.put_off(deadline) if deadline else self.deadline()
         if journal:
             answer = await self._leader.call(api.Read(self.id, queries, journal=True), deadline)
             return self._whole(answer.body, queries)

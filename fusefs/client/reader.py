@@ -148,15 +148,12 @@ class Reader:
         what the file consists of."""
         end, ahead = offset + length, -(-ahead_bytes // BLOCK_BYTES_MAX)
         (pieces, dirty_end), cleans = noted, file.dirty.cleans
-        behind = missed is None and self._session.journal.concerns((file.ino,))
         if missed is None:
             attr, extents = await self.extents(file.ino, offset, end, deadline, ahead=ahead, wide=True, held=held)
         else:
             attr, extents = await self.committed(file.ino, offset, end, deadline, held=held)
             if missed.is_lost([extent for extent in extents if extent.offset < end]):
                 raise missed.error.anew()
-        if behind:  # the question may have waited for the journal, which has no deadline while data move
-            deadline = self._session.deadline()
         if len(extents) >= COMPACT_EXTENTS_MIN:
             self._tell_fragmented(file.ino, extents)
         end = min(end, max(attr.size, dirty_end))
@@ -176,7 +173,7 @@ class Reader:
         file.fetching += 1
         try:
             with killable():
-                return join(await self._gather(segments, whole, deadline))
+                return join(await self._gather(segments, whole, self._session.put_off(deadline)))
         except FsError as error:
             if error.code not in (Code.IO, Code.MISSING_BLOCK):
                 raise
@@ -330,7 +327,7 @@ class Reader:
         segments = plan((), extents, offset, end) if end - offset <= limit else []
         if not segments or any(segment.extent is None for segment in segments):
             return None
-        return join(await self._gather(segments, True, deadline))
+        return join(await self._gather(segments, True, session.put_off(deadline)))
 
     def at_hand(self, ino: int, version: int, size: int) -> Optional[Buffer]:
         """Return what is committed of a file where it is of this version and size, a lease says so, and all its blocks

@@ -7,8 +7,10 @@ that the mount serves again.
 from __future__ import annotations
 
 import logging
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextvars import ContextVar
 from typing import Any, Optional
 
 import msgspec
@@ -37,6 +39,8 @@ NEXT_PAGE_S = 0.5  # of removed inodes: they are let go as fast as another mount
 WATCH_S = 0.25  # how often to look whether the connection to the leader still stands, and whether the leases do
 CLOSE_TIMEOUT_S = 2.0
 LEASE_S = SESSION_LEASE_S - LEASE_MARGIN_S  # by our clock, which may run slow
+
+_anew: ContextVar[float] = ContextVar("anew", default=-math.inf)  # a task's deadline since a long wait for the journal
 
 ENDED = frozenset({Code.UNKNOWN_SESSION, Code.FENCED})  # nothing of this session will be executed any more
 
@@ -307,15 +311,23 @@ class Registration(ABC):
         """When a request that begins now must have ended."""
         return trio.current_time() + self._options.request_timeout_s
 
+    def put_off(self, deadline: float) -> float:
+        """What has become of a deadline of the running task: where it has spent half the time of a request or more
+        ``behind_journal``, what it asks afterwards has that time anew."""
+        return max(deadline, _anew.get())
+
     def before(self, deadline: float) -> bool:
         """Whether there is time left."""
-        return trio.current_time() < deadline
+        return trio.current_time() < self.put_off(deadline)
 
     async def behind_journal(self, deadline: float) -> float:
         """Return when all that is in the journal has arrived, however long its data take while they move; and the
         deadline for what has waited for that, which leaves it a moment. Raises as ``Journal.drain``."""
+        long_s = trio.current_time() + self._options.request_timeout_s / 2
         await self.journal.drain(deadline, patient=False, while_moving=True)
-        return max(deadline, min(trio.current_time() + LONGER_S, self.deadline()))
+        if trio.current_time() >= long_s:
+            _anew.set(self.deadline())
+        return max(self.put_off(deadline), min(trio.current_time() + LONGER_S, self.deadline()))
 
     async def call(self, request: msgspec.Struct, deadline: Optional[float] = None) -> Answer:
         """Ask the leader something that needs no session and may be asked twice."""

@@ -221,6 +221,58 @@ async def test_a_file_is_read_that_was_renamed_behind_a_long_journal(length: int
         assert trio.current_time() > began_s + REQUEST_TIMEOUT_S
 
 
+@asynccontextmanager
+async def behind_a_long_journal(data: bytes) -> AsyncIterator[tuple[Volume, int, int]]:
+    """Yields the inode of ``old`` in the root, which has these data, and a directory with a long copy on its way."""
+    world, rng = World(servers=1, replicas=1, alone=True), random.Random(1)
+    async with world.mount() as volume:
+        await volume.fsync(handle := await write(volume, b"old", data))
+        await volume.link(handle.ino, ROOT_INO, b"kept")
+    world.stores[1].before.append(Line(2 * 125_000))
+    async with world.mount() as volume:
+        directory, ino = await own_directory(volume), (await volume.lookup(ROOT_INO, b"old")).ino
+        for number in range(100):
+            handle, _ = await volume.create(directory, b"%d" % number, 0o600, os.O_WRONLY, 0, 0)
+            await volume.write(handle, 0, rng.randbytes(100_000))
+            await volume.flush(handle)
+        began_s = trio.current_time()
+        yield volume, ino, directory
+        assert trio.current_time() > began_s + REQUEST_TIMEOUT_S
+
+
+@pytest.mark.parametrize("why", ["no lease", "a block is missed"])
+async def test_a_read_has_time_to_ask_again_behind_a_long_journal(
+    why: str, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = random.Random(2).randbytes(2 * BLOCK_BYTES_MAX)
+    async with behind_a_long_journal(data) as (volume, ino, directory):
+        old, leases, reader = await volume.open(ino, os.O_RDONLY), volume._session.leases, volume._fileio._reader
+        await volume.rename(ROOT_INO, b"old", directory, b"new")
+        leases.facts.put_layout(ino, None)
+
+        async def miss(*_: object) -> None:
+            monkeypatch.undo()
+            await trio.sleep(10.0)
+            raise FsError(Code.MISSING_BLOCK)
+
+        if why == "no lease":
+            monkeypatch.setattr(leases, "layout", lambda *_: None)
+        else:
+            monkeypatch.setattr(reader, "_gather", miss)
+        assert bytes(await volume.read(old, BLOCK_BYTES_MAX, 4096)) == data[BLOCK_BYTES_MAX:][:4096]
+
+
+async def test_an_open_waits_for_a_removal_that_waits_behind_a_long_journal(autojump_clock: object) -> None:
+    """Of another name of its file."""
+    async with behind_a_long_journal(b"data") as (volume, ino, _), trio.open_nursery() as nursery:
+        for known in (ROOT_INO, ino):  # so the service has to do it
+            volume._session.leases.facts.recall(known)
+        nursery.start_soon(volume.unlink, ROOT_INO, b"old")
+        await trio.sleep(3.0)
+        assert volume._holds.is_removing(ino)
+        assert bytes(await volume.read(await volume.open(ino, os.O_RDONLY), 0, 9)) == b"data"
+
+
 async def test_who_writes_hears_in_time_of_servers_that_take_nothing(autojump_clock: object) -> None:
     """Though another one takes all that it is sent."""
     world = World(servers=3, replicas=3)
