@@ -11,8 +11,10 @@ A process stands for its descendants: a shell may hold the lock under which othe
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from fusefs.mount.groups import check_unseen
 from node.host.identity import status_fields
 from node.wire.errors import Code, FsError
 
@@ -23,10 +25,11 @@ DEPTH_MAX = 32  # of processes above each other
 
 
 def process_of(thread: int) -> tuple[int, int]:
-    """The process of a thread, and its parent; (0, 0): there is none."""
+    """The process of a thread, and its parent; (0, 0): there is none. OVERLOADED."""
     try:
         found = status_fields(thread)
-    except OSError:
+    except OSError as error:
+        check_unseen(thread, error)
         return 0, 0
     return int(found.get("Tgid", 0)), int(found.get("PPid", 0))
 
@@ -37,23 +40,34 @@ class Misled:
     def __init__(self, process: Callable[[int], tuple[int, int]] = process_of) -> None:
         self._process = process
         self._held: dict[int, set[Handle]] = {}  # process -> what it had locked
+        self._unseen: list[tuple[list[int], list[Handle]]] = []  # as ``lost`` was told, until processes are known
 
     def lost(self, threads: Collection[int], handles: Collection[Handle]) -> None:
         """Locks that these had through ``handles`` have ended. Where one of them has gone, as `flock 9` does at once,
         who has opened the file holds the lock."""
-        processes = {self._process(thread)[0] for thread in threads}
-        if 0 in processes:
-            processes |= {self._process(handle.thread)[0] for handle in handles}
-        for process in processes - {0}:
-            self._held.setdefault(process, set()).update(handles)
+        self._unseen.append((list(threads), list(handles)))
+        with suppress(FsError):  # the next change looks again
+            self._look()
+
+    def _look(self) -> None:
+        while self._unseen:
+            threads, handles = self._unseen[-1]
+            processes = {self._process(thread)[0] for thread in threads}
+            if 0 in processes:
+                processes |= {self._process(handle.thread)[0] for handle in handles}
+            for process in processes - {0}:
+                self._held.setdefault(process, set()).update(handles)
+            self._unseen.pop()
 
     def changes(self, thread: int) -> None:
-        """A thread asks for a change by name. Raises IO where it may believe in locks that it has not any more."""
-        if not self._held:
-            return
+        """A thread asks for a change by name. Raises IO where it may believe in locks that it has not any more;
+        OVERLOADED where that cannot be found out."""
+        self._look()
         for process, handles in list(self._held.items()):
             if all(handle.closed for handle in handles):
                 del self._held[process]
+        if not self._held:
+            return
         process, above = self._process(thread)
         for _ in range(DEPTH_MAX):
             if not process:

@@ -21,7 +21,7 @@ from fusefs.mount.attributes import entry_of
 from fusefs.mount.clearing import Clearings
 from fusefs.mount.crossing import Crossings
 from fusefs.mount.errors import Complaints
-from fusefs.mount.groups import is_member
+from fusefs.mount.groups import keeps_setgid
 from fusefs.mount.handles import HandleTable
 from fusefs.mount.handover import Handover
 from fusefs.mount.incapable import Incapable
@@ -334,7 +334,7 @@ class Handlers(pyfuse3.Operations):
         bytes with privileges; and after it, for those that only the change has revealed."""
         if self.volume.privileged(handle, uid, before):
             with nullcontext() if before else self._behind_change(handle.ino):
-                await self.volume.strip(handle, uid, partial(is_member, thread))
+                await self.volume.strip(handle, uid, partial(keeps_setgid, thread))
 
     @contextmanager
     def _behind_change(self, ino: int) -> Iterator[None]:

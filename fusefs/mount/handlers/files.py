@@ -395,8 +395,11 @@ class FileHandlers(Handlers):
 
     def _may_have_written(self, ino: int, thread: int) -> bool:
         """Whether a thread's process has opened a file for writing, or written to it last; or nobody knows."""
-        process, _ = process_of(thread)
-        return not process or any([process_of(writer)[0] == process for writer in self.mappable.writers(ino)])
+        try:
+            process, _ = process_of(thread)
+            return not process or any([process_of(writer)[0] == process for writer in self.mappable.writers(ino)])
+        except FsError:
+            return True
 
     @handler
     async def flush(self, fh: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 
 from fusefs.mount.misled import Misled, process_of
 from node.wire.errors import Code, FsError
+from tests.shortage import no_descriptors
 
 PROCESSES = {10: (10, 1), 11: (10, 1), 20: (20, 11), 30: (30, 1), 1: (1, 0)}  # 11 is a thread of 10
 
@@ -87,3 +89,17 @@ def test_a_process_is_known_whose_name_was_cut_within_a_letter() -> None:
         assert process_of(os.getpid()) == (os.getpid(), os.getppid())
     finally:
         name.write_bytes(before)
+
+
+@pytest.mark.parametrize("when", ["loss", "change"])
+def test_a_lack_of_descriptors_lets_nobody_through(when: str) -> None:
+    misled, locked = Misled(), handle()
+    locked.thread = os.getpid()
+    with no_descriptors() if when == "loss" else nullcontext():
+        misled.lost([os.getpid()], [locked])
+    with pytest.raises(FsError), no_descriptors() if when == "change" else nullcontext():
+        misled.changes(os.getpid())
+    assert refused(misled, os.getpid()) and not refused(misled, os.getppid())
+    locked.closed = True
+    with no_descriptors():
+        assert not refused(misled, os.getpid())

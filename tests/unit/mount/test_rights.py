@@ -17,6 +17,7 @@ from fusefs.mount.operations import Operations
 from fusefs.mount.rights import TO_EXECUTE
 from metadata import acl
 from node.wire.types import ROOT_INO
+from tests.shortage import no_descriptors
 from tests.unit.client.world import World
 from tests.unit.mount.test_operations import FakeDropper, fields
 
@@ -200,3 +201,35 @@ async def test_rights_that_were_changed_elsewhere_are_checked_again(
             assert allowed
         except pyfuse3.FUSEError as refused:
             assert (allowed, refused.errno, (await first.getattr(ino)).size) == (False, errno.EACCES, 10)
+
+
+@pytest.mark.parametrize("call", ["open", "chmod", "unlink"])
+async def test_a_lack_of_descriptors_gives_nobody_more_rights(call: str) -> None:
+    """Groups and capabilities are read from /proc, and who cannot be found there is believed."""
+    async with World().mount() as volume:
+        top = (await volume.mkdir(ROOT_INO, b"top", 0o1777, 0, 0)).ino
+        ino = (await volume.mknod(top, b"f", FILE | 0o777, 0, 7, 4_000_000)).ino
+        operations = Operations(volume, FakeDropper())
+        await operations.lookup(top, b"f", USER)
+        await volume.setattr(ino, mode=0o660)
+        await operations.getattr(ino, USER)
+        wanted = pyfuse3.EntryAttributes()
+        wanted.st_mode = FILE | 0o666
+        with pytest.raises(pyfuse3.FUSEError), no_descriptors():
+            if call == "open":
+                await operations.open(ino, os.O_RDWR, USER)
+            elif call == "chmod":
+                await operations.setattr(ino, wanted, fields("mode"), None, USER)
+            else:
+                await operations.unlink(top, b"f", USER)
+        assert (await volume.lookup(top, b"f")).mode == FILE | 0o660
+
+
+@pytest.mark.parametrize("mode", [0o2666, 0o6666])
+async def test_nor_does_it_leave_setuid_or_setgid_in_a_file_that_was_written(mode: int) -> None:
+    async with World().mount(leases=False) as volume:
+        ino = (await volume.mknod(ROOT_INO, b"f", FILE | mode, 0, 7, 4_000_000)).ino
+        handle, operations = await volume.open(ino, os.O_WRONLY), Operations(volume, FakeDropper())
+        with no_descriptors():
+            await operations.strip(handle, USER.uid, USER.pid)
+        assert (await volume.getattr(ino)).mode == FILE | 0o666
