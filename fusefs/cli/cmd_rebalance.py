@@ -73,6 +73,7 @@ def scrub(context: click.Context, cluster: str, key: Path | None, rate: int | No
     path = config_path_of(cluster)
     config = load_cluster(path)
     passes: dict[int, int] = {}
+    met: dict[int, int] = {}  # damaged blocks by server: its own count begins anew with each pass, also the daily one
 
     def step(reply: HealingReply) -> Step:
         if not reply.scrub_order:  # another member leads now
@@ -86,6 +87,7 @@ def scrub(context: click.Context, cluster: str, key: Path | None, rate: int | No
             taken = found.scrub_order == reply.scrub_order
             if taken:  # a restart on a full disk may take the count of passes back
                 passes[server] = min(found.scrub_pass, passes.get(server, found.scrub_pass))
+                met[server] = max(found.scrub_damaged, met.get(server, 0))
             if not taken or found.scrub_passes < passes[server]:
                 waiting += 1
                 left += max(found.scrub_total_bytes - found.scrub_done_bytes, 0) if taken else found.stored_bytes
@@ -93,14 +95,14 @@ def scrub(context: click.Context, cluster: str, key: Path | None, rate: int | No
         return Step(left, text, not waiting)
 
     reply = trio.run(watch, config, client_keys(config, path, key), step, "scrubbing", StartScrub(rate or 0))
-    context.exit(_tell_of_scrub(output_of(context), reply))
+    context.exit(_tell_of_scrub(output_of(context), reply, met))
 
 
-def _tell_of_scrub(output: Output, reply: HealingReply) -> Exit:
+def _tell_of_scrub(output: Output, reply: HealingReply, met: dict[int, int]) -> Exit:
     """A pass counts only what it is the first to find; what was known and is not repaired is as bad."""
     read = [found for found in reply.servers if found.record.alive]
     away = [found.record.name for found in reply.servers if found.groups and not found.record.alive]
-    damaged = [max(found.scrub_damaged, found.damaged) for found in read]
+    damaged = [max(met[found.record.server], found.damaged) for found in read]
     output.document({"damaged_blocks": sum(damaged), "not_read": away, "servers": [
         {"name": found.record.name, "bytes": found.scrub_total_bytes, "damaged_blocks": blocks}
         for found, blocks in zip(read, damaged)

@@ -17,9 +17,12 @@ from tests.unit.cli.test_status import CONFIG, record
 
 
 def told(
-    groups: int = 0, *, changing: int = 0, stuck: int = 0, order: int = 0, at: int = 1, passes: int = 0, **state: Any
+    groups: int = 0, *, changing: int = 0, stuck: int = 0, order: int = 0, at: int = 1, passes: int = 0,
+    damaged: int = 0, **state: Any,
 ) -> Any:
-    found = ServerHealing(record(1, **state), groups, 0.0, 0, scrub_order=order, scrub_pass=at, scrub_passes=passes)
+    found = ServerHealing(
+        record(1, **state), groups, 0.0, 0, scrub_order=order, scrub_pass=at, scrub_passes=passes, scrub_damaged=damaged
+    )
     return HealingReply((found,), 0, changing, 0, 0, 0, 0, scrub_order=order, stuck=stuck)
 
 
@@ -40,6 +43,9 @@ DRAIN = "server drain {} storage-1"
         ("scrub {}", [told(5, order=1), told(5), told(5, order=9, alive=False), told(5, order=9, passes=1)], 0, 2),
         ("scrub {}", [told(5, order=1, at=2, passes=1), told(5, order=1), told(5, order=1, passes=1)], 0, 1),
         ("scrub {}", [told(5, order=1, state="suspect", alive=False)], 3, 1),
+        # What was found is repaired, and another pass counts from nothing: that of a new leader, or the daily one
+        ("scrub {}", [told(5, order=1, damaged=2), told(5), told(5, order=9, passes=1)], 3, 2),
+        ("scrub {}", [told(5, order=1, damaged=2), told(5, order=1, at=2, passes=1)], 3, 1),
     ],
 )
 def test_it_ends(
