@@ -11,7 +11,7 @@ from fusefs.cli.layout import config_path_of
 from fusefs.cli.options import as_size, client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Output, count
 from fusefs.cli.watching import Step, watch
-from metadata.api import STRATEGIES, HealingReply, SetStrategy, StartScrub
+from metadata.api import STRATEGIES, HealingReply, ServerHealing, SetStrategy, StartScrub
 from node.host.cluster import load_cluster
 from node.host.exitcodes import Exit
 from node.host.units import format_size
@@ -42,7 +42,7 @@ def rebalance(context: click.Context, cluster: str, key: Path | None, strategy: 
     def step(reply: HealingReply) -> Step:
         nonlocal calm
         left = reply.changing + reply.waiting
-        calm = 0 if left else calm + 1
+        calm = 0 if left or any(map(_unheard, reply.servers)) else calm + 1
         return Step(left, f"{count(left, 'group')} to move", calm >= SETTLED_LOOKS, reply.changing == reply.stuck)
 
     first = SetStrategy(strategy) if strategy else None
@@ -81,7 +81,7 @@ def scrub(context: click.Context, cluster: str, key: Path | None, rate: int | No
             return Step(0, "beginning again", done=False, forgotten=True)
         left, waiting = 0, 0
         for found in reply.servers:
-            if not found.record.alive and found.record.state not in ("serving", "joining"):  # else not heard yet
+            if not found.record.alive and not _unheard(found):
                 continue
             server = found.record.server
             taken = found.scrub_order == reply.scrub_order
@@ -96,6 +96,11 @@ def scrub(context: click.Context, cluster: str, key: Path | None, rate: int | No
 
     reply = trio.run(watch, config, client_keys(config, path, key), step, "scrubbing", StartScrub(rate or 0))
     context.exit(_tell_of_scrub(output_of(context), reply, met))
+
+
+def _unheard(found: ServerHealing) -> bool:
+    """Whether the leader has neither heard this server yet nor taken it for silent, as just after an election."""
+    return not found.record.alive and found.record.state in ("serving", "joining")
 
 
 def _tell_of_scrub(output: Output, reply: HealingReply, met: dict[int, int]) -> Exit:

@@ -46,6 +46,10 @@ DRAIN = "server drain {} storage-1"
         # What was found is repaired, and another pass counts from nothing: that of a new leader, or the daily one
         ("scrub {}", [told(5, order=1, damaged=2), told(5), told(5, order=9, passes=1)], 3, 2),
         ("scrub {}", [told(5, order=1, damaged=2), told(5, order=1, at=2, passes=1)], 3, 1),
+        # A new leader knows of no move to a server that it has not heard yet
+        ("rebalance {}", [*[told(5, alive=False)] * 10, told(5, changing=1, stuck=1)], 3, 0),
+        ("rebalance {}", [*[told(5, alive=False)] * 10, told(5)], 0, 0),
+        ("rebalance {}", [told(5, alive=False), told(5, state="suspect", alive=False)], 0, 0),
     ],
 )
 def test_it_ends(
