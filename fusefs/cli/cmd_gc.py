@@ -45,33 +45,34 @@ def gc(context: click.Context, cluster: str, key: Path | None, dry_run: bool) ->
 
 async def collect(config: ClusterConfig, keys: CurveKeys | None, dry_run: bool) -> dict[str, Any]:
     """Ask the leader for rounds until nothing waits, at most ROUNDS_MAX; return the report."""
-    before = await _stored(config, keys)
+    before = await _statuses(config, keys)
     deleted = adopted = rounds = 0
     async with asking_leader(config, keys) as ask:
         reply: GarbageReply = await ask(CollectGarbage(), ROUND_TIMEOUT_S)
         while not dry_run and rounds < ROUNDS_MAX and (reply.waiting or not rounds):
             reply = await ask(CollectGarbage(advance=True), ROUND_TIMEOUT_S)
             deleted, adopted, rounds = deleted + reply.deleted, adopted + reply.adopted, rounds + 1
-    stored, quarantined = await _stored(config, keys)
+    after = await _statuses(config, keys)
+    freed_bytes = sum(before[name].used_bytes - after[name].used_bytes for name in before.keys() & after.keys())
     return {
         "epoch": reply.gc_epoch,
         "candidates": reply.candidates,
         "more_candidates": reply.more_candidates,
         "due": reply.due,
-        "stored_bytes": stored,
-        "quarantined_bytes": quarantined,
+        "stored_bytes": sum(status.used_bytes for status in after.values()),
+        "quarantined_bytes": sum(status.quarantined_bytes for status in after.values()),
         "unconfirmed_bytes": reply.unconfirmed_bytes,
         "deleted_blocks": deleted,
         "adopted_blocks": adopted,
-        "freed_bytes": max(0, before[0] - stored),
+        "freed_bytes": max(0, freed_bytes),
+        "not_counted": [server.name for server in config.servers if server.name not in after],
     }
 
 
-async def _stored(config: ClusterConfig, keys: CurveKeys | None) -> tuple[int, int]:
-    """Return what the chunk servers that answer store for living blocks, and in quarantine."""
-    answers = (await ask_all(config, keys)).servers.values()
-    statuses = [answer for answer in answers if isinstance(answer, ServerStatus)]
-    return sum(status.used_bytes for status in statuses), sum(status.quarantined_bytes for status in statuses)
+async def _statuses(config: ClusterConfig, keys: CurveKeys | None) -> dict[str, ServerStatus]:
+    """Of the chunk servers that answer, by name."""
+    answers = (await ask_all(config, keys)).servers
+    return {name: answer for name, answer in answers.items() if isinstance(answer, ServerStatus)}
 
 
 def _print(output: Output, report: dict[str, Any]) -> None:
@@ -82,3 +83,5 @@ def _print(output: Output, report: dict[str, Any]) -> None:
     output.line(f"{stored} stored, {held} in quarantine")
     if report["deleted_blocks"]:
         output.line(f"{count(report['deleted_blocks'], 'block')} deleted, {format_size(report['freed_bytes'])} freed")
+    for name in report["not_counted"]:
+        output.warning(f"{name} does not answer: what it stores is not counted")

@@ -1,0 +1,50 @@
+"""What ``gc`` says of the space."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from fusefs.cli import cmd_gc
+from fusefs.cli.main import main
+from fusefs.cli.query import Answers
+from metadata.api import GarbageReply
+from node.host.cluster import save_cluster
+from storage.api import ServerStatus
+from tests.unit.cli.test_status import CONFIG, GONE
+
+
+@pytest.mark.parametrize(("before", "after", "freed_bytes"), [(500, 400, 110), (500, None, 10), (None, 500, 10)])
+def test_what_a_silent_server_stores_is_not_called_freed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], before: int | None,
+    after: int | None, freed_bytes: int,
+) -> None:
+    looks = iter([{"storage-1": 100, "storage-2": before}, {"storage-1": 90, "storage-2": after}])
+
+    async def ask_all(*_: object) -> Answers:
+        return Answers(servers={
+            name: GONE if used is None else ServerStatus(1, b"", "", used, 1000, 1)
+            for name, used in next(looks).items()
+        })
+
+    async def ask(*_: object) -> GarbageReply:
+        return GarbageReply(
+            gc_epoch=3, candidates=0, due=0, more_candidates=False, quarantined_bytes=0, unconfirmed_bytes=0, deleted=1
+        )
+
+    @asynccontextmanager
+    async def asking_leader(*_: object) -> AsyncIterator[Any]:
+        yield ask
+
+    monkeypatch.setattr(cmd_gc, "ask_all", ask_all)
+    monkeypatch.setattr(cmd_gc, "asking_leader", asking_leader)
+    save_cluster(tmp_path / "cluster.toml", CONFIG)
+    assert main(["gc", str(tmp_path), "--json"]) == 0
+    said = capsys.readouterr()
+    assert json.loads(said.out)["freed_bytes"] == freed_bytes
+    assert ("storage-2 does not answer" in said.err) == (after is None)
