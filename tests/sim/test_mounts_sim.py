@@ -131,10 +131,9 @@ WEAKENINGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
         Recalls, "passes", lambda self, held: any(map(self._claimed, held))
     ),
     "wait for others behind late pages": lambda patch: patch.setattr(Closing, "show", nothing),
+    "cover what is mapped": lambda patch: patch.setattr(Session, "_learn", without_a_cover(Session._learn)),
 }
 RARE: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
-    # tests/unit/client/test_pages.py notices this one each time
-    "cover what is mapped": lambda patch: patch.setattr(Session, "_learn", without_a_cover(Session._learn)),
     "forget before the term is named": lambda patch: patch.setattr(Recalls, "forgotten", nothing),
     "look what the kernel shows": lambda patch: patch.setattr(Kernel, "expire", without_a_look(Kernel.expire)),
     "end by a fence": lambda patch: patch.setattr(LeaseTable, "_silence", LeaseTable.drop),
@@ -148,6 +147,7 @@ AIMED = {
     "show what is written when it is committed": {"crowded": True},
     "forget once more what was read meanwhile": {"mapped": True},
     "wait for others behind late pages": {"mapped": True},
+    "cover what is mapped": {"mapped": True},
 }
 
 
