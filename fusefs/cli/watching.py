@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 CALL_TIMEOUT_S = 10.0
 LOOK_S = 0.5
-STUCK_LOOKS = 60  # in a row; room is made, and damaged blocks are read again, sooner than that
+STUCK_LOOKS = 60  # in a row; room is made, and blocks that have only just failed are read again, sooner than that
 
 
 class Step(NamedTuple):

@@ -147,6 +147,8 @@ def test_a_drain_waits_for_the_only_copies(tmp_path: Path) -> None:
             assert done.returncode == 3 and "blocks are unreadable" in done.stderr, done
             print(done.stderr, run(FUSEFS, "server", "list", made.config).stdout)
         loose.unlink()
+        if LONG:  # by now the disk is tried again more seldom than the command waits
+            wait_for(lambda: not servers(made)["storage-1"]["groups"], PATIENCE_S, "the drain to go on by itself")
         run(FUSEFS, "server", "drain", made.config, "storage-1", timeout_s=PATIENCE_S)
         run(FUSEFS, "server", "remove", made.config, "storage-1")
         files.check()
