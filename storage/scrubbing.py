@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -69,7 +70,7 @@ class _Rechecks:
         self._left: Optional[Iterator[tuple[bytes, Entry]]] = None
         self._found = store.corrupt_count
         self._all_read = True  # in this round
-        self._ended_s = self._pause_s = 0.0
+        self._ended_s = self._pause_s = self._tried_s = 0.0
 
     def hurry(self) -> None:
         """Have the next round begin at once."""
@@ -81,7 +82,7 @@ class _Rechecks:
         if self._left is None:
             if self._found != self._store.corrupt_count:
                 self._found, self._pause_s = self._store.corrupt_count, min(self._pause_s, RECHECK_S_MIN)
-            if 0 <= self._clock() - self._ended_s < self._pause_s:
+            if 0 <= self._clock() - self._ended_s < self._pause_s and not self._wanted_is_whole():
                 return 0
             salvage(self._store)
             self._left, self._all_read = self._store.damaged_blocks(), True
@@ -103,6 +104,17 @@ class _Rechecks:
             if error.errno not in FULL:
                 raise
         return bad_bytes + len(whole)
+
+    def _wanted_is_whole(self) -> bool:
+        """Between rounds, which may be hours apart, try a block that somebody has asked for: the disk may be back.
+        Only one, and seldom, because a bad sector holds the disk up each time."""
+        wanted = self._store.wanted
+        if wanted is None or 0 <= self._clock() - max(self._tried_s, self._ended_s) < RECHECK_S_MIN:
+            return False
+        self._store.wanted, self._tried_s = None, self._clock()
+        with suppress(OSError):
+            return self._store.still_damaged(*wanted) is not None and self._store.is_whole(*wanted)
+        return False
 
     def _is_whole(self, block: bytes, entry: Entry) -> bool:
         try:

@@ -99,6 +99,7 @@ class BlockStore:
         # Found damaged and not yet reported, in the order found; perhaps nobody was told before this start
         self._bad = dict.fromkeys(block for block, _ in self.damaged_blocks())
         self.judged_count: Optional[int] = None  # ``corrupt_count`` when all that is damaged was read again, and bad
+        self.wanted: Optional[tuple[bytes, Entry]] = None  # the damaged block that was asked for last
         self._marking = threading.Lock()
         self.on_damage: Callable[[bytes], None] = lambda block: None  # called in any thread, when a block turns out bad
         self._totals = dict.fromkeys(("stored", "touched", "deleted", "commits", "fetched", "corrupt", "refused"), 0)
@@ -298,6 +299,7 @@ class BlockStore:
         if entry is None:
             raise FsError(Code.MISSING_BLOCK, f"block {block.hex()} is not here")
         if entry.state == State.DAMAGED:
+            self.wanted = block, entry
             raise FsError(Code.CORRUPT_BLOCK, f"block {block.hex()} is damaged here")
         return entry
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from node.wire.errors import Code, FatalDiskError, FsError
-from node.wire.limits import COMPACTION_AGAIN_S, SCRUB_INTERVAL_S
+from node.wire.limits import COMPACTION_AGAIN_S, RECHECK_S_MIN, SCRUB_INTERVAL_S
 from storage.catalog import MemoryCatalog
 from storage.cleaning import Cleaner
 from storage.records import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES
@@ -417,6 +417,35 @@ def test_damage_is_not_doubtful_for_a_day_because_a_descriptor_lacked(monkeypatc
     while scrubber.step():
         pass
     assert not store.doubtful
+
+
+def test_blocks_that_are_asked_for_are_back_soon_after_a_long_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Until then those who ask cost the disk one read now and then, however many they are."""
+    disk, clock = FaultDisk(), Clock()
+    store = open_store(disk)
+    names = fill(store, 10)
+    scrubber, reads, is_whole = Scrubber(store, clock=clock), list[bytes](), store.is_whole
+
+    def pass_time(seconds: float, asked: list[bytes]) -> None:
+        clock.now_s += seconds
+        assert all(outcome(store, name) == Code.CORRUPT_BLOCK for name in asked)
+        while scrubber.step():
+            pass
+
+    pass_time(0, [])
+    disk.broken_reads = True
+    pass_time(0, names)
+    for turn in range(10):  # rounds become rare
+        pass_time(RECHECK_S_MIN * 2**turn, [])
+    monkeypatch.setattr(store, "is_whole", lambda block, entry: reads.append(block) or is_whole(block, entry))
+    pass_time(60, [])
+    assert not reads
+    for _ in range(20):
+        pass_time(RECHECK_S_MIN / 5, names)
+    assert 0 < len(reads) <= 4
+    disk.broken_reads = False
+    pass_time(RECHECK_S_MIN, names[:1])
+    assert all(isinstance(outcome(store, name), bytes) for name in names)
 
 
 def test_a_scrub_that_mends_leaves_room_for_deletions() -> None:
