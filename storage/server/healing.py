@@ -18,7 +18,7 @@ from node.threads import in_thread
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
     DROP_BATCH_BLOCKS, DROP_PAUSE_S, SYNC_BYTES_PER_S, SYNC_CALL_S, SYNC_CALL_S_MAX, SYNC_GROUPS_MAX,
-    SYNC_PAGE_BLOCKS, SYNC_PAUSE_S_MIN, SYNC_UNASKED_ROUNDS_MAX,
+    SYNC_PAGE_BLOCKS, SYNC_PAUSE_S_MAX, SYNC_PAUSE_S_MIN, SYNC_UNASKED_ROUNDS_MAX,
 )
 from node.wire.types import BLOCK_ID_BYTES
 from storage import api
@@ -52,6 +52,7 @@ class _Sync:
     changed: trio.Event
     renewed: bool = False  # what was brought along has its new records. Without sources the core is complete before
     again: bool = False  # blocks of the group were found damaged meanwhile
+    pause_s: float = 0.0  # before it is done ``again``: on a disk that only writes, each new copy is found damaged
     unasked: int = 0  # rounds that have failed since the order last came
     checked: dict[int, bytes] = field(default_factory=dict)  # by source: up to which key our own copies were read
 
@@ -247,8 +248,10 @@ class Healing:
             assert self._nursery is not None
             self._nursery.start_soon(self._go_on, key, job, resume_s)
         elif job.again:
-            self._jobs[key] = self._sync(job.order)
-            self._enqueue(key)
+            self._jobs[key] = anew = self._sync(job.order)
+            anew.pause_s = min(max(2 * job.pause_s, SYNC_PAUSE_S_MIN), SYNC_PAUSE_S_MAX)
+            assert self._nursery is not None
+            self._nursery.start_soon(self._go_on, key, anew, trio.current_time() + job.pause_s)
         else:
             self._totals["synced"] += 1
             self._finished()

@@ -401,6 +401,34 @@ async def test_a_copy_that_cannot_be_read_at_the_moment_does_not_count_as_checke
         assert await get(one.client, api.BlockRange(name)) == [data]
 
 
+async def test_a_disk_that_writes_and_does_not_read_gets_a_block_ever_more_seldom(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    """Each new copy is found damaged, and pulled again. The one that leaves has to keep the only good one."""
+    autojump_clock.autojump_threshold = 0.05  # threads work meanwhile
+    data, token, found = plain(1), trio.lowlevel.current_trio_token(), trio.Semaphore(0)
+
+    def damaged(block: bytes) -> None:
+        one.healing.damaged(block)
+        found.release()
+
+    async with chunk_servers(2) as (one, two):
+        one.store.on_damage = lambda block: token.run_sync_soon(damaged, block)
+        await fill(one, [data])
+        await fill(two, [data])
+        one.table.take(TableDifference((0, 0), place_of(5), 5, 1, (GroupRow(0, 5, (1, 2), (), (2,)),)))
+        with mock.patch.object(one.store.journal.segments, "read", side_effect=OSError(errno.EIO, "bad")):
+            begun_s = trio.current_time()
+            one.healing.take(api.SyncGroup(1, 0, 1, 5, (2,)))
+            with trio.fail_after(SYNC_PAUSE_S_MAX):
+                for _ in range(5):
+                    await found.acquire()
+            assert not one.finished and trio.current_time() - begun_s >= (1 + 2 + 4) * SYNC_PAUSE_S_MIN
+        await trio.sleep(SYNC_PAUSE_S_MAX)
+        await _told(one, lambda report: report.complete)
+        assert await get(one.client, api.BlockRange(api.name_block(data))) == [data]
+
+
 @pytest.mark.parametrize("servers, read", [((1, 2), 3), ((1, 2, 3), 0)], ids=["alone", "with another"])
 async def test_own_copies_are_read_only_where_no_other_stays_and_once(servers: tuple[int, ...], read: int) -> None:
     """Not all of a server that is back after an outage, and not in each round of an order that does not get on."""
