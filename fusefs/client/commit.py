@@ -24,7 +24,7 @@ from fusefs.client.files import File
 from fusefs.client.groups import Group, Run, by_chunk
 from fusefs.client.logdata import LogData
 from fusefs.client.reader import Reader
-from fusefs.client.results import expect, raise_failed
+from fusefs.client.results import before_overload, expect, raise_failed
 from fusefs.client.mutation import Mutation
 from fusefs.client.session import Session
 from fusefs.client.tasks import together
@@ -343,9 +343,9 @@ class Committer:
         """A Submit has committed groups; return the results of the ops that went with it."""
         self.commits += 1
         self._own_landed(file, groups, expect(results[0], Committed))
-        if ops and isinstance(results[1], Failed) and results[1].code == Code.OVERLOADED:
-            return await self.execute(file, ops, deadline)  # the commit was enough for one Submit
-        return results[1:]
+        done = before_overload(results[1:])
+        rest = ops[len(done) :]  # what went before them was enough for one Submit
+        return done + await self.execute(file, rest, deadline) if rest else done
 
     def message(self, file: File, groups: Sequence[Group], base_version: int = 0) -> Commit:
         base = None if groups[0].placed else file.append_base

@@ -32,6 +32,14 @@ def raise_failed(result: api.Failed) -> NoReturn:
     raise FsError(Code(result.code), result.detail)
 
 
+def before_overload(results: tuple[api.Result, ...]) -> tuple[api.Result, ...]:
+    """Return the results of a Submit up to the first operation that has to be sent again in another."""
+    for number, result in enumerate(results):
+        if isinstance(result, api.Failed) and result.code == Code.OVERLOADED:
+            return results[:number]
+    return results
+
+
 def whole(results: tuple[api.Result, ...], count: int) -> tuple[api.Result, ...]:
     """Return results that are as many as there were questions; PROTOCOL otherwise."""
     if len(results) != count:

@@ -14,6 +14,7 @@ import trio.testing
 from fusefs.client import window as window_module
 from fusefs.client.handles import Handle
 from fusefs.client.holds import RELEASE_DELAY_S
+from fusefs.client.space import ZERO_RANGE
 from fusefs.client.volume import Volume
 from metadata import api
 from metadata.state import shard
@@ -719,6 +720,21 @@ async def test_a_file_is_cut_also_where_committing_its_data_was_enough_for_one_r
         await volume.write(handle, 0, b"data")
         assert (await volume.setattr(attr.ino, size=2)).size == 2
         assert bytes(await volume.read(handle, 0, 10)) == b"da"
+        await volume.release(handle)
+    world.check()
+
+
+async def test_a_file_grows_also_where_its_data_and_the_hole_were_enough_for_one_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(shard, "SUBMIT_WORK_MAX", 2)  # more than the commit, and than the hole; less than both
+    world = World()
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, RDWR, 0, 0)
+        await volume.write(handle, 0, b"data")
+        await volume.allocate(handle, ZERO_RANGE, 2, 4)
+        assert bytes(await volume.read(handle, 0, 10)) == b"da" + bytes(4)
+        assert len(world.ops(api.PunchHole)) == 1
         await volume.release(handle)
     world.check()
 
