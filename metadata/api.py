@@ -498,11 +498,11 @@ class ServerHealing(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HealingReply(msgspec.Struct, frozen=True, array_like=True):
-    """``changing``: groups where somebody is filling or leaving; ``waiting``: moves that will follow;
-    ``lacking_bytes``: what filling members still lack. ``scrub_order``: the number of the last StartScrub. ``stuck``:
-    of those that change, so many have blocks that no server can read at present, or that find no room; or they
-    wait for a server that is away, or cannot be read. ``unsure``: more copies may be missing than are counted, for
-    a member of a row was not compared since it or the leader came."""
+    """``changing``: groups where somebody is filling or leaving; ``waiting``: moves that will follow, if only when
+    suspect servers are back; ``lacking_bytes``: what filling members still lack. ``scrub_order``: the number of the
+    last StartScrub. ``stuck``: of those that change, so many have blocks that no server can read at present, or that
+    find no room; or they wait for a server that is away, or cannot be read. ``unsure``: more copies may be missing than
+    are counted, for a member of a row was not compared since it or the leader came."""
 
     servers: tuple[ServerHealing, ...]
     under_replicated_blocks: int

@@ -330,14 +330,16 @@ class Healing:
         self, volume: Volume, view: View, candidates: Sequence[Candidate], records: Sequence[ServerRecord]
     ) -> HealingReply:
         """How far everything is; ``records`` are the servers with what heartbeats tell."""
-        shares = self._shares(volume, view, candidates)
+        away = [candidate_of(record) for record in volume.servers if record.state == "suspect"]
+        shares = self._shares(volume, view, [*candidates, *away])  # moves that wait for these are still to come
+        calm = {n for n, g in enumerate(volume.groups) if not g.changing and all(map(view.staying, g.servers))}
         rows = slots([group.servers for group in volume.groups])
         filling = [(server, number) for number, group in enumerate(volume.groups) for server in group.filling]
         return HealingReply(
             tuple([self._server(record, rows, shares, view) for record in records if record.note != "lost"]),
             self.under_replicated(volume, view),
             sum(group.changing for group in volume.groups),
-            len(self.wanted_moves(volume, view, shares, len(volume.groups))),
+            len(shares.moves(volume.groups, len(volume.groups), calm)),
             sum([shares.room.lacking_bytes(server, number) for server, number in filling]),
             self.orders.under_way(),
             self.orders.pulled,

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from fusefs.cli import watching
 from fusefs.cli.main import main
@@ -50,6 +51,7 @@ DRAIN = "server drain {} storage-1"
         ("rebalance {}", [*[told(5, alive=False)] * 10, told(5, changing=1, stuck=1)], 3, 0),
         ("rebalance {}", [*[told(5, alive=False)] * 10, told(5)], 0, 0),
         ("rebalance {}", [told(5, alive=False), told(5, state="suspect", alive=False)], 0, 0),
+        ("rebalance {}", [replace(told(5, state="suspect", alive=False), waiting=2)], 3, 0),
     ],
 )
 def test_it_ends(

@@ -926,6 +926,30 @@ def test_a_full_server_is_told_as_such() -> None:
     assert [found.full for found in told.servers] == [False, True]
 
 
+@pytest.mark.parametrize("away", [1, 4], ids=["giver", "taker"])
+@pytest.mark.parametrize("even", [False, True])
+def test_moves_that_wait_for_a_server_that_is_away_are_told(away: int, even: bool) -> None:
+    """Or ``rebalance`` would end as if all were spread."""
+
+    def told() -> tuple[int, bool]:
+        reply = world.healing.progress(world.volume, world.view, Healing.candidates(world.volume, world.fleet), [])
+        return reply.changing, reply.waiting > 0
+
+    world = World(3, 3)
+    world.write(600)
+    world.add()
+    if even:
+        world.settle()
+    world.servers[away].up = False
+    world.now_s += SILENT_S
+    for _ in range(10):
+        world.step()
+    assert world.state(away) == "suspect" and told() == (0, not even)
+    world.servers[away].up = True
+    world.settle()
+    assert told() == (0, False)
+
+
 def test_a_drain_saves_all_that_a_bad_disk_still_reads() -> None:
     world = World(2, 1)
     world.write(600)
