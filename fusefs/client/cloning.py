@@ -13,7 +13,6 @@ import stat
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from itertools import takewhile
 from typing import Optional
 
 import msgspec
@@ -22,7 +21,7 @@ import trio
 from fusefs.client.files import File
 from fusefs.client.holds import Holds
 from fusefs.client.registration import ENDED
-from fusefs.client.results import expect, raise_failed
+from fusefs.client.results import before_overload, expect, raise_failed
 from fusefs.client.session import Session
 from metadata import api
 from node.wire.errors import Code, FsError
@@ -220,7 +219,7 @@ class Cloner:
         results: list[api.Result] = []
         while len(results) < len(queries):
             answer = await self._session.read(*queries[len(results) :][:BATCH_OPS_MAX])
-            results += takewhile(lambda result: not _overloaded(result), answer)  # the rest is asked for again
+            results += before_overload(answer)  # the rest is asked for again
         return results
 
     async def _make(self, parent: int, entry: _Entry, *, closed: bool = False) -> int:
@@ -349,7 +348,3 @@ def _removed(result: Optional[api.Result]) -> bool:
 def _attr_of(result: api.Result) -> Optional[api.Attr]:
     """Of what a look-up has found."""
     return None if _removed(result) else expect(result, api.AttrResult).attr
-
-
-def _overloaded(result: api.Result) -> bool:
-    return isinstance(result, api.Failed) and result.code == Code.OVERLOADED

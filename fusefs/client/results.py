@@ -33,7 +33,7 @@ def raise_failed(result: api.Failed) -> NoReturn:
 
 
 def before_overload(results: tuple[api.Result, ...]) -> tuple[api.Result, ...]:
-    """Return the results of a Submit up to the first operation that has to be sent again in another."""
+    """Return the results of a request up to the first operation or query that has to be sent again in another."""
     for number, result in enumerate(results):
         if isinstance(result, api.Failed) and result.code == Code.OVERLOADED:
             return results[:number]
