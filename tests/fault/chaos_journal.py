@@ -58,6 +58,12 @@ class Heard:
         gone = self._gone.get(kind, ())
         return {name: value for name, value in self._values.get((what, kind), {}).items() if name not in gone}
 
+    def done(self) -> int:
+        """How often something was told to be durable."""
+        for journal in self._read:
+            self._hear(journal)
+        return sum(len(values) for (what, _), values in self.each.items() if what == "done")
+
     def _hear(self, journal: Path) -> None:
         if not journal.exists():
             return

@@ -427,7 +427,7 @@ def verify(top: Path, journals: list[Path]) -> int:
     for name, version in pages.items():
         file, page = name.split("/")
         assert struct.unpack_from("<Q", (top / file).read_bytes(), int(page) * PAGE)[0] >= version, name
-    return sum(len(values) for (what, _), values in heard.each.items() if what == "done")
+    return heard.done()
 
 
 def main() -> None:

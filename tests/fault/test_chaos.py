@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from node.wire.limits import SESSION_LEASE_S
+from tests.fault.chaos_journal import Heard
 from tests.fault.chaos_worker import HUNG_S, NAME, verify
 from tests.fault.wired import Wired, wired
 from tests.harness import LONG, children, need_fuse, run, seed, stopped
@@ -25,6 +26,8 @@ KINDS = (
 )  # fmt: skip
 PROGRAMS = len(KINDS) if LONG else 8  # on each mount
 ROUNDS = 20 if LONG else 1
+WORDS_MIN = 100 * ROUNDS  # with fewer promises to keep, little has been shown
+ROUNDS_MAX = ROUNDS + 2  # on a slow machine one that is mostly outages leaves no time for so many
 FAULTS = 15 if LONG else 5  # of each round
 CALM_S = (0.5, 3.0)
 MIB = 1 << 20
@@ -232,7 +235,10 @@ def test_chaos(tmp_path: Path) -> None:
                     command = [sys.executable, "-m", "tests.fault.chaos_worker", *map(str, arguments)]
                     workers[journal] = mount, subprocess.Popen(command)
             faults.pause()
-            for _ in range(ROUNDS):
+            heard = Heard(workers)
+            for played in range(ROUNDS_MAX):
+                if played >= ROUNDS and heard.done() > WORDS_MIN:
+                    break
                 faults.all()
                 for journal, (_, worker) in workers.items():
                     assert worker.poll() is None, f"{journal.name} has ended by itself"
@@ -253,4 +259,4 @@ def test_chaos(tmp_path: Path) -> None:
         finally:  # a long run is to tell both
             for journal, (mount, _) in workers.items():
                 judge(faults, journal, mount)
-        assert told > 100 * ROUNDS
+        assert told > WORDS_MIN
