@@ -4,7 +4,7 @@ How it ends: umount(8) ends the kernel's connection and with it the serving loop
 somebody still uses the mount, and does not wait for other places where it is mounted. Either way all that was written
 is flushed before the session is closed and the process ends; where that fails, the last word lies beside the lock and
 the exit code is not 0. The flush is not cut short while data move, and servers of this host that stop with it wait for
-it (``node.host.leaving``). SIGUSR1 has it log what it is doing.
+it (``node.host.leaving``). SIGUSR1 has it log what it is doing, while it is mounted.
 """
 
 from __future__ import annotations

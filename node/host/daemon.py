@@ -113,6 +113,7 @@ def run_daemon(name: str, main: Main, *, flush_timeout_s: float = STOP_FLUSH_S) 
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # shells give 1024, which connections use up
     atexit.register(drop_unwritable)
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # it is answered only while serving, and would end a start or a flush
     life = Lifecycle()
     try:
         finished = trio.run(_supervise, main, life, flush_timeout_s)

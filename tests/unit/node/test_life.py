@@ -98,6 +98,16 @@ def test_a_signal_stops_in_order(number: signal.Signals) -> None:
         assert process.wait(10) == 0
 
 
+def test_who_asks_what_a_process_is_doing_does_not_end_its_flush() -> None:
+    with daemon("stuck") as process:
+        assert line(process) == "ready"
+        process.terminate()
+        assert line(process) == "flushing"
+        process.send_signal(signal.SIGUSR1)
+        process.send_signal(signal.SIGINT)
+        assert process.wait(10) == 1
+
+
 def test_a_process_takes_all_the_descriptors_that_it_may_have() -> None:
     with daemon("serves") as process:
         assert line(process) == "ready"
