@@ -93,9 +93,9 @@ class Cluster:
     async def start(self, names: list[str]) -> None:
         """Start these servers and return when each has said that it serves, or is one of ``refused``. On failure all of
         them are stopped."""
-        notifications = Notifications()
         try:
-            with Progress("starting") as progress:
+            # Closed before they are waited for: a server blocks while the socket is full, which a dozen words make it
+            with contextlib.closing(Notifications()) as notifications, Progress("starting") as progress:
                 for name in names:
                     child = start(self._layout, name, notifications.address)
                     self.children[child.process.pid] = child
@@ -103,8 +103,6 @@ class Cluster:
         except BaseException:
             self.stop_started()
             raise
-        finally:
-            notifications.close()
 
     async def _until_ready(self, notifications: Notifications, progress: Progress) -> None:
         deadline = time.monotonic() + READY_S

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import sys
+import threading
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,7 +14,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import trio
 
-from fusefs.cli import cmd_up, starting
+from fusefs.cli import cmd_up, processes, starting
 from fusefs.cli.create import Flags, create_cluster
 from fusefs.cli.layout import Layout, names_of
 from fusefs.cli.output import Failure
@@ -24,6 +26,40 @@ from node.host.cluster import load_cluster
 from node.host.exitcodes import Exit
 from node.host.lock import LivenessLock
 from node.wire.errors import Code, FsError
+
+# A server that says more when it is told to stop than a socket holds, as a dozen do together.
+TALKATIVE = """
+import signal
+from node.host import notify
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+notify.ready()
+signal.sigwait([signal.SIGTERM])
+for _ in range(1000):
+    notify.stopping()
+"""
+
+
+async def test_a_start_that_is_given_up_does_not_wait_for_servers_that_wait_to_be_heard(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    layout = Layout(tmp_path / "d")
+    create_cluster(layout, Flags())
+    layout.run.mkdir(exist_ok=True)
+    cluster = starting.Cluster(layout, load_cluster(layout.config_path), None)
+    until_ready = cluster._until_ready
+
+    async def failing(*arguments: Any) -> None:
+        await until_ready(*arguments)
+        raise Failure("another one has ended")
+
+    monkeypatch.setattr(processes, "command_of", lambda *_: [sys.executable, "-c", TALKATIVE])
+    monkeypatch.setattr(cluster, "_until_ready", failing)
+    rescue = threading.Timer(20, lambda: [child.process.kill() for child in cluster.children.values()])
+    rescue.start()
+    with pytest.raises(Failure, match="another one"):
+        await cluster.start(["storage-1"])
+    rescue.cancel()
+    assert not cluster.failed
 
 
 def test_all_that_do_not_run_are_named(tmp_path: Path) -> None:
