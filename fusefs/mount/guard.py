@@ -20,15 +20,16 @@ from node.host.logging import get_logger
 log = get_logger(__name__)
 
 # The main thread is asked for (PR_SET_PDEATHSIG counts from whichever thread made this process), because the process
-# has not ended then. All signals are blocked, so what is sent to our group is not meant for it. No module of ours is
-# imported and no name of ours is in its command line: it costs little memory, and is not killed along by name.
+# has not ended then. All signals are blocked, and the one that it waits for is sent by nobody else: what goes to our
+# whole unit, SIGUSR1 too, is not meant for it. No module of ours is imported and no name of ours is in its command
+# line: it costs little memory, and is not killed along by name.
 _PROGRAM = """
 import ctypes, os, signal, sys
-ctypes.CDLL(None).prctl(1, int(signal.SIGUSR1), 0, 0, 0)
+ctypes.CDLL(None).prctl(1, int(signal.SIGRTMAX), 0, 0, 0)
 with open("/proc/" + sys.argv[1] + "/stat", "rb") as file:
     ended = file.read().rpartition(b")")[2].split()[0] in b"ZX"
 if not ended:
-    signal.sigwait([signal.SIGUSR1])
+    signal.sigwait([signal.SIGRTMAX])
 os.write(0, b"1")
 """
 
