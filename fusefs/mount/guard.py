@@ -51,6 +51,7 @@ class Guard:
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 cwd="/",
+                start_new_session=True,  # or it is killed with our group, just when it is needed
             )
         except OSError as error:
             log.warning("no process guards the connection to the kernel", error=str(error))

@@ -48,3 +48,10 @@ def test_who_asks_a_whole_unit_for_statistics_aborts_nothing(mount: subprocess.P
     assert not aborts(mount, 0.2)
     mount.kill()
     assert aborts(mount, 20)
+
+
+def test_it_is_not_killed_with_the_group_of_the_mount(mount: subprocess.Popen[bytes]) -> None:
+    """As by ``kill -9 %1`` in a shell."""
+    waiting_guard(mount)
+    os.killpg(mount.pid, signal.SIGKILL)
+    assert aborts(mount, 20)
