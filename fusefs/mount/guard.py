@@ -42,7 +42,14 @@ class Guard:
         self._abort_fd = table.open_abort(device)
         if self._abort_fd is None:
             log.warning("nothing can end the connection to the kernel if this process is killed while it waits for it")
+        self.renew()
+
+    def renew(self) -> None:
+        """Start the process, unless it runs. In the main thread too."""
+        if self._abort_fd is None or (self._process is not None and self._process.poll() is None):
             return
+        if self._process is not None:
+            log.warning("the process that guards the connection to the kernel has ended, and is started again")
         before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             self._process = subprocess.Popen(

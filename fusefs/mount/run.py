@@ -63,7 +63,7 @@ from node.host.leaving import mount_lives
 from node.host.logging import get_logger
 from node.threads import in_thread
 from node.wire.errors import Code, FsError
-from node.wire.limits import REQUEST_TIMEOUT_S, STOP_FLUSH_S, STOP_MOVING_S_MAX
+from node.wire.limits import HELPER_AGAIN_S, REQUEST_TIMEOUT_S, STOP_FLUSH_S, STOP_MOVING_S_MAX
 
 log = get_logger(__name__)
 
@@ -287,6 +287,7 @@ class _Kernel:
                 nursery.start_soon(self._operations.askers.run)
                 nursery.start_soon(self._operations.reopening.run)
                 nursery.start_soon(self._report_when_asked)
+                nursery.start_soon(self._keep_helpers)
                 nursery.start_soon(self._loop, nursery.cancel_scope)
                 if self._loop_of_ours is not None:
                     timeout_s = self._operations.timeout_s
@@ -459,6 +460,14 @@ class _Kernel:
         else:
             self._operations.statahead = Statahead(self._volume.leased, self._lister.wish)
             self._operations.moves = Moves(self._operations.whereabouts, self._lister)
+
+    async def _keep_helpers(self) -> None:
+        """A mount lives for months, and the processes beside it may be killed, as with the group of who has mounted."""
+        while True:
+            await trio.sleep(HELPER_AGAIN_S)
+            for helper in self._guard, self._lister:
+                if helper is not None:
+                    helper.renew()
 
     async def _watch_inside(self, names: KernelNames) -> None:
         """See whether something is mounted inside, or an overlayfs shows what is: forgetting all names would take it

@@ -92,10 +92,14 @@ class Lister:
     """The process (``lister``) for the mount with this device number, until ``end``. Raises OSError."""
 
     def __init__(self, mount: str, device: str) -> None:
+        self._greeting = os.fsencode(f"{device} {mount}")
+        self._start()
+
+    def _start(self) -> None:
         self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._socket.setblocking(False)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, WISHES_BYTES)
-        self._socket.send(os.fsencode(f"{device} {mount}"))
+        self._socket.send(self._greeting)
         # Neither the mount nor a module is in its command line: who looks for the mount's process must not find this
         with theirs, Path(lister.__file__).open("rb") as program:
             self._process = subprocess.Popen(
@@ -108,6 +112,13 @@ class Lister:
         self.pid = self._process.pid
         self._serves = True
 
+    def renew(self) -> None:
+        """Start the process again if it was killed or has failed; not if it has given up for want of rights."""
+        if self._process.poll():
+            log.warning("the process that lists directories has ended, and is started again")
+            with self._socket, suppress(OSError):  # no process is to be had just now: the next call tries again
+                self._start()
+
     def wish(self, ino: int) -> bool:
         """Have a directory listed soon. Does not wait; False where the process is behind, or has ended."""
         if not self._serves:
@@ -119,7 +130,7 @@ class Lister:
             return False
         except OSError:
             self._serves = False
-            log.info("names are looked up one by one from now on", reason=self._reason())
+            log.info("names are looked up one by one", reason=self._reason())
             return False
 
     async def look_up(self, parent: int, name: bytes) -> bool:

@@ -15,7 +15,7 @@ import pytest
 
 from fusefs.mount import replacing, table
 from node.host.libc import LIBC, checked
-from tests.harness import KERNEL, Cluster, cluster, need_fuse, run, write_synced
+from tests.harness import KERNEL, Cluster, alive, children, cluster, need_fuse, run, wait_for, write_synced
 
 # Ends with 0 when it has found the file, and with a traceback when it is told that there is none.
 INSISTING = """
@@ -50,6 +50,18 @@ raise SystemExit(main.main())
 OVERTAKEN = """
 from fusefs.mount import main, table
 table.users_of = lambda path: table.unmount(path, lazy=True) or []
+raise SystemExit(main.main())
+"""
+# It looks often after the processes beside it, and at first none is to be had in their place.
+WATCHFUL = """
+import subprocess
+from fusefs.mount import main, run
+def start(*words, starts=[], real=subprocess.Popen, **named):
+    starts.append(words)
+    if len(starts) in (3, 4):
+        raise BlockingIOError(11, "no process")
+    return real(*words, **named)
+run.HELPER_AGAIN_S, subprocess.Popen = 0.05, start
 raise SystemExit(main.main())
 """
 
@@ -117,6 +129,25 @@ def test_a_stop_that_an_unmount_overtakes_takes_mapped_pages_along(made: Cluster
             process.kill()
     assert (made.mount(tmp_path) / "mapped").read_text() == "new" and process.returncode == 0
     made.umount(tmp_path)
+
+
+def test_the_processes_beside_a_mount_are_replaced_when_they_are_killed(made: Cluster, tmp_path: Path) -> None:
+    made.mounts.append(tmp_path)
+    command = [sys.executable, "-c", WATCHFUL, "--cluster", str(made.config), "--mount", str(tmp_path)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stderr is not None and any("mount serves" in line for line in process.stderr)
+            assert len(first := children(process.pid)) == 2
+            made.kill(*first)
+            wait_for(lambda: len(set(children(process.pid)) - set(first)) == 2, 20, "two new processes")
+            second = children(process.pid)
+            write_synced(tmp_path / "served", "still")
+            assert children(process.pid) == second and all(map(alive, second))
+            process.terminate()
+            process.communicate(timeout=30)
+        finally:
+            process.kill()
+    assert process.returncode == 0 and not any(map(alive, second))
 
 
 @pytest.mark.parametrize("kernel", ["new", "old", "refusing"])
