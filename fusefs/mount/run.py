@@ -16,6 +16,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -309,8 +310,11 @@ class _Kernel:
             # After the loop nobody answers the kernel, so what is still mounted must go, then its descriptor.
             if self._guard is not None:
                 self._guard.end()  # or threads of ours, and the unmount beside a sync(2), wait for who waits for us
-            if not stays and (path := self._place()):
-                table.unmount(path, lazy=True)
+            try:
+                if not stays and (path := self._place()):
+                    table.unmount(path, lazy=True)
+            except OSError as error:  # the flush is still to come
+                log.warning("a dead mount may be left", mount=self._plan.mount, error=str(error))
             utab.forget(self._plan.mount)  # now: while this one flushes, another mount may be made there
             if self._calls.close():
                 pyfuse3.close(unmount=False)
@@ -521,8 +525,9 @@ class _Kernel:
 
     async def _unmount_on_stop(self) -> None:
         await self._life.wait_stop()
-        if not await in_thread(self._leave, abandon_on_cancel=True):
-            await trio.sleep(table.KEPT_S)  # the kernel ends the loop, and so this; unless it is mounted elsewhere too
+        with suppress(OSError):  # no descriptor is left, say: unmounting is tried again after the loop
+            if not await in_thread(self._leave, abandon_on_cancel=True):
+                await trio.sleep(table.KEPT_S)  # the kernel ends the loop, and so this; unless mounted elsewhere too
         # Taken out of the tree but still in use, so the kernel does not end the loop: we do.
         try:
             with trio.fail_after(STOP_FLUSH_S / 2):  # they may store on and on, and the rest needs time too

@@ -52,6 +52,15 @@ from fusefs.mount import main, table
 table.users_of = lambda path: table.unmount(path, lazy=True) or []
 raise SystemExit(main.main())
 """
+# Once it serves, a call fails as on a host without a process for fusermount3, or without descriptors.
+SHORT = """
+import sys
+from fusefs.mount import launch, main, table
+def fail(*_, **__): raise BlockingIOError(11, "not now")
+failing = sys.argv.pop()
+launch.Announcer.serving = lambda *_: setattr(table, failing, fail)
+raise SystemExit(main.main())
+"""
 # It looks often after the processes beside it, and at first none is to be had in their place.
 WATCHFUL = """
 import subprocess
@@ -129,6 +138,19 @@ def test_a_stop_that_an_unmount_overtakes_takes_mapped_pages_along(made: Cluster
             process.kill()
     assert (made.mount(tmp_path) / "mapped").read_text() == "new" and process.returncode == 0
     made.umount(tmp_path)
+
+
+@pytest.mark.parametrize("failing", ["unmount", "read_table"])
+def test_a_mount_that_cannot_unmount_flushes_all_the_same(made: Cluster, tmp_path: Path, failing: str) -> None:
+    command = [sys.executable, "-c", SHORT, "--cluster", str(made.config), "--mount", str(tmp_path), failing]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stderr is not None and any("mount serves" in line for line in process.stderr)
+            process.terminate()
+            assert "everything is durable" in process.communicate(timeout=30)[1] and process.returncode == 0
+        finally:
+            process.kill()
+            run("umount", "-l", tmp_path, check=False)
 
 
 def test_the_processes_beside_a_mount_are_replaced_when_they_are_killed(made: Cluster, tmp_path: Path) -> None:
