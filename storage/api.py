@@ -395,6 +395,7 @@ class GroupReport(msgspec.Struct, frozen=True, array_like=True, tag=1):
     touches: int
     failed: tuple[int, ...] = ()  # sources that did not answer in this round, or in the last if no block came since
     stuck: bool = False  # all did, and still blocks lack: none of them can read these, or there is no room here
+    spoiled: bool = False  # copies here were found damaged in one round after the other, as on a disk that only writes
 
 
 class DropReport(msgspec.Struct, frozen=True, array_like=True, tag=2):

@@ -239,8 +239,9 @@ class Healing:
         return found
 
     def _stuck(self, volume: Volume, view: View) -> int:
-        """How many of the rows that change do not get on."""
-        return sum(volume.groups[number].changing for number in self._held_up(volume, view))
+        """How many of the rows that change do not get on. Those that wait for a disk that only writes are not held up:
+        others would follow them there."""
+        return sum(volume.groups[number].changing for number in self._held_up(volume, view) | self.orders.spoiled())
 
     def _balance(self, volume: Volume, view: View, shares: Shares, changed: dict[int, Group]) -> None:
         """Move groups towards the weights: only while nothing else is under way but moves, and only so many."""

@@ -29,6 +29,7 @@ class Task:
     done: bool = False
     pulled: int = 0  # blocks, as last reported
     stuck: bool = False  # likewise
+    spoiled: bool = False  # likewise
     turn: int = 0  # when it was given last
     on_trial: bool = False  # as one of TRIALS_MAX: it keeps its place until it is reported again
     failed: frozenset[int] = frozenset()  # sources that did not answer, as last reported
@@ -197,6 +198,7 @@ class OrderBook:
                 if task is not None and task.order == report.order:
                     task.done = task.done or report.complete
                     task.stuck, task.on_trial = report.stuck and not task.done, False
+                    task.spoiled = report.spoiled and not task.done
                     task.failed = task.asked.intersection(report.failed)
                     got_on = task.done or report.pulled > task.pulled
                     task.in_vain = task.held_up or (task.in_vain and not got_on)
@@ -230,6 +232,10 @@ class OrderBook:
     def held_up(self) -> set[int]:
         """The groups of which somebody cannot get, or cannot keep, all that he is to read."""
         return {group for (_, group), task in self.tasks.items() if task.in_vain}
+
+    def spoiled(self) -> set[int]:
+        """The groups of which somebody gets all, and cannot read it back."""
+        return {group for (_, group), task in self.tasks.items() if task.spoiled}
 
     def is_stuck(self, server: int, group: int) -> bool:
         """Whether this server has said so of this group, although its sources answer."""

@@ -180,7 +180,7 @@ class Healing:
         return api.GroupReport(
             order.order, order.group, order.groups, order.pg_epoch, self._complete(job), state.missing,
             state.missing_bytes, state.pulled, digest.blocks, digest.stored_bytes, digest.digest, digest.touches,
-            state.failed, state.stuck,
+            state.failed, state.stuck, spoiled=job.pause_s > SYNC_PAUSE_S_MIN and not self._complete(job),
         )
 
     def acknowledged(self, report: Union[api.GroupReport, api.DropReport]) -> None:

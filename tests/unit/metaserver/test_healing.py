@@ -46,6 +46,7 @@ class FakeServer:
     up: bool = True
     tells: bool = True  # the leader reaches it
     gives: bool = True  # the other servers do
+    reads: bool = True  # its own copies, which it tries before another one leaves
     room: int = 1 << 20
     unreadable: set[Block] = field(default_factory=set)
     damaged: set[Block] = field(default_factory=set)  # and known to be, unless they are among ``blocks`` again
@@ -224,9 +225,10 @@ class World:
                 for source, blocks in zip(living, listed):
                     server.take(blocks - source.unreadable)
                 answered, whole = not failed, all(map(server.blocks.issuperset, listed))
+                spoiled = not server.reads and any(listed) and bool(self.machine.groups[order.group].leaving)
                 reports.append(GroupReport(
-                    order.order, order.group, order.groups, order.pg_epoch, answered and whole, 0, 0, 0, 0, 0, b"", 0,
-                    failed, stuck=answered and not whole,
+                    order.order, order.group, order.groups, order.pg_epoch, answered and whole and not spoiled, 0, 0, 0,
+                    0, 0, b"", 0, failed, stuck=answered and not whole, spoiled=spoiled,
                 ))
         self.healing.orders.reported(number, reports)
 
@@ -491,6 +493,24 @@ def test_a_drain_stays_stuck_while_a_source_that_was_left_out_is_asked_again(why
         world.step()
         reply = world.healing.progress(world.volume, world.view, [], [])
         assert reply.stuck == reply.changing > 0
+
+
+@pytest.mark.parametrize("draining", [False, True])
+def test_moves_to_a_disk_that_does_not_read_are_stuck_and_no_more_follow(draining: bool) -> None:
+    """Each group that followed would have its new blocks there alone."""
+    world = World(1, 1)
+    world.write(400)
+    world.settle()
+    bad = world.servers[world.add()]
+    bad.reads = False
+    if draining:
+        _ask_for(world, "drain", 1)
+    world.rest()
+    reply = world.healing.progress(world.volume, world.view, [], [])
+    assert reply.stuck == reply.changing == HEAL_MOVES_MAX
+    bad.reads = True
+    world.settle()
+    world.check()
 
 
 def test_what_a_group_lacks_that_never_rests_is_known_and_comes() -> None:

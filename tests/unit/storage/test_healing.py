@@ -424,8 +424,10 @@ async def test_a_disk_that_writes_and_does_not_read_gets_a_block_ever_more_seldo
                 for _ in range(5):
                     await found.acquire()
             assert not one.finished and trio.current_time() - begun_s >= (1 + 2 + 4) * SYNC_PAUSE_S_MIN
+            (told,) = one.reports()
+            assert isinstance(told, api.GroupReport) and told.spoiled and not told.stuck
         await trio.sleep(SYNC_PAUSE_S_MAX)
-        await _told(one, lambda report: report.complete)
+        await _told(one, lambda report: report.complete and not report.spoiled)
         assert await get(one.client, api.BlockRange(api.name_block(data))) == [data]
 
 
