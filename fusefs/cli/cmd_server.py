@@ -177,6 +177,7 @@ def list_servers(context: click.Context, cluster: str, key: Path | None) -> None
     output.document({
         "servers": rows, "under_replicated_blocks": reply.under_replicated_blocks, "changing_groups": reply.changing,
         "waiting_moves": reply.waiting, "lacking_bytes": reply.lacking_bytes, "stuck_groups": reply.stuck,
+        "under_replicated_unsure": reply.unsure,
     })
     if not output.as_json:
         _print(output, reply, rows)
@@ -210,6 +211,8 @@ def _print(output: Output, reply: HealingReply, rows: list[dict[str, Any]]) -> N
         output.line(stuck_text(reply.stuck))
     if reply.under_replicated_blocks:
         output.line(missing_copies(reply.under_replicated_blocks))
+    elif reply.unsure:
+        output.line("copies may be missing: the leader has not compared what all chunk servers hold yet")
 
 
 # --- inside -----------------------------------------------------------------------------------------------------------

@@ -337,9 +337,8 @@ class Healer:
         view = self.healing.view(volume, fleet, now_s)
         records = fleet.records(volume.servers)
         reply = self.healing.progress(volume, view, self.healing.candidates(volume, fleet), records)
-        compared = {server for server, _ in self._compared}
-        unsure = not all([compared.issuperset(group.servers) for group in volume.groups])
-        return replace(reply, under_replicated_blocks=self._with_losses(reply.under_replicated_blocks), unsure=unsure)
+        missing = self._with_losses(reply.under_replicated_blocks)
+        return replace(reply, under_replicated_blocks=missing, unsure=self._unsure())
 
     # --- for people ------------------------------------------------------------------------------------------
 
@@ -355,6 +354,12 @@ class Healer:
         waiting, groups = self._fleet().arrivals() - compared, self._machine.groups
         return tuple(sorted([server for server, _ in waiting if any(server in group.servers for group in groups)]))
 
+    def _unsure(self) -> bool:
+        """Whether more may be missing: a member of a row, living or not, was not compared since it or we came."""
+        compared = {server for server, _ in self._compared} if self._term == self._group.term else set()
+        compared.difference_update(self.uncompared())
+        return not all([compared.issuperset(group.servers) for group in self._machine.groups])
+
     def _damaged_on_all(self) -> int:
         """How many copies are damaged, where so many servers have some that a block may have no good one."""
         counts = list(filter(None, [self.healing.census.damaged(record.server) for record in self._machine.servers()]))
@@ -369,4 +374,7 @@ class Healer:
 
     def statistics(self) -> dict[str, float]:
         """Totals of all this member's leaderships, and how it stands in the last."""
-        return {**self._totals(), "heal_under_way": self.healing.orders.under_way(), "lost_blocks": self.losses.count}
+        return {
+            **self._totals(), "heal_under_way": self.healing.orders.under_way(), "lost_blocks": self.losses.count,
+            "under_replicated_unsure": int(self._unsure()),
+        }

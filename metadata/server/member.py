@@ -81,7 +81,8 @@ DYNAMIC_USERS = range(61184, 65535)  # services as well, by systemd's DynamicUse
 INCARNATION = "INCARNATION"  # which life of the directory this is; made before the member introduces itself
 PEERS = "PEERS"
 EPOCH_AGE = "EPOCH_AGE"  # for how long this member has seen the epoch of garbage collection; may be lost
-_LEADER_KNOWS = ("servers_alive", "heal_under_way", "lost_blocks", "moving_stuck")  # stale at any other member
+# Stale at any other member
+_LEADER_KNOWS = ("servers_alive", "heal_under_way", "lost_blocks", "moving_stuck", "under_replicated_unsure")
 _LOOK_S = 0.01
 _UNFORESEEN = SystemRandom()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -74,3 +75,15 @@ def test_it_ends(
     save_cluster(tmp_path / "cluster.toml", CONFIG)
     assert main(command.format(tmp_path).split()) == code
     assert len(requests) - requests.count(GetHealing()) == asked
+
+
+@pytest.mark.parametrize("unsure", [False, True])
+def test_a_list_says_when_the_leader_does_not_know_what_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], unsure: bool
+) -> None:
+    monkeypatch.setattr("fusefs.cli.cmd_server.ask_leader", lambda *_: replace(told(5), unsure=unsure))
+    save_cluster(tmp_path / "cluster.toml", CONFIG)
+    assert main(["server", "list", str(tmp_path)]) == 0
+    assert ("may be missing" in capsys.readouterr().out) == unsure
+    assert main(["server", "list", str(tmp_path), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["under_replicated_unsure"] is unsure

@@ -167,8 +167,9 @@ async def test_nothing_seems_whole_until_a_server_has_what_it_has_missed(how: st
         world.fleet.heard(3, world.fleet.beats[3].status, world.now_s, first=how == "restarted")
     for _ in range(60):
         assert healer.uncompared() or healer.under_replicated()
+        assert healer.statistics()["under_replicated_unsure"] or healer.under_replicated()
         await healer.turn()
-        assert not healer.uncompared()
+        assert not healer.uncompared() and not healer.statistics()["under_replicated_unsure"]
         world.now_s += 0.5
         world.beat()
         put(*((1, 2, 3) if busy else ()))

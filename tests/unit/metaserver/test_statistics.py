@@ -21,6 +21,7 @@ async def test_a_former_leader_tells_nothing_stale_and_its_totals_go_on(tmp_path
         await made.ask(api.ChangeMembers("transfer", f"metadata-{first % 3 + 1}"))
         await (await Session.open(made)).do(make(b"file"))
         assert not {"servers_alive", "heal_under_way", "lost_blocks", "moving_stuck"} & set(member.statistics())
+        assert "under_replicated_unsure" not in member.statistics()
         await made.until(lambda: (member.statistics()["sessions"], member.statistics()["files"]) == (1, 2))
         await made.ask(api.ChangeMembers("transfer", f"metadata-{first}"))
         await made.until(heals)
