@@ -27,11 +27,14 @@ log = get_logger(__name__)
 
 async def _is_whole(path: str) -> bool:
     """Wait until a backup can be read: there may be no room for another."""
+    say_s = trio.current_time()
     while True:
         try:
             return await in_thread(is_whole_copy, path)
         except OSError as error:
-            log.debug("the backup of the state cannot be read now", reason=str(error))
+            if trio.current_time() >= say_s:
+                log.warning("the backup of the state cannot be read now: no new one is made", reason=str(error))
+                say_s = trio.current_time() + BACKUP_AGAIN_S
         await trio.sleep(BACKUP_LOOK_S)
 
 

@@ -90,10 +90,14 @@ async def test_a_backup_that_cannot_be_read_at_the_moment_stays(tmp_path: Path, 
     async with world(tmp_path, 1, trailing=5) as made:
         session = await at_rest(made, 1)
         await made.running[1].crash()
-        with mock.patch("node.host.seal._seal_of", side_effect=NO_DESCRIPTOR):
+        with (
+            mock.patch("node.host.seal._seal_of", side_effect=NO_DESCRIPTOR),
+            mock.patch("metadata.server.backups.log") as log,
+        ):
             await made.start(1)
             await trio.sleep(5)
             assert backups(made) and made[1].statistics()["backup_protects"]
+            assert log.warning.call_count == 1, "the log grows meanwhile"
         before = backups(made)
         for index in range(20):
             await session.do(make(b"%d" % index))
