@@ -288,9 +288,11 @@ class KernelNames:
         return void
 
     async def _arrived(self, names: Names) -> None:
-        """Wait until what was sent about these directories has arrived."""
+        """Wait until what was sent about these directories has arrived. Not for what is sent from now on: where a file
+        is recalled, other names of its directory are still told, maybe without a pause."""
+        began_s = self._clock_s()
         while True:
-            left_s = self._arriving.left_s(names, self._clock_s())
+            left_s = self._arriving.left_s(names, self._clock_s(), began_s)
             if left_s <= 0:
                 return
             await trio.sleep(min(left_s, LOOK_S))

@@ -302,13 +302,13 @@ class Arriving:
         if self._sent:
             self._sent.pop(thread, None)
 
-    def left_s(self, parents: Iterable[int], now_s: float) -> float:
-        """How long to wait until no reply about these directories can be on its way; 0: none is."""
+    def left_s(self, parents: Iterable[int], now_s: float, by_s: float = math.inf) -> float:
+        """How long to wait until no reply about these directories that was sent by then can be on its way; 0: none."""
         if not self._sent:
             return 0.0
         wanted = frozenset(parents)
         for thread, (parent, at_s) in list(self._sent.items()):
             if now_s >= at_s + self._within_s or (parent in wanted and thread > 0 and self._rests(thread)):
                 del self._sent[thread]
-        sent = [at_s for parent, at_s in self._sent.values() if parent in wanted]
+        sent = [at_s for parent, at_s in self._sent.values() if parent in wanted and at_s <= by_s]
         return max(sent) + self._within_s - now_s if sent else 0.0

@@ -167,3 +167,26 @@ async def test_thousands_that_wait_are_looked_at_in_turns(monkeypatch: pytest.Mo
     for thread in range(1001, 2001):
         del threads[thread]
     assert [answered.late() for _ in range(4)][-1] == set(threads)
+
+
+async def test_no_recall_waits_for_replies_that_were_sent_after_it_began(
+    leased: Leased, kernel: Kernel, ran: dict[int, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A program that computes between its looks at other files of the directory has one on its way at any time."""
+    monkeypatch.setattr("fusefs.mount.entries.rests", lambda thread: False)
+    cache, _ = made(leased, 3)
+    cache.names.name_s(1, b"n", 5, THREAD)
+
+    async def look_at_others() -> None:
+        while True:
+            await trio.sleep(PROOF_S / 10)
+            leased.now_s += 1e-6
+            ran[THREAD] += 1
+            assert cache.names.name_s(1, b"other", 6, THREAD)
+
+    with trio.fail_after(5):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(look_at_others)
+            await cache.forget([5])
+            nursery.cancel_scope.cancel()
+    assert kernel.names == [b"n"]
