@@ -72,7 +72,7 @@ class Sources:
         self._lately = lately
         self._now_s = now_s
         self._found: OrderedDict[int, list[_Source]] = OrderedDict()  # by thread, in its last two look-ups
-        self._names: OrderedDict[Place, None] = OrderedDict()  # those of them that were not taken away here since
+        self._names: set[Place] = set()  # those of them that were not taken away here since, and some former ones
         self._refused: OrderedDict[int, _Refusal] = OrderedDict()  # by thread, until it is through with that call
 
     # --- what threads do ----------------------------------------------------------------------------------------
@@ -90,7 +90,9 @@ class Sources:
             refusal.repeats, refusal.answered = False, both
         if ino and not kept and name[1] not in DOTS:
             sources.append(_Source(name, ino))
-            keep_newest(self._names, name, None, THREADS_MAX)
+            if len(self._names) >= 4 * THREADS_MAX:  # not by age: one walk would push out those of all who wait
+                self._names &= {one.name for some in (sources, *self._found.values()) for one in some}
+            self._names.add(name)
         if sources:
             keep_newest(self._found, thread, sources, THREADS_MAX)
 
@@ -116,7 +118,7 @@ class Sources:
 
     def unnamed(self, name: Place) -> None:
         """It is taken away or replaced here, under the lock that a rename of it would hold."""
-        self._names.pop(name, None)
+        self._names.discard(name)
         for void in self._lately():
             void.unnamed(*name)
 

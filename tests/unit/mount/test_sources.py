@@ -110,6 +110,20 @@ async def test_who_has_asked_for_attributes_since_is_in_another_call(kernel: Ker
     assert not await kernel.look(b"b")
 
 
+async def test_a_source_stays_in_hand_however_many_names_others_look_up(
+    kernel: Kernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As a walk through a tree does, while the look-up of the target waits for the other mount."""
+    monkeypatch.setattr("fusefs.mount.sources.THREADS_MAX", 4)
+    sources = kernel.operations.sources
+    assert not await kernel.look(b"a")
+    for number in range(100):
+        sources.found(8, (ROOT_INO, b"%d" % number), 1000 + number)
+    await kernel.moved()
+    assert await kernel.look(b"b") == ESTALE
+    assert len(sources._names) < 20
+
+
 async def test_two_links_are_no_move(kernel: Kernel) -> None:
     await kernel.volume.link((await kernel.volume.lookup(kernel.top, b"a")).ino, kernel.top, b"c")
     assert not await kernel.look(b"c")
