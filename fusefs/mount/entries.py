@@ -242,9 +242,11 @@ class KernelNames:
 
     async def forget_all(self) -> None:
         """Return when no name is."""
-        names = self._told.take_all(self._clock_s())
+        names, earlier = self._told.take_all(self._clock_s()), list(self._forgetting)
         self.voided.resumed()
         await self._forget(names, lambda: self._told.take(names, self._clock_s()))
+        for done in earlier:  # as in ``forget``; nobody else waits for what goes after a rename
+            await done.wait()
 
     async def _forget(self, names: Names, again: Callable[[], Names], most: int = NAMES_MAX) -> None:
         """``again``: takes those that a rename has carried over meanwhile. ``most``: of them, to go one by one."""

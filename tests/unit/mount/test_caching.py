@@ -659,6 +659,19 @@ async def test_a_name_that_was_carried_over_is_recalled_too(leased: Leased, kern
         nursery.cancel_scope.cancel()
 
 
+async def test_all_is_forgotten_only_with_what_goes_after_a_rename(leased: Leased, kernel: Kernel) -> None:
+    cache, _ = made(leased, 3)
+    names, leased.unleased = cache.names, 1
+    names.renamed(1, b"old", 1, b"new")
+    async with trio.open_nursery() as nursery:
+        with kernel.lock:
+            nursery.start_soon(names.forget_renamed)
+            await until(lambda: cache._notifier.counts["names"] > 0)
+            with trio.move_on_after(0.02) as waiting:
+                await cache.forget_all()
+    assert waiting.cancelled_caught
+
+
 async def test_a_rename_that_fails_carries_nothing_over(leased: Leased, kernel: Kernel) -> None:
     cache, _ = made(leased, 3)
     cache.names.name_s(1, b"old", 5)
