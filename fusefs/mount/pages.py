@@ -102,6 +102,11 @@ class _Drops:
         """Whether the kernel is busy with what is not held, and waits for nothing: a gigabyte takes it 0.3 s."""
         return any(not (one.done or one.piece.held or run_ns(one.thread) is None) for one in self.each)
 
+    @property
+    def unbegun(self) -> bool:
+        """Whether some of what is not held has no thread yet."""
+        return any(not (one.thread or one.piece.held) for one in self.each)
+
 
 class Pages:
     """The pages of one mount."""
@@ -113,6 +118,7 @@ class Pages:
         self._threads = trio.CapacityLimiter(THREADS_MAX)  # for files for which one waits already
         self._calling: dict[_Drop, int] = {}  # the file for which each thread is in the kernel
         self.admitting: Callable[[], AbstractContextManager[None]] = nullcontext  # as ``Loop.admitting``
+        self.drop_later: Callable[[int], None] = lambda ino: None  # as ``PageDropper.drop``
         self.counts = {"pages_around": 0, "pages_late": 0}
 
     async def drop(self, inos: Collection[int], patience: Patience) -> None:
@@ -223,12 +229,15 @@ class Pages:
                 stands = handed == self._mapped.handed_over(ino)  # else it waits for no lock, whatever is held
                 locked, read = stands and self._mapped.locked(ino), stands and self._mapped.read(ino)
                 if not counted.spend(trio.current_time() - began, locked=locked, read=read):
-                    if began >= latest_s or not drops.at_work:
+                    starting = drops.unbegun and threads.available_tokens > 0  # the host has no thread to spare
+                    if began >= latest_s or not (starting or drops.at_work):
                         break
                 stuck = stuck + 1 if (first or drops.only_held) and self._stuck(ino, drops) else 0
                 if stuck == STUCK_LOOKS:
                     break
             nursery.cancel_scope.cancel()  # the threads go on, for nobody
+        if drops.unbegun:  # but not these. No recall comes again, and mappings ask for nothing
+            self.drop_later(ino)
         return drops.only_held
 
     def _stuck(self, ino: int, drops: _Drops) -> bool:

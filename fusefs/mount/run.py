@@ -445,6 +445,7 @@ class _Kernel:
                 operations.incapable,
                 extension if operations.incapable is not None else None,
             )
+            cache.pages.drop_later = self._dropper.drop
             if self._loop_of_ours is not None:
                 cache.pages.admitting = self._loop_of_ours.admitting
             self._volume.on_changed(cache.changed)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Optional
+from typing import Any, Optional
 
 import pytest
 import trio
@@ -263,6 +264,27 @@ async def test_the_kernel_is_waited_for_while_it_works(monkeypatch: pytest.Monke
             nursery.start_soon(pages.drop, [5], READ)
             await trio.sleep(5 * READ.all_s)
     assert not kernel.shown[5] and not any(pages.counts.values())
+
+
+@pytest.mark.parametrize("for_long", [False, True])
+async def test_pages_go_although_no_thread_can_be_started_at_first(
+    for_long: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No other recall comes for them, and mappings would show them for good."""
+    monkeypatch.setattr("fusefs.mount.pages.PAGES_S", 0.05 if for_long else 60.0)
+    pages, kernel, _ = made(5)
+    later: list[int] = []
+    pages.drop_later = later.append
+    refusals, run_sync = itertools.count(), trio.to_thread.run_sync
+
+    async def scarce(work: Callable[[], None], **options: Any) -> None:
+        if for_long or next(refusals) < 3:
+            raise RuntimeError("can't start new thread")
+        await run_sync(work, **options)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", scarce)
+    await pages.drop([5], Patience(0.01, 0.01, 0.01))
+    assert later == [5] if for_long else not kernel.shown[5]
 
 
 async def test_a_read_that_has_not_reached_us_leaves_threads_for_other_files(monkeypatch: pytest.MonkeyPatch) -> None:
