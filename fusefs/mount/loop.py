@@ -18,7 +18,8 @@ answer from memory and the next request is there already. Here
 
 The kernel takes a request back when who asks is killed before it was read. Read(2) would then wait for the next one,
 and the whole process with it, so the descriptor does not let it wait. But pyfuse3 ends all workers at EAGAIN, whatever
-they are answering. Here only the one begins anew that met it: it had nothing in hand.
+they are answering. Here only the one begins anew that met it: it had nothing in hand. So it is with ECONNABORTED, which
+a read gets that takes a request just as the connection ends, also by a plain umount(8): a later one is told the end.
 
 Everything here is public trio API.
 """
@@ -202,7 +203,7 @@ class Loop:
     async def _work_on(self, work: Work, args: tuple[Any, ...]) -> None:
         try:
             while True:
-                with suppress(BlockingIOError):  # of read(2): handlers let none through
+                with suppress(BlockingIOError, ConnectionAbortedError):  # of read(2): handlers let none through
                     return await noticing(self._leaves, work(*args))
                 await trio.lowlevel.checkpoint()
         finally:

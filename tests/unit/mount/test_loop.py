@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import time
@@ -196,6 +197,25 @@ async def test_all_workers_end_when_one_reads_the_end(loop: Loop) -> None:
                 workers.start_soon(session.worker)
             await trio.testing.wait_all_tasks_blocked()
             session.theirs.send(b"")  # which can be read, and reads as the end does
+
+
+async def test_a_read_that_crosses_the_end_of_the_connection_is_no_failure(loop: Loop) -> None:
+    """The mount would skip its flush. What is being answered goes on, as at any other end."""
+    answered, aborted = list[int](), trio.Event()
+
+    async def handler(request: int) -> None:
+        if request:
+            aborted.set()
+            raise OSError(errno.ECONNABORTED, "fuse_session_receive_buf failed")  # as pyfuse3's worker does
+        await aborted.wait()
+        answered.append(request)
+
+    session = Session(loop, handler)
+    for request in (b"\0", b"\1", b""):
+        session.theirs.send(request)
+    with trio.fail_after(5):
+        await session.run()
+    assert answered == [0]
 
 
 async def test_it_tells_when_there_was_no_request(loop: Loop) -> None:
