@@ -85,13 +85,16 @@ def end_mount(mount: LocalMount, output: Output) -> None:
         detach(mount)  # mostly it is unmounted already, and its process is still flushing
         if mount.path in mount.places:
             raise Failure(f"{mount.path} has ended, but stays below another filesystem that is mounted there")
-    elif table.is_dead(mount.path):
+        return
+    if table.is_dead(mount.path):
         detach(mount)
-        output.line(f"cleared the dead mount {mount.path}")
+        done = "cleared the dead mount"
     else:
         with synced(mount):
             _end_living(mount, output)
-        output.line(f"unmounted {mount.path}")
+        done = "unmounted"
+    with contextlib.suppress(OSError):  # the terminal is closed, say: that is not to be taken for a mount that stays
+        output.line(f"{done} {mount.path}")
 
 
 def _end_living(mount: LocalMount, output: Output) -> None:

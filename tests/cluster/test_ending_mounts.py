@@ -130,6 +130,14 @@ def test_down_takes_a_bind_mount_from_who_uses_it(cluster: Cluster, mount: Path,
     assert found_again(cluster, mount) == only_copy
 
 
+def test_down_takes_no_output_that_takes_nothing_for_a_mount_that_stays(cluster: Cluster, mount: Path) -> None:
+    """As a closed terminal. The process lives on when the first of its places has gone."""
+    with mounting(mount, "--bind", mount), open("/dev/full", "w") as full:
+        done = subprocess.run([FUSEFS, "down", cluster.directory], stdout=full, stderr=subprocess.PIPE, timeout=SOON_S)
+        assert table.mounts_of(cluster.config) == [] and cluster.pids() == []
+    assert (done.returncode, done.stderr) == (0, b"")
+
+
 def test_down_unmounts_nothing_else(cluster: Cluster, mount: Path) -> None:
     with mounting(mount, "-t", "tmpfs", "above"):
         (mount / "theirs").write_text("nowhere else")
