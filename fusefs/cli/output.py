@@ -79,7 +79,8 @@ class Output:
 
 
 class Progress:
-    """What is being waited for, shown on a terminal when it takes longer than two seconds. A context manager."""
+    """What is being waited for, shown on a terminal when it takes longer than two seconds. A context manager,
+    which fails nothing where it cannot show: what it wraps may be the unmounting, or the stopping of servers."""
 
     def __init__(self, text: str) -> None:
         self._text = harmless(text)
@@ -112,7 +113,8 @@ class Progress:
         if sys.stderr.isatty():
             self._timer = threading.Timer(PROGRESS_AFTER_S, self._show)
             self._timer.daemon = True
-            self._timer.start()
+            with contextlib.suppress(RuntimeError):  # no thread is to be had
+                self._timer.start()
         return self
 
     def __exit__(
@@ -123,7 +125,8 @@ class Progress:
             if self._timer is not None:
                 self._timer.cancel()
             if self._shown is not None:
-                self._shown.stop()
+                with contextlib.suppress(OSError):  # the terminal was closed meanwhile
+                    self._shown.stop()
 
 
 def count(number: int, noun: str, plural: str = "") -> str:

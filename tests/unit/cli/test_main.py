@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import errno
+import io
 import json
+import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import click
 import pytest
@@ -159,6 +163,26 @@ def test_progress_shows_paths_as_they_are(capsys: pytest.CaptureFixture[str], mo
         progress.update("flushing /b[/c]")
     shown = capsys.readouterr().err
     assert "/a[data]" in shown and "/b[/c]" in shown
+
+
+def test_progress_whose_terminal_is_closed_fails_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    screen, terminal = os.openpty()
+    monkeypatch.setenv("TERM", "xterm")
+    with io.TextIOWrapper(io.FileIO(terminal, "w"), write_through=True) as stream, monkeypatch.context() as patch:
+        patch.setattr(sys, "stderr", stream)
+        with pytest.raises(Failure, match="what it is about"), Progress("flushing") as progress:
+            progress._show()
+            os.close(screen)
+            progress.update("still")
+            raise Failure("what it is about")
+        assert sys.stderr is stream
+
+
+def test_progress_without_a_thread_to_spare_fails_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "stderr", Mock())
+    monkeypatch.setattr(threading.Timer, "start", Mock(side_effect=RuntimeError("can't start new thread")))
+    with Progress("stopping") as progress:
+        progress.update("still")
 
 
 def test_count() -> None:
