@@ -34,6 +34,7 @@ READY_S = 60.0  # without any sign of progress
 JOIN_S = 10.0
 ASK_EVERY_S = 0.1
 ASK_S = 1.0
+ROUND_S_MAX = 5 * ASK_S  # in a round of asking that takes longer this command has stood still
 ROOM_BYTES = 1 << 20  # with less a member cannot begin a log, nor write that down
 
 
@@ -77,6 +78,19 @@ def _check_port(name: str, address: str) -> None:
                       f"{hint}change the address in cluster.toml") from None
 
 
+class _Patience:
+    """``READY_S`` of waiting in rounds. To be suspended, as by Ctrl-Z, is not to wait: nothing is heard meanwhile."""
+
+    def __init__(self) -> None:
+        self._left_s, self._asked_s = READY_S, trio.current_time()
+
+    def is_over(self) -> bool:
+        """To be asked in each round."""
+        before_s, self._asked_s = self._asked_s, trio.current_time()
+        self._left_s -= min(self._asked_s - before_s, ROUND_S_MAX)
+        return self._left_s < 0
+
+
 class Cluster:
     """The servers that this command starts, and what it knows of them."""
 
@@ -105,16 +119,16 @@ class Cluster:
             raise
 
     async def _until_ready(self, notifications: Notifications, progress: Progress) -> None:
-        deadline = time.monotonic() + READY_S
+        patience = _Patience()
         async with self._failing_if_one_ends():
             while waiting := [child for child in self.children.values() if not child.ready]:
                 progress.update("waiting for " + ", ".join(_with_status(child) for child in waiting))
-                if time.monotonic() > max(deadline, *(child.extended_until for child in waiting)):
+                if patience.is_over() and time.monotonic() > max(child.extended_until for child in waiting):
                     child = waiting[0]
                     raise Failure(f"{child.name} has not become ready; its log is {child.log}", Exit.FAILED)
                 with trio.move_on_after(ASK_S):  # who is waited for may be refused meanwhile
                     await notifications.receive(self.children)
-                    deadline = time.monotonic() + READY_S
+                    patience = _Patience()
 
     @contextlib.asynccontextmanager
     async def _failing_if_one_ends(self) -> AsyncIterator[None]:
@@ -154,12 +168,12 @@ class Cluster:
 
     async def wait_serving(self, *, whole: bool) -> None:
         """Return when a leader is elected and, with ``whole``, every configured chunk server is registered."""
-        deadline = trio.current_time() + READY_S
+        patience = _Patience()
         with Progress("waiting for a leader") as progress:
             async with self._failing_if_one_ends():
                 while missing := self._missing(await ask_all(self._config, self._keys, ASK_S), whole):
                     progress.update(f"waiting for {missing}")
-                    if trio.current_time() > deadline:
+                    if patience.is_over():
                         why = "; ".join([*self.refused.values(), look_at(self._layout.directory)])
                         raise Failure(f"still waiting for {missing} after {READY_S:g}s; {why}", Exit.UNREACHABLE)
                     await trio.sleep(ASK_EVERY_S)

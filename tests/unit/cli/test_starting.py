@@ -13,6 +13,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
+import trio.testing
 
 from fusefs.cli import cmd_up, processes, starting
 from fusefs.cli.create import Flags, create_cluster
@@ -60,6 +61,39 @@ async def test_a_start_that_is_given_up_does_not_wait_for_servers_that_wait_to_b
         await cluster.start(["storage-1"])
     rescue.cancel()
     assert not cluster.failed
+
+
+@pytest.mark.parametrize("ready", [True, False])
+async def test_the_time_for_which_a_start_was_suspended_does_not_count(
+    ready: bool, tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As by Ctrl-Z: the wait that was under way ends for its time-out, whatever has arrived meanwhile."""
+    layout = Layout(tmp_path / "d")
+    create_cluster(layout, Flags())
+    cluster = starting.Cluster(layout, load_cluster(layout.config_path), None)
+    child = cluster.children[1] = Child("storage-1", Mock(pid=1), -1, layout.log("storage-1"), 0)
+    pauses = [10 * starting.READY_S]
+
+    async def receive(_: object) -> None:
+        if pauses:
+            autojump_clock.jump(pauses.pop())
+        await trio.sleep(0 if ready else math.inf)
+        child.ready = True
+
+    def missing(*_: object) -> str:
+        if not pauses:
+            return ""
+        autojump_clock.jump(pauses.pop())
+        return "a leader"
+
+    monkeypatch.setattr(starting, "time", SimpleNamespace(monotonic=trio.current_time))
+    monkeypatch.setattr(starting, "_wait_ended", lambda _: trio.sleep_forever())
+    with nullcontext() if ready else pytest.RaisesGroup(pytest.RaisesExc(Failure, match="has not become ready")):
+        await cluster._until_ready(Mock(receive=receive), Mock())
+    pauses.append(10 * starting.READY_S)
+    monkeypatch.setattr(starting, "ask_all", AsyncMock())
+    monkeypatch.setattr(cluster, "_missing", missing)
+    await cluster.wait_serving(whole=True)
 
 
 def test_all_that_do_not_run_are_named(tmp_path: Path) -> None:
