@@ -24,6 +24,7 @@ from fusefs.cli.starting import Cluster, asked_to_stop, check_not_running, check
 from fusefs.cli.unmounting import mounts_here, warn_of_dead_servers
 from fusefs.mount import table
 from node.host.cluster import ClusterConfig, load_cluster
+from node.host.disk import PASSING
 from node.host.exitcodes import Exit, UsageError
 from node.host.lock import LivenessLock, lock_holder
 from node.host.paths import check_entry, private_directory, replace_file
@@ -227,18 +228,25 @@ async def _wait_none_left(layout: Layout, lock: LivenessLock, output: Output) ->
     mount without servers is not ended, which would lose what it has not stored; another ``up`` may start them."""
     told = False
     while True:
-        if pids := list(layout.living().values()):
-            told = False
-        elif pids := [pid for mount in mounts_here(layout.config_path) if (pid := mount.pid) is not None]:
-            lock.release()
-            if not told:
-                output.warning("no server runs, and what mounts have not stored yet is lost if this is stopped now; "
-                               f"start them again: {shlex.join(['fusefs', 'up', str(layout.directory), '--detach'])}")
-            told = True
-        elif (starter := lock_holder(layout.up_lock)) and starter != os.getpid():  # its servers are about to come
-            pids = [starter]
-        else:
-            return
+        try:
+            if pids := list(layout.living().values()):
+                told = False
+            elif pids := [pid for mount in mounts_here(layout.config_path) if (pid := mount.pid) is not None]:
+                lock.release()
+                if not told:
+                    again = shlex.join(["fusefs", "up", str(layout.directory), "--detach"])
+                    output.warning("no server runs, and what mounts have not stored yet is lost if this is stopped "
+                                   f"now; start them again: {again}")
+                told = True
+            elif (starter := lock_holder(layout.up_lock)) and starter != os.getpid():  # its servers are about to come
+                pids = [starter]
+            else:
+                return
+        except OSError as error:
+            if error.errno not in PASSING:
+                raise
+            await trio.sleep(LOOK_S)  # to fail would stop all that runs
+            continue
         with trio.move_on_after(LOOK_S):
             try:
                 await wait_gone(max(pids))

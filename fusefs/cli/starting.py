@@ -24,6 +24,7 @@ from fusefs.mount.launch import MountRequest, check_answer, spawn
 from metadata.api import StatusReply
 from node.host.cluster import ClusterConfig, split_address
 from node.host.daemon import handling, stop_signals
+from node.host.disk import PASSING
 from node.host.exitcodes import Exit
 from node.host.libc import pidfd_open
 from node.host.paths import replace_file
@@ -279,7 +280,14 @@ def _how_ended(code: int) -> str:
 
 async def wait_gone(pid: int) -> None:
     """Return when a process has ended, whoever has started it. OSError where there is none."""
-    pidfd = pidfd_open(pid)
+    while True:
+        try:
+            pidfd = pidfd_open(pid)
+            break
+        except OSError as error:
+            if error.errno not in PASSING:
+                raise
+        await trio.sleep(ASK_EVERY_S)
     try:
         await trio.lowlevel.wait_readable(pidfd)
     finally:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import math
+import os
 import sys
 import threading
 from contextlib import nullcontext
@@ -129,6 +131,28 @@ async def test_the_end_of_a_server_that_another_command_has_started_is_reported(
         await cmd_up._watch(cluster, layout, Mock(), None, wish, trio.Event(), output)
     said = [call.args[0].endswith(layout.start_command("storage-1")) for call in output.warning.call_args_list]
     assert said == [True, True] * wanted
+
+
+@pytest.mark.parametrize("failing", ["pidfd_open", "living"])
+async def test_a_host_that_is_short_of_files_for_a_moment_does_not_end_the_watch(
+    failing: str, tmp_path: Path, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That would stop everything. The servers are those of ``up --only``; this process stands for all."""
+    calls: dict[str, Any] = {"pidfd_open": starting.pidfd_open, "living": lambda _: {"storage-1": os.getpid()}}
+    errors = [OSError(number, os.strerror(number)) for number in (errno.ENFILE, errno.ENOMEM)]
+
+    def short(argument: Any) -> Any:
+        if errors:
+            raise errors.pop()
+        return calls[failing](argument)
+
+    monkeypatch.setattr(Layout, "living", calls["living"])
+    monkeypatch.setattr(Layout if failing == "living" else starting, failing, short)
+    cluster: Any = SimpleNamespace(children={}, refused={}, watch=lambda _: trio.sleep(1))
+    output, wish = Mock(), cmd_up.Wish("/mnt", None, start=True, detach=False, welcome=False)
+    with trio.move_on_after(10) as watching:
+        await cmd_up._watch(cluster, Layout(tmp_path), Mock(), os.getpid(), wish, trio.Event(), output)
+    assert watching.cancelled_caught and not errors and not output.warning.called
 
 
 @pytest.mark.parametrize("learner", [True, False])
