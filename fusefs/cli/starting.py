@@ -307,9 +307,12 @@ def _with_status(child: Child) -> str:
 def asked_to_stop() -> Iterator[trio.Event]:
     """Yield an event that SIGTERM and SIGHUP set, instead of ending us. They come in numbers where timeout(1), make(1)
     or a shell passes them on, and one that ended us while we stop would leave the servers behind. Tasks may wait for it
-    only while ``listening``."""
+    only while ``listening``. SIGUSR1 is ignored: sent to a whole unit, it asks the others for their statistics."""
     asked = trio.Event()
-    with handling([number for number in stop_signals() if number != signal.SIGINT], lambda *_: asked.set()):
+    with (
+        handling([number for number in stop_signals() if number != signal.SIGINT], lambda *_: asked.set()),
+        handling([signal.SIGUSR1], signal.SIG_IGN),  # which those inherit who are started, and still load Python
+    ):
         yield asked
 
 

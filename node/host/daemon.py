@@ -90,7 +90,9 @@ def stop_signals() -> list[signal.Signals]:
 
 
 @contextmanager
-def handling(numbers: Sequence[signal.Signals], handler: Callable[[int, object], None]) -> Iterator[None]:
+def handling(
+    numbers: Sequence[signal.Signals], handler: Callable[[int, object], None] | signal.Handlers
+) -> Iterator[None]:
     """Meanwhile these signals go to ``handler``; afterwards where they went before."""
     before = [signal.signal(number, handler) for number in numbers]
     try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+import subprocess
 import sys
 import threading
 from contextlib import nullcontext
@@ -39,6 +40,15 @@ notify.ready()
 signal.sigwait([signal.SIGTERM])
 for _ in range(1000):
     notify.stopping()
+"""
+# The signal reaches ``up``, and one of its servers that has no handler yet.
+ASKED = """
+import os, signal, subprocess
+from fusefs.cli.starting import asked_to_stop
+with asked_to_stop() as asked:
+    os.kill(os.getpid(), signal.SIGUSR1)
+    subprocess.run("kill -USR1 $$", shell=True, check=True)
+assert not asked.is_set()
 """
 
 
@@ -96,6 +106,10 @@ async def test_the_time_for_which_a_start_was_suspended_does_not_count(
     monkeypatch.setattr(starting, "ask_all", AsyncMock())
     monkeypatch.setattr(cluster, "_missing", missing)
     await cluster.wait_serving(whole=True)
+
+
+def test_who_asks_a_whole_unit_for_statistics_ends_nothing() -> None:
+    subprocess.run([sys.executable, "-c", ASKED], check=True, timeout=60)
 
 
 def test_all_that_do_not_run_are_named(tmp_path: Path) -> None:
