@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from fusefs.mount.state import MountState, find_state, label_of
+from node.host.disk import PASSING
 from node.host.identity import is_ending
 from node.host.libc import LIBC, checked, syscall
 from node.host.paths import full_path
@@ -177,7 +178,7 @@ def _tables() -> Iterator[tuple[str, str]]:
             with open(f"/proc/{process}/mountinfo", encoding="utf-8", errors="surrogateescape", newline="") as file:
                 text = file.read(TABLES_BYTES_MAX)
         except OSError as error:
-            if error.errno in (errno.EMFILE, errno.ENFILE):  # which does not say that nothing is mounted there
+            if error.errno in PASSING:  # which does not say that nothing is mounted there
                 raise
             continue  # it has ended, or is another user's
         if text:  # a thread of the kernel has none

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import shutil
 import signal
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -87,6 +89,12 @@ def test_tables_that_cannot_be_opened_just_now_are_not_taken_for_empty(monkeypat
 
     with pytest.raises(OSError, match="Too many open files"), ExitStack() as shortage, monkeypatch.context() as patch:
         patch.setattr(os, "listdir", list_with_the_last_descriptor)
+        table.carries_mounts("0:0")
+
+
+def test_nor_are_those_for_which_the_kernel_has_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table, "open", Mock(side_effect=OSError(errno.ENOMEM, "no memory")), raising=False)
+    with pytest.raises(OSError, match="no memory"):
         table.carries_mounts("0:0")
 
 
