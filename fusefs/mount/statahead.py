@@ -108,6 +108,7 @@ class Lister:
                 stdout=theirs.fileno(),
                 stderr=subprocess.DEVNULL,
                 cwd="/",
+                start_new_session=True,  # or Ctrl-Z at who has mounted suspends it, while the mount goes on
             )
         self.pid = self._process.pid
         self._serves = True

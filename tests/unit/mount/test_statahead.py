@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from types import SimpleNamespace
 
 import pytest
 
 from fusefs.mount.statahead import (
-    BELIEVED_S_MIN, ENTRIES_COST, LEFT_MIN, LOOKUPS_MIN, NAMES_MAX, WATCHED_MAX, WITHIN_S, Statahead,
+    BELIEVED_S_MIN, ENTRIES_COST, LEFT_MIN, LOOKUPS_MIN, NAMES_MAX, WATCHED_MAX, WITHIN_S, Lister, Statahead,
 )
 
 INO = 5
@@ -77,3 +78,12 @@ def test_few_directories_are_remembered() -> None:
     for other in range(WATCHED_MAX):
         watched.look_up(1, INO + 1 + other)
     assert not watched.look_up(1)
+
+
+def test_the_lister_is_not_suspended_with_the_group_of_who_has_mounted() -> None:
+    """The mount leaves that group only later. Ctrl-Z there would stop the lister alone, which nothing makes up for."""
+    lister = Lister("/nowhere", "0:0")
+    try:
+        assert os.getpgid(lister.pid) != os.getpgrp()
+    finally:
+        lister.end()
