@@ -16,7 +16,7 @@ import resource
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import trio
@@ -182,5 +182,6 @@ def _report(name: str, error: Exception, *, served: bool) -> int:
     if line is None or served and exit_code(error) is not Exit.INTEGRITY:
         log.critical("%s failed", name, exc_info=error)
     else:
-        sys.stderr.write(f"{name}: {line}\n")
+        with suppress(OSError):  # the disk of the log is full, say: the exit code still tells
+            sys.stderr.write(f"{name}: {line}\n")
     return exit_code(error)

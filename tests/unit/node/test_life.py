@@ -175,6 +175,12 @@ def test_failures_are_one_line_or_a_traceback(what: str, code: int, said: str, t
         assert traced or output == said
 
 
+def test_the_exit_code_stays_where_the_last_line_cannot_be_written() -> None:
+    """``up`` goes by it: it does without a server that refuses its data, but not without one that just fails."""
+    with open("/dev/full", "w") as full:
+        assert subprocess.run([sys.executable, "-c", DAEMON, "fails", "1"], stderr=full, timeout=60).returncode == 7
+
+
 def test_nothing_runs_with_assertions_off() -> None:
     with daemon("serves", 1.0, "-O") as process:
         output = process.communicate(timeout=10)[1]
