@@ -196,7 +196,14 @@ async def _serve_volume(
             kernel = _Kernel(life, plan, volume)
             async with trio.open_nursery() as prolonging:
                 prolonging.start_soon(prolong_the_end)
-                await kernel.serve(serving, state.socket_path)
+                try:
+                    await kernel.serve(serving, state.socket_path)
+                except Exception as error:  # the volume is not harmed by that, and closing it waits only briefly
+                    if life.served:
+                        log.error("serving has failed, flushing", mount=plan.mount, error=repr(error))
+                        with suppress(FsError):
+                            await flush(volume)
+                    raise
                 served.cancel()
                 life.ending = True
                 receipt.begin()

@@ -15,7 +15,7 @@ import pytest
 
 from fusefs.mount import replacing, table
 from node.host.libc import LIBC, checked
-from tests.harness import KERNEL, Cluster, alive, children, cluster, need_fuse, run, wait_for, write_synced
+from tests.harness import KERNEL, Cluster, alive, children, cluster, need_fuse, run, stopped, wait_for, write_synced
 
 # Ends with 0 when it has found the file, and with a traceback when it is told that there is none.
 INSISTING = """
@@ -35,7 +35,12 @@ from fusefs.mount import main, run
 run._Kernel._statistics = lambda self: 1 / 0
 raise SystemExit(main.main())
 """
-# The same in a task of the client's, which the kernel's side knows of only by being cancelled.
+# Closing its volume leaves it no time to store anything, as where servers are slow.
+HASTY = """
+from fusefs.mount import run
+run.CLOSE_S = 0.001
+"""
+# The same bug in a task of the client's, which the kernel's side knows of only by being cancelled.
 FAULTY_CLIENT = """
 from fusefs.client.volume import Volume
 from fusefs.mount import main, run
@@ -121,6 +126,26 @@ def test_a_mount_that_crashes_stays_like_one_that_was_killed(made: Cluster, tmp_
         (tmp_path / "below").touch()
     made.umount(made.mount(tmp_path))
     assert not layers(tmp_path)
+
+
+def test_a_mount_that_crashes_in_serving_stores_what_it_has(made: Cluster, tmp_path: Path) -> None:
+    made.mounts.append(tmp_path)
+    command = [sys.executable, "-c", HASTY + FAULTY, "--cluster", str(made.config), "--mount", str(tmp_path)]
+    data = os.urandom(1 << 20)
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stderr is not None and any("mount serves" in line for line in process.stderr)
+            (tmp_path / "first").write_bytes(data)  # from now on a close does not wait
+            with stopped(made.server_pids()["storage-1"]):
+                (tmp_path / "closed").write_bytes(data)
+                process.send_signal(signal.SIGUSR1)
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(0.5)
+            assert "ZeroDivisionError" in process.communicate(timeout=30)[1] and process.returncode
+        finally:
+            process.kill()
+    assert (made.mount(tmp_path) / "closed").read_bytes() == data
+    made.umount(tmp_path)
 
 
 def test_a_stop_that_an_unmount_overtakes_takes_mapped_pages_along(made: Cluster, tmp_path: Path) -> None:
