@@ -19,6 +19,7 @@ from typing import NamedTuple, Optional
 
 from msgspec import Struct
 
+from fusefs.client.newest import forget_thread
 from node.wire.errors import Code, FsError
 from node.wire.limits import GAP_THREADS_MAX, GAP_TOLD_S
 
@@ -38,7 +39,7 @@ class _Loss(NamedTuple):
 
 class Gaps:
     """Of one mount. ``on_told`` is called when a program hears of one; ``writes`` tells whether a thread has an inode
-    open for writing."""
+    open for writing, ``ended`` whether it is gone."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
@@ -47,6 +48,7 @@ class Gaps:
         self._losses = 0
         self.on_told: Callable[[], None] = lambda: None
         self.writes: Callable[[int, int], bool] = lambda thread, ino: False
+        self.ended: Callable[[int], bool] = lambda thread: True
 
     def lost(self, ino: int, since_s: float) -> None:
         """What was done to an inode, or to names in it, from ``since_s`` on has returned and will never arrive."""
@@ -106,7 +108,7 @@ class Gaps:
     def _begin(self, thread: int, ino: int, before: Optional[_Change]) -> None:
         self._last[thread] = _Change(ino, self._losses, before=before)
         if len(self._last) > GAP_THREADS_MAX:
-            del self._last[next(iter(self._last))]
+            forget_thread(self._last, self.ended)
 
     def _refuse(self, thread: int, change: _Change) -> None:
         if self._lost and self._is_lost(thread, change):

@@ -80,6 +80,15 @@ def is_killed(thread: int) -> bool:
         return False
 
 
+def has_ended(thread: int) -> bool:
+    """Whether there is no thread of this number. False for 0, which stands for all that cannot be seen."""
+    try:
+        os.kill(thread, 0)
+    except OSError as error:
+        return isinstance(error, ProcessLookupError)
+    return False
+
+
 def rests(thread: int) -> bool:
     """Whether a thread has gone, or sleeps and may be interrupted. False also where that cannot be seen."""
     try:

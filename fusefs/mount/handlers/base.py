@@ -38,7 +38,7 @@ from fusefs.mount.rollback import Rollbacks
 from fusefs.mount.sources import Sources
 from fusefs.mount.whereabouts import Whereabouts
 from metadata.api import Attr, Settled
-from node.host.identity import is_killed
+from node.host.identity import has_ended, is_killed
 from node.wire.errors import FsError
 from node.wire.limits import READDIR_PAGE_MAX, REQUEST_TIMEOUT_S
 from node.wire.types import Buffer
@@ -76,6 +76,7 @@ class Handlers(pyfuse3.Operations):
         self._going: dict[int, trio.Event] = {}  # pages that are being dropped, by the number of their being stale
         self.mappable = Mappable()
         self.complaints.gaps.writes = lambda thread, ino: thread in self.mappable.writers(ino)
+        self.complaints.gaps.ended = has_ended
         self._lengthening = Lengthening(dropper, self._crossings, self.mappable)
         self._handover = Handover(self.mappable, dropper, lambda: self._crossings.idle(), lambda: self.profile.count)
         self.busy = Busy()

@@ -100,6 +100,17 @@ def test_the_threads_that_have_changed_something_last_are_kept() -> None:
     assert refused(gaps, 0) and refused(gaps, 2) and not refused(gaps, 1)
 
 
+async def test_who_pauses_is_told_however_many_programs_have_come_and_gone() -> None:
+    """As tar(1) does that waits for its input, beside a build. No thread has such numbers."""
+    gaps = mounted()[0].complaints.gaps
+    gaps.changes(os.getpid(), 5)
+    for thread in range(1 << 23, (1 << 23) + 2 * GAP_THREADS_MAX):
+        gaps.changes(thread, 6)
+    assert len(gaps._last) == GAP_THREADS_MAX
+    gaps.lost(5, 0.0)
+    assert refused(gaps, os.getpid())
+
+
 @pytest.mark.parametrize("code", [Code.IO, Code.NOT_FOUND])
 @pytest.mark.parametrize("call", ["write", "flush", "fsync", "fsyncdir", "lookup", "getattr"])
 async def test_one_error_is_enough(call: str, code: Code) -> None:
