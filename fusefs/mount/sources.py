@@ -25,11 +25,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from fusefs.client.leases import DOTS
-from fusefs.client.newest import keep_newest
+from fusefs.client.newest import forget_thread, keep_newest
 from fusefs.mount.names import Place, Void
 from fusefs.mount.renaming import renames
 from fusefs.mount.wanted import WANTED_S
 from metadata.api import Attr
+from node.host.identity import has_ended
 from node.wire.errors import Code, FsError
 
 AT_ONCE_S = 0.8 * WANTED_S  # for so long the kernel is certain to ask for the directory before it begins anew
@@ -94,7 +95,9 @@ class Sources:
                 self._names &= {one.name for some in (sources, *self._found.values()) for one in some}
             self._names.add(name)
         if sources:
-            keep_newest(self._found, thread, sources, THREADS_MAX)
+            self._found[thread] = sources
+            if len(self._found) > THREADS_MAX:
+                forget_thread(self._found, has_ended)
 
     def done(self, thread: int) -> None:
         """A thread opens or changes something: it has no source in hand."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator
 from errno import ENOENT, ESTALE
 from types import SimpleNamespace
@@ -122,6 +123,20 @@ async def test_a_source_stays_in_hand_however_many_names_others_look_up(
     await kernel.moved()
     assert await kernel.look(b"b") == ESTALE
     assert len(sources._names) < 20
+
+
+async def test_a_source_stays_in_hand_however_many_programs_come_and_go(
+    kernel: Kernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each ends after one look-up, as stat(1) does. No thread has such numbers."""
+    monkeypatch.setattr("fusefs.mount.sources.THREADS_MAX", 4)
+    sources, kernel.ctx.pid = kernel.operations.sources, os.getpid()
+    assert not await kernel.look(b"a")
+    for number in range(100):
+        sources.found((1 << 23) + number, (ROOT_INO, b"%d" % number), 1000 + number)
+    await kernel.moved()
+    assert await kernel.look(b"b") == ESTALE
+    assert len(sources._found) <= 4
 
 
 async def test_two_links_are_no_move(kernel: Kernel) -> None:
