@@ -204,10 +204,11 @@ class Handlers(pyfuse3.Operations):
     async def _until_held(self, ino: int, last: Callable[[], None], *, first: Callable[[], None] | None = None) -> None:
         """Tell the kernel something, maybe another thing ``first``; return when that is done, or the last waits for a
         page. That may be locked for the request that is being answered, or for a read that waits for it."""
-        at_last = 0
+        begun, at_last = False, 0
 
         def tell() -> None:
-            nonlocal at_last
+            nonlocal begun, at_last
+            begun = True
             if first is not None:
                 first()
             at_last = threading.get_native_id()
@@ -226,6 +227,8 @@ class Handlers(pyfuse3.Operations):
                     break
             else:
                 self.doubt(ino)
+                if not begun:  # a thread would go on, but there is none. And mappings ask for nothing
+                    self._dropper.drop(ino)
             nursery.cancel_scope.cancel()
 
     def _takes(

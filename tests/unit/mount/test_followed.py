@@ -314,6 +314,17 @@ async def test_a_write_waits_for_its_own_pages_but_the_last_whoever_else_waits(
     assert file.heard == ["written"]
 
 
+async def test_pages_of_a_write_go_later_where_no_thread_is_to_be_had(
+    file: Followed, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """To have them in doubt does nothing for a mapping, which asks for no attributes."""
+    monkeypatch.setattr(file, "in_thread", lambda call: trio.sleep_forever())
+    await file.open_for_writing()
+    await file.read(thread=7)
+    await file.write(10, 8)
+    assert file.heard == ["soon"]
+
+
 async def test_a_page_that_is_being_filled_is_read_anew_after_a_write(file: Followed) -> None:
     await file.open_for_writing()
     held = [file.operations.mappable.holds(INO, start, start + 4096, fills=True) for start in (0, 4096)]
