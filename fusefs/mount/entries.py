@@ -331,8 +331,12 @@ class KernelNames:
         carry names into them. False where the kernel may have been told for longer."""
         while self._clock_s() >= self._long_s:
             await trio.sleep(PROOF_S + BRIEF_S)
-            if not self._told.take(parents, self._clock_s()):
+            now_s = self._clock_s()
+            if not (carried := self._told.take(parents, now_s)):
                 return True
+            if now_s < self._long_s:  # these are not waited for, so they stay to be recalled
+                for parent, names in carried.items():
+                    self._told.tell(parent, names.items(), now_s, SESSION_LEASE_S)
         return False
 
     def statistics(self) -> dict[str, Any]:

@@ -616,6 +616,30 @@ async def test_names_that_cannot_be_made_void_are_told_for_moments(
     assert kernel.epochs == 1 and not kernel.names
 
 
+async def test_a_name_stays_to_be_recalled_that_was_carried_over_as_names_ceased_to_be_brief(
+    leased: Leased, kernel: Kernel
+) -> None:
+    """What was mounted inside goes while the recall of a file waits for the time of its name to be over."""
+    cache, _ = made(leased, 3)
+    names, sleep = cache.names, trio.sleep
+    names.crowded = True
+    names.name_s(1, b"n", 5)
+    names._busy.enter(1)
+
+    async def meanwhile(seconds: float) -> None:
+        if seconds > BRIEF_S and names.crowded:
+            names.crowded = False
+            assert names.name_s(2, b"old", 6) > SHORT_S
+            names.renaming(2, b"old", 1, b"new")
+            names._busy.leave(1)
+        await sleep(0)
+
+    with mock.patch("trio.sleep", meanwhile):
+        await cache.forget([5])
+    await cache.forget([1])
+    assert kernel.names == [b"n", b"new"]
+
+
 async def test_what_was_just_mounted_inside_is_not_taken_away(leased: Leased, kernel: Kernel) -> None:
     """Before anybody has noticed: it is looked at when names are about to be made void."""
     cache, _ = made(leased, 3)
