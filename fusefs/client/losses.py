@@ -57,6 +57,7 @@ class Losses:
             self._note(ino, _Loss(error, before is not None and before.of_bytes, False), since_s)
 
     def _note(self, ino: int, loss: _Loss, since_s: float) -> None:
+        self._losses.pop(ino, None)  # it is the newest now, and the last to make room
         self._losses[ino] = loss
         if not loss.heard:
             self._count += 1

@@ -13,6 +13,7 @@ from typing import Optional
 import pytest
 import trio
 
+from fusefs.client.losses import Losses
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
@@ -310,3 +311,13 @@ async def test_bytes_that_are_lost_take_no_memory(caplog: pytest.LogCaptureFixtu
             assert tracemalloc.get_traced_memory()[0] < files * MIB / 2
         finally:
             tracemalloc.stop()
+
+
+def test_a_new_loss_is_not_forgotten_for_the_age_of_an_earlier_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Files whose making was lost are never synced or removed, so a mount that runs for long has its table full."""
+    monkeypatch.setattr("fusefs.client.losses.LOSSES_MAX", 4)
+    losses = Losses()
+    losses.of_changes([ROOT_INO, 10, 11, 12], "long ago", 0.0)
+    losses.of_changes([ROOT_INO, 20], "just now", 1000.0)
+    with pytest.raises(FsError, match="just now"):
+        losses.tell(ROOT_INO)
