@@ -202,7 +202,7 @@ async def _serve_volume(
                     if life.served:
                         log.error("serving has failed, flushing", mount=plan.mount, error=repr(error))
                         with suppress(FsError):
-                            await flush(volume)
+                            await flush(volume)  # noqa: ASYNC120  cancelled, the error is in the log
                     raise
                 served.cancel()
                 life.ending = True
