@@ -258,7 +258,7 @@ class KernelNames:
                 meant.update(*map(dict.values, names.values()))
                 at_once = self._busy.any_of(names) or sum(map(len, names.values())) > most
                 at_once = at_once and not self._listers.late(names)  # only the lock comes after such a page for certain
-                if (at_once and await self._void(names)) or await self._forget_one_by_one(names):
+                if (at_once and await self._void(names, again)) or await self._forget_one_by_one(names, again):
                     self.voided.add(names)
                     return
                 names = again()
@@ -266,10 +266,10 @@ class KernelNames:
             del self._forgetting[done]
             done.set()
 
-    async def _forget_one_by_one(self, names: Names) -> bool:
+    async def _forget_one_by_one(self, names: Names, again: Callable[[], Names]) -> bool:
         """Returns True when the thread met a lock, or a reply does not arrive, and they are void instead."""
         await self._arrived(names)
-        if not await self._lookers.have_run(names, LOCK_S) and await self._void(names):
+        if not await self._lookers.have_run(names, LOCK_S) and await self._void(names, again):
             return True
         void = False
         async with trio.open_nursery() as nursery:
@@ -285,7 +285,7 @@ class KernelNames:
                 with trio.move_on_after(LOOK_S):
                     await done.wait()
                 met = self._busy.any_of(names) or trio.current_time() > patience
-                void = not done.is_set() and met and await self._void(names)
+                void = not done.is_set() and met and await self._void(names, again)
             nursery.cancel_scope.cancel()  # the thread goes on, for nobody
         return void
 
@@ -299,14 +299,14 @@ class KernelNames:
                 return
             await trio.sleep(min(left_s, LOOK_S))
 
-    async def _void(self, parents: Collection[int]) -> bool:
-        """Make all names void, or at least those in these directories. False where this cannot be done."""
+    async def _void(self, parents: Collection[int], again: Callable[[], Names]) -> bool:
+        """Make all names void, or at least those in hand of these directories. False where this cannot be done."""
         now_s = self._clock_s()
         for parent in parents:
             self._cooling.cool(parent, now_s)
         self._contended += 1
         if not await self._raise_epoch():
-            return await self._outlive(parents)
+            return await self._outlive(again)
         # A page on its way takes the epoch in which it arrives: those of other directories are still to be recalled
         late = {parent: at_s for parent, at_s in self._listed.items() if at_s + PROOF_S > now_s}
         late = dict.fromkeys(self._listers.late(), now_s - PROOF_S) | late
@@ -326,13 +326,14 @@ class KernelNames:
             self.crowded |= looking.cancelled_caught
         return not self.crowded and self._notifier.epochs and self._notifier.forget_all_names()
 
-    async def _outlive(self, parents: Collection[int]) -> bool:
-        """Wait until what was told briefly is over: nothing more is told of these directories now, but renames may
-        carry names into them. False where the kernel may have been told for longer."""
+    async def _outlive(self, again: Callable[[], Names]) -> bool:
+        """Wait until what was told briefly is over: nothing more is told of what is recalled, but renames may carry
+        names into it. Not for others: a directory that only has a name of it stays leased, and renames there may never
+        end. False where the kernel may have been told for longer."""
         while self._clock_s() >= self._long_s:
             await trio.sleep(PROOF_S + BRIEF_S)
             now_s = self._clock_s()
-            if not (carried := self._told.take(parents, now_s)):
+            if not (carried := again()):
                 return True
             if now_s < self._long_s:  # these are not waited for, so they stay to be recalled
                 for parent, names in carried.items():

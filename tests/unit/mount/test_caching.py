@@ -616,10 +616,12 @@ async def test_names_that_cannot_be_made_void_are_told_for_moments(
     assert kernel.epochs == 1 and not kernel.names
 
 
+@pytest.mark.parametrize("recalled, forgotten", [(1, [b"n", b"new"]), (5, [b"new"])])
 async def test_a_name_stays_to_be_recalled_that_was_carried_over_as_names_ceased_to_be_brief(
-    leased: Leased, kernel: Kernel
+    leased: Leased, kernel: Kernel, recalled: int, forgotten: list[bytes]
 ) -> None:
-    """What was mounted inside goes while the recall of a file waits for the time of its name to be over."""
+    """What was mounted inside goes while a recall waits for the time of a name to be over. That of a file
+    does not wait for other names, and so has outlived its own."""
     cache, _ = made(leased, 3)
     names, sleep = cache.names, trio.sleep
     names.crowded = True
@@ -635,9 +637,29 @@ async def test_a_name_stays_to_be_recalled_that_was_carried_over_as_names_ceased
         await sleep(0)
 
     with mock.patch("trio.sleep", meanwhile):
-        await cache.forget([5])
+        await cache.forget([recalled])
     await cache.forget([1])
-    assert kernel.names == [b"n", b"new"]
+    assert kernel.names == forgotten
+
+
+async def test_no_recall_outlives_renames_beside_what_it_takes(leased: Leased, kernel: Kernel) -> None:
+    """The directory that has the name of what is recalled stays leased, so programs here go on renaming in it."""
+    cache, _ = made(leased, 3)
+    cache.names.crowded = True
+    cache.names.name_s(1, b"recalled", 2)
+    cache.names.name_s(2, b"n", 5)
+    cache.names._busy.enter(2)
+
+    async def rename() -> None:
+        while True:
+            await trio.sleep(BRIEF_S / 2)
+            cache.names.renaming(1, b"new", 1, b"other")
+
+    with trio.fail_after(SESSION_LEASE_S / 4):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(rename)
+            await cache.forget([2])
+            nursery.cancel_scope.cancel()
 
 
 async def test_what_was_just_mounted_inside_is_not_taken_away(leased: Leased, kernel: Kernel) -> None:
