@@ -85,6 +85,7 @@ class KernelNames:
         self._lookers, self._listers = Answered(), Answered()  # for who takes longer than that
         self._listed: dict[int, float] = {}  # directories of which a page was told, when last
         self._renamed: Names = {}  # names carried over without a lease
+        self._going: Names = {}  # and those of them that ``forget_renamed`` has in hand
         # Who takes names back that may be believed: where, and of which inodes
         self._forgetting: dict[trio.Event, tuple[set[int], set[int]]] = {}
         self._threads = trio.CapacityLimiter(THREADS_MAX)  # their own: each may wait for a lock that a user keeps
@@ -206,17 +207,27 @@ class KernelNames:
             self._told.tell(parent, ((name, ino),), self._clock_s(), SESSION_LEASE_S)
 
     def renamed(self, parent: int, name: bytes, new_parent: int, new_name: bytes) -> None:
-        """A rename is over. Queue each name that has no lease for ``forget_renamed``: it would never be recalled."""
-        for directory, changed in ((parent, name), (new_parent, new_name)):
-            if not self._leased.name_known(directory, changed):
+        """A rename is over. Queue each name that has no lease for ``forget_renamed``: it would never be recalled.
+        And both where one has not gone yet: what is carried on from there may be wrong by now."""
+        places = (parent, name), (new_parent, new_name)
+        onward = any(
+            changed in names.get(directory, ())
+            for names in (self._renamed, self._going) if names for directory, changed in places
+        )
+        for directory, changed in places:
+            if onward or not self._leased.name_known(directory, changed):
                 self._renamed.setdefault(directory, {})[changed] = 0
                 self.on_renamed()
 
     async def forget_renamed(self) -> None:
-        """Return when the kernel believes none of the names that were carried over without a lease."""
-        names, self._renamed = self._renamed, {}
-        if self._notifier.names_too:
-            await self._forget(names, lambda: self._told.take(names, self._clock_s()))
+        """Return when the kernel believes none of the names that were carried over without a lease. Others are
+        not taken: the directory may be leased, so that there are always more, and recalls wait for this."""
+        self._going, self._renamed = self._renamed, {}
+        try:
+            if self._notifier.names_too:
+                await self._forget(self._going, dict)
+        finally:
+            self._going = {}
 
     # --- forgetting ---------------------------------------------------------------------------------------------
 

@@ -544,7 +544,7 @@ async def test_a_recall_waits_for_names_that_another_task_has_in_hand(
     cache, _ = made(leased, 3)
     cache.names.name_s(1, b"n", 5, threading.get_native_id())  # holds it up
     leased.unleased = 1
-    cache.names.renamed(1, b"old", 1, b"new")
+    cache.names.renamed(1, b"old", 1, b"n")
 
     async def recall() -> None:
         await cache.forget([1])
@@ -552,11 +552,9 @@ async def test_a_recall_waits_for_names_that_another_task_has_in_hand(
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cache.names.forget_renamed if renamed else partial(cache.forget, [1]))
-        if renamed:  # so that it comes to the other names of the directory
-            cache.names.proven(threading.get_native_id())
-            with kernel.lock:
-                await trio.sleep(0.01)
-                cache.names.name_s(1, b"n", 5, threading.get_native_id())
+        if renamed:
+            await until(lambda: bool(cache.names._forgetting))
+            cache.names._told.take([1], 0.0)  # so that the recall cannot take it itself
         await until(lambda: not cache.names.told(1, b"n", 0.0))
         await cache.forget([2])
         nursery.start_soon(recall)
@@ -716,6 +714,45 @@ async def test_all_is_forgotten_only_with_what_goes_after_a_rename(leased: Lease
             with trio.move_on_after(0.02) as waiting:
                 await cache.forget_all()
     assert waiting.cancelled_caught
+
+
+@pytest.mark.parametrize("crowded", [False, True])
+async def test_only_its_own_names_go_after_a_rename(leased: Leased, kernel: Kernel, crowded: bool) -> None:
+    """One that fails leaves its directory leased: programs go on there, and recalls of its files wait for this."""
+    cache, _ = made(leased, 3)
+    names, leased.unleased = cache.names, 1
+    names.renamed(1, b"old", 1, b"new")
+    if crowded:
+        names.crowded = True
+        names._busy.enter(1)
+
+    async def work() -> None:
+        while True:
+            names.name_s(1, b"looked at", 5)
+            names.renaming(1, b"one", 1, b"another")
+            await trio.lowlevel.checkpoint()
+
+    with trio.fail_after(SESSION_LEASE_S / 4):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(work)
+            await names.forget_renamed()
+            nursery.cancel_scope.cancel()
+    assert kernel.names == ([] if crowded else [b"old", b"new"])
+
+
+async def test_a_name_that_is_carried_on_before_it_has_gone_goes_too(leased: Leased, kernel: Kernel) -> None:
+    cache, _ = made(leased, 3)
+    names, leased.unleased = cache.names, 1
+    names.renamed(2, b"old", 1, b"new")
+    leased.unleased = 0
+    async with trio.open_nursery() as nursery:
+        with kernel.lock:
+            nursery.start_soon(cache.run)
+            await until(lambda: cache._notifier.counts["names"] > 0)
+            names.renaming(1, b"new", 1, b"next")
+            names.renamed(1, b"new", 1, b"next")
+        await until(lambda: b"next" in kernel.names)
+        nursery.cancel_scope.cancel()
 
 
 async def test_a_rename_that_fails_carries_nothing_over(leased: Leased, kernel: Kernel) -> None:
