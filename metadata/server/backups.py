@@ -18,6 +18,7 @@ from metadata.store.disk import Disk
 from metadata.store.engine_lmdb import LmdbEngine, is_whole_copy
 from metadata.store.layout import MemberDirectory
 from node.host.logging import get_logger
+from node.host.sparing import Sparing
 from node.threads import in_thread
 from node.wire.errors import Code, FsError
 from node.wire.limits import BACKUP_AGAIN_S, BACKUP_AGE_S, BACKUP_LOOK_S, BACKUP_REST, BACKUP_STEP_ROWS
@@ -27,14 +28,13 @@ log = get_logger(__name__)
 
 async def _is_whole(path: str) -> bool:
     """Wait until a backup can be read: there may be no room for another."""
-    say_s = trio.current_time()
+    sparing = Sparing(BACKUP_AGAIN_S, trio.current_time)
     while True:
         try:
             return await in_thread(is_whole_copy, path)
         except OSError as error:
-            if trio.current_time() >= say_s:
+            if sparing.ask(path) is not None:
                 log.warning("the backup of the state cannot be read now: no new one is made", reason=str(error))
-                say_s = trio.current_time() + BACKUP_AGAIN_S
         await trio.sleep(BACKUP_LOOK_S)
 
 
