@@ -40,12 +40,8 @@ def certainly_gone(identity: str) -> bool:
     view, _, pid = view.rpartition("/")
     if not view or view != _view() or not pid.isdecimal() or not rest.isdecimal():
         return False
-    try:
-        os.kill(int(pid), 0)
-    except ProcessLookupError:
+    if has_ended(int(pid)):
         return True
-    except OSError:
-        pass  # it exists, or we may not know
     try:
         fields = stat_fields(pid)
         if fields[STARTED] != rest:
