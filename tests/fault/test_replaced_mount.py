@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -87,6 +87,18 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
+@contextmanager
+def serving(program: str, made: Cluster, path: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+    """The process of a mount that this program makes, from when it serves. It is killed afterwards."""
+    command = [sys.executable, "-c", program, "--cluster", str(made.config), "--mount", str(path), *arguments]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stderr is not None and any("mount serves" in line for line in process.stderr)
+            yield process
+        finally:
+            process.kill()
+
+
 def layers(path: Path) -> list[str]:
     return [mount.type for mount in table.read_table() if mount.path == str(path)]
 
@@ -114,14 +126,9 @@ def test_who_insists_never_meets_the_directory_below(made: Cluster, tmp_path: Pa
 @pytest.mark.parametrize("program", [FAULTY, FAULTY_CLIENT], ids=["mount", "client"])
 def test_a_mount_that_crashes_stays_like_one_that_was_killed(made: Cluster, tmp_path: Path, program: str) -> None:
     made.mounts.append(tmp_path)
-    command = [sys.executable, "-c", program, "--cluster", str(made.config), "--mount", str(tmp_path)]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
-        try:
-            assert process.stderr is not None and any("mount serves" in line for line in process.stderr)
-            process.send_signal(signal.SIGUSR1)
-            assert "ZeroDivisionError" in process.communicate(timeout=30)[1] and process.returncode
-        finally:
-            process.kill()
+    with serving(program, made, tmp_path) as process:
+        process.send_signal(signal.SIGUSR1)
+        assert "ZeroDivisionError" in process.communicate(timeout=30)[1] and process.returncode
     with pytest.raises(OSError, match="not connected"):
         (tmp_path / "below").touch()
     made.umount(made.mount(tmp_path))
@@ -130,70 +137,52 @@ def test_a_mount_that_crashes_stays_like_one_that_was_killed(made: Cluster, tmp_
 
 def test_a_mount_that_crashes_in_serving_stores_what_it_has(made: Cluster, tmp_path: Path) -> None:
     made.mounts.append(tmp_path)
-    command = [sys.executable, "-c", HASTY + FAULTY, "--cluster", str(made.config), "--mount", str(tmp_path)]
     data = os.urandom(1 << 20)
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
-        try:
-            assert process.stderr is not None and any("mount serves" in line for line in process.stderr)
-            (tmp_path / "first").write_bytes(data)  # from now on a close does not wait
-            with stopped(made.server_pids()["storage-1"]):
-                (tmp_path / "closed").write_bytes(data)
-                process.send_signal(signal.SIGUSR1)
-                with suppress(subprocess.TimeoutExpired):
-                    process.wait(0.5)
-            assert "ZeroDivisionError" in process.communicate(timeout=30)[1] and process.returncode
-        finally:
-            process.kill()
+    with serving(HASTY + FAULTY, made, tmp_path) as process:
+        (tmp_path / "first").write_bytes(data)  # from now on a close does not wait
+        with stopped(made.server_pids()["storage-1"]):
+            (tmp_path / "closed").write_bytes(data)
+            process.send_signal(signal.SIGUSR1)
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(0.5)
+        assert "ZeroDivisionError" in process.communicate(timeout=30)[1] and process.returncode
     assert (made.mount(tmp_path) / "closed").read_bytes() == data
     made.umount(tmp_path)
 
 
 def test_a_stop_that_an_unmount_overtakes_takes_mapped_pages_along(made: Cluster, tmp_path: Path) -> None:
     made.mounts.append(tmp_path)
-    command = [sys.executable, "-c", OVERTAKEN, "--cluster", str(made.config), "--mount", str(tmp_path)]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
-        try:
-            assert process.stderr is not None and any("mount serves" in line for line in process.stderr)
-            write_synced(tmp_path / "mapped", "old")
-            with suppress(OSError), (tmp_path / "mapped").open("r+b") as file, mmap.mmap(file.fileno(), 3) as pages:
-                pages[:] = b"new"
-                process.terminate()
-                process.communicate(timeout=30)
-        finally:
-            process.kill()
+    with serving(OVERTAKEN, made, tmp_path) as process:
+        write_synced(tmp_path / "mapped", "old")
+        with suppress(OSError), (tmp_path / "mapped").open("r+b") as file, mmap.mmap(file.fileno(), 3) as pages:
+            pages[:] = b"new"
+            process.terminate()
+            process.communicate(timeout=30)
     assert (made.mount(tmp_path) / "mapped").read_text() == "new" and process.returncode == 0
     made.umount(tmp_path)
 
 
 @pytest.mark.parametrize("failing", ["unmount", "read_table"])
 def test_a_mount_that_cannot_unmount_flushes_all_the_same(made: Cluster, tmp_path: Path, failing: str) -> None:
-    command = [sys.executable, "-c", SHORT, "--cluster", str(made.config), "--mount", str(tmp_path), failing]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
-        try:
-            assert process.stderr is not None and any("mount serves" in line for line in process.stderr)
+    try:
+        with serving(SHORT, made, tmp_path, failing) as process:
             process.terminate()
             assert "everything is durable" in process.communicate(timeout=30)[1] and process.returncode == 0
-        finally:
-            process.kill()
-            run("umount", "-l", tmp_path, check=False)
+    finally:
+        run("umount", "-l", tmp_path, check=False)
 
 
 def test_the_processes_beside_a_mount_are_replaced_when_they_are_killed(made: Cluster, tmp_path: Path) -> None:
     made.mounts.append(tmp_path)
-    command = [sys.executable, "-c", WATCHFUL, "--cluster", str(made.config), "--mount", str(tmp_path)]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
-        try:
-            assert process.stderr is not None and any("mount serves" in line for line in process.stderr)
-            assert len(first := children(process.pid)) == 2
-            made.kill(*first)
-            wait_for(lambda: len(set(children(process.pid)) - set(first)) == 2, 20, "two new processes")
-            second = children(process.pid)
-            write_synced(tmp_path / "served", "still")
-            assert children(process.pid) == second and all(map(alive, second))
-            process.terminate()
-            process.communicate(timeout=30)
-        finally:
-            process.kill()
+    with serving(WATCHFUL, made, tmp_path) as process:
+        assert len(first := children(process.pid)) == 2
+        made.kill(*first)
+        wait_for(lambda: len(set(children(process.pid)) - set(first)) == 2, 20, "two new processes")
+        second = children(process.pid)
+        write_synced(tmp_path / "served", "still")
+        assert children(process.pid) == second and all(map(alive, second))
+        process.terminate()
+        process.communicate(timeout=30)
     assert process.returncode == 0 and not any(map(alive, second))
 
 
