@@ -474,7 +474,7 @@ class _Kernel:
             self._operations.moves = Moves(self._operations.whereabouts, self._lister)
 
     async def _keep_helpers(self) -> None:
-        """A mount lives for months, and the processes beside it may be killed, as with the group of who has mounted."""
+        """A mount lives for months, and the processes beside it may be killed."""
         while True:
             await trio.sleep(HELPER_AGAIN_S)
             for helper in self._guard, self._lister:
