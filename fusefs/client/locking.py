@@ -265,9 +265,8 @@ class Locking:
         """End what closes have left of the locks on a file; one at a time."""
         while (other := self._releasing.get(ino)) is not None:
             await other.wait()
-        if ino not in self._left:
+        if (left := self._left.get(ino)) is None:
             return
-        left = self._left[ino]
         done = self._releasing[ino] = trio.Event()
         try:
             for (key, handle), ranges in list(left.items()):
@@ -525,6 +524,8 @@ class Locking:
             alone = alone and known.changes == changes
         if alone:  # else a request of another thread may come, or have come, after this
             self._unlocked(handle.ino, known, want)
+        elif not known.pending and all((key, one) in self._left.get(handle.ino, ()) for one in known.handles):
+            await self._unlock(handle, key, low, high, deadline)  # no release is to come, and he would stay noted
 
     async def _wait(
         self, handle: Handle, op: api.Lock, known: Owner, turn: trio.Event, wait: trio.CancelScope

@@ -562,3 +562,29 @@ async def test_a_lock_stays_while_another_try_may_still_commit_what_was_written(
         world.store.full = False
         await unlock(first, one)
         assert await contents(second, two.ino) == b"written"
+
+
+@pytest.mark.parametrize("last", [0, 1])
+async def test_who_closes_while_a_failed_close_is_told_again_is_forgotten(last: int, autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        one, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        two = await volume.open(attr.ino, os.O_RDWR)
+        reader = await volume.open((await volume.mknod(ROOT_INO, b"g", 0o100644, 0, 0, 0)).ino, os.O_RDONLY)
+        await lock(volume, one)
+        world.member.before.append(always(api.Submit, Code.UNREACHABLE))
+        with pytest.raises(FsError, match="TIMEOUT"):
+            await volume.flush(one, 1)
+        answers = [Gate(submits(api.Unlock)), Gate(submits(api.Unlock))]
+        async with trio.open_nursery() as nursery:
+            for answer, close in zip(answers, (partial(volume.release, one), partial(volume.flush, two, 1))):
+                world.member.before[:] = [answer]
+                nursery.start_soon(close)
+                await answer.reached.wait()
+            for answer in answers[1 - last], answers[last]:
+                answer.opened.set()
+                await trio.testing.wait_all_tasks_blocked()
+        await volume.release(two)
+        world.expire(1)
+        await trio.sleep(SESSION_LEASE_S)
+        assert await volume.read(reader, 0, 1) == b"", "no locks have ended with the session"
