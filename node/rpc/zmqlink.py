@@ -83,7 +83,13 @@ def _os_errors(address: str) -> Iterator[None]:
 
 
 def _close(sock: zmq.Socket[bytes], watch: zmq.Socket[bytes] | None) -> None:
-    """Close a client's socket and its monitor."""
+    """Close a client's socket and its monitor.
+
+    Where the loop has stood still for minutes, as many events may wait as the monitor takes. ZeroMQ's thread then waits
+    with the next one, and holds a lock that disabling needs: so they are taken first."""
+    with contextlib.suppress(zmq.Again):
+        while watch is not None:
+            watch.recv(zmq.NOBLOCK)
     sock.disable_monitor()
     if watch is not None:
         watch.close(0)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import socket
+from contextlib import suppress
 from functools import partial
 
 import pytest
 import trio
+import zmq
 
 from node.rpc import client, zmqlink
 from node.rpc.client import Connection
@@ -90,6 +93,22 @@ async def test_a_peer_that_is_slow_to_refuse_is_not_unreachable(
     listeners = await nursery.start(partial(trio.serve_tcp, slow, 0, host="127.0.0.1"))
     assert (await outcome_of(listeners[0].socket.getsockname()[1])).code == Code.UNAUTHORIZED
     nursery.cancel_scope.cancel()
+
+
+async def test_a_connection_ends_after_its_loop_stood_still_for_many_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As at a disk that hangs for some minutes, while a peer is down."""
+    monkeypatch.setattr(zmqlink, "RECONNECT_MIN_S", 0.001)
+    monkeypatch.setattr(zmqlink, "RECONNECT_MAX_S", 0.001)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(0.2)
+        async with Transport(insecure_tcp=True) as transport, trio.open_nursery() as nursery:
+            transport.context.setsockopt(zmq.RCVHWM, 1)  # half as many attempts will do
+            address = f"tcp://127.0.0.1:{listener.getsockname()[1]}"
+            await nursery.start(Connection(transport, address, CATALOGUE, cluster_id=CLUSTER).run)
+            with suppress(TimeoutError):  # ZeroMQ waits until its events are taken
+                for _ in range(1000):
+                    listener.accept()[0].close()
+            nursery.cancel_scope.cancel()
 
 
 async def test_tcp_without_keys_is_refused_here() -> None:
