@@ -424,9 +424,16 @@ class Segments:
         return file
 
     def _keep(self, number: int, file: DiskFile) -> None:
-        """Remember an open file and forget the one unused for longest; it closes when the last reader lets it go."""
+        """Remember an open file and forget the one unused for longest; it closes when the last reader lets it go.
+
+        Not the active one, nor one that somebody has removed: a scrub saves its blocks, but opens all before it first.
+        """
         with self._files_lock:
             self._files[number] = file
             self._files.move_to_end(number)
             while len(self._files) > STORE_OPEN_SEGMENTS_MAX:
-                self._files.popitem(last=False)
+                others = (old for old in self._files if old not in (number, self.active))
+                unused = next((old for old in others if not self._files[old].removed()), None)
+                if unused is None:
+                    return
+                del self._files[unused]

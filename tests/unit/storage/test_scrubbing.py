@@ -280,6 +280,25 @@ def test_nothing_is_stored_in_a_segment_that_has_lost_its_name(replaced: bool) -
     assert all(read(again, name) for name in names)
 
 
+@pytest.mark.parametrize("active", [False, True])
+def test_a_scrub_saves_a_removed_segment_behind_more_than_are_kept_open(
+    monkeypatch: pytest.MonkeyPatch, active: bool
+) -> None:
+    monkeypatch.setattr("storage.segments.STORE_OPEN_SEGMENTS_MAX", 2)
+    disk = FaultDisk()
+    store = open_store(disk)
+    names = fill(store)
+    segments = store.journal.segments
+    assert segments.active > 3
+    removed = segments.active if active else segments.active - 1
+    if active:  # nobody has read it for long
+        assert all(read(store, name) for name in names if store.locate(name).segment != removed)
+    disk.remove(segment_name(removed))
+    assert not scrub(store).state.damaged
+    again = open_store(disk, MemoryCatalog())
+    assert all(read(again, name) for name in names)
+
+
 def test_the_blocks_of_a_segment_that_is_gone_are_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("storage.segments.STORE_OPEN_SEGMENTS_MAX", 1)
     disk = FaultDisk()
