@@ -169,7 +169,7 @@ class Segments:
     @property
     def whole(self) -> bool:
         """Whether no segment that there ever was is missing."""
-        return self.numbers == list(range(1, self.active + 1))
+        return len(self._lengths) == self.active  # they are numbered from 1
 
     def free_bytes(self) -> int:
         """Return how much the disk still takes."""

@@ -30,4 +30,6 @@ def settle(segments: Segments, place: Place, end: Place) -> Place:
     lengths = segments.lengths()
     while number < end[0] and offset >= lengths.get(number, offset):  # where there is none, too
         number, offset = number + 1, SEGMENT_HEADER_BYTES
+        if number not in lengths:  # millions in a row may have been compacted
+            number = min([later for later in (*lengths, end[0]) if later >= number])
     return number, offset

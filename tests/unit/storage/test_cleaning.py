@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import time
+import tracemalloc
 from random import Random
 
 import pytest
@@ -375,6 +377,25 @@ def test_a_lost_catalog_after_compaction_keeps_late_deletes_off() -> None:
     assert commit(again, delete(old, 7)) == [Code.STALE_EPOCH]
     assert old in confirm_all(again), "everything is reported anew"
     assert commit(again, delete(old, 20)) == [0]
+
+
+def test_segments_that_are_long_gone_cost_a_store_without_its_catalog_neither_memory_nor_time() -> None:
+    disk = FaultDisk()
+    store = open_store(disk)
+    store.journal.segments._begin(5_000_000)
+    (name,) = store_all(store, [plain(1)])
+    store.close()
+    tracemalloc.start()
+    try:
+        again = open_store(disk, MemoryCatalog())
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert again.recovery.rebuilt and peak_bytes < 50 << 20
+    began_s = time.process_time()
+    assert all([again.unconfirmed_bytes for _ in range(20)]), "as each heartbeat asks, on the loop"
+    assert time.process_time() - began_s < 1.0
+    assert confirm_all(again) == [name]
 
 
 def test_a_touch_that_was_compacted_away_still_keeps_late_deletes_off() -> None:
