@@ -82,8 +82,9 @@ class Placement:
         if difference is None or not difference.last:
             return
         named = {server for row in difference.rows for server in row.servers}
-        if named <= self._records.keys() and not named & self._replaced:
-            self._learned += self._table.take(difference)
+        if named <= self._records.keys() and not named & self._replaced and self._table.take(difference):
+            self._learned += 1
+            self._hang_up()
         self._session.take_epochs(0, difference.epoch)
 
     async def ready(self, deadline: float) -> None:
@@ -123,7 +124,19 @@ class Placement:
                 self._records = {record.server: record for record in new.servers}
                 taken = {record.address for record in new.servers if record.note != "lost"}
                 self._replaced = {one.server for one in new.servers if one.note == "lost" and one.address in taken}
+                self._hang_up()
         self._session.take_epochs(new.gc_epoch, new.pg_epoch)
+
+    def _hang_up(self) -> None:
+        """Close the connections to servers that are in no row any more. One that is gone for good would be dialled ten
+        times a second for as long as this mount lives."""
+        unused = set(self._callers)
+        for row in self._table.rows:
+            unused.difference_update(row.servers)
+            if not unused:
+                return
+        for server in unused:
+            self._callers.pop(server)[1].close()
 
     async def call(self, server: int, request: Any, data: Sequence[Any], timeout_s: float) -> Answer:
         """Ask one chunk server. UNREACHABLE too when the map does not know it."""

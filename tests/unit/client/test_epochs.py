@@ -374,3 +374,21 @@ async def test_a_server_that_is_back_with_another_key_is_dialled_anew() -> None:
         await placement.refresh(trio.current_time() + 10)
         await placement.call(1, None, (), 1)
     assert [call.args[0].public_key for call in dial.call_args_list] == ["old", "new"]
+
+
+@pytest.mark.parametrize("told_by", ["leader", "chunk server"])
+async def test_a_server_that_has_left_its_last_row_is_hung_up_on(told_by: str) -> None:
+    session, callers = mock.AsyncMock(take_epochs=mock.Mock()), {n: mock.AsyncMock(close=mock.Mock()) for n in (1, 2)}
+    placement = Placement(session, mock.AsyncMock(side_effect=lambda record: callers[record.server]))
+    records = tuple([api.ServerRecord(n, b"", f"s{n}", f"ipc://s{n}", "", "", 1.0, 0, "serving") for n in callers])
+    for epoch, table in enumerate([((1,), (1,)), ((2,), (2, 1)), ((2,), (2,))], 1):
+        assert not callers[1].close.called
+        if epoch == 1 or told_by == "leader":
+            session.call.return_value.body = api.ClusterMap(epoch, 1, 1, records, table)
+            await placement.refresh(trio.current_time() + 10)
+        else:
+            rows = tuple([GroupRow(group, epoch, row) for group, row in enumerate(table)])
+            placement.learn(TableDifference(place_of(epoch - 1), place_of(epoch), epoch, 2, rows))
+        for server in table[1]:
+            await placement.call(server, None, (), 1)
+    assert callers[1].close.called and not callers[2].close.called
