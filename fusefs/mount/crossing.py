@@ -108,8 +108,11 @@ class Crossings:
             self._effected(caller)
 
     def _given(self, ino: int) -> dict[int, float]:
+        """With the lock held. Lets go of old answers, or each invalidation would go through all that ever fitted."""
         since_s = self._clock_s() - QUEUE_S
-        return {thread: at_s for (one, thread), at_s in self._short.items() if one == ino and at_s > since_s}
+        while self._short and self._short[oldest := next(iter(self._short))] <= since_s:
+            del self._short[oldest]
+        return {thread: at_s for (one, thread), at_s in self._short.items() if one == ino}
 
     def _let_arrive(self, ino: int, in_thread: bool) -> None:
         """Sleep until short answers have been looked at. In the loop too: it is rare and brief, and who has to run
@@ -127,10 +130,9 @@ class Crossings:
             time.sleep(max(0.0, max(given.values()) + ARRIVAL_S - self._clock_s()))  # for those that cannot be seen
             for pause_s in pauses(given):
                 time.sleep(pause_s)
-            since_s = self._clock_s() - QUEUE_S
             with self._lock:
                 arrived = {((ino, thread), at_s) for thread, at_s in given.items()}
-                self._short = dict([one for one in self._short.items() if one[1] > since_s and one not in arrived])
+                self._short = dict([one for one in self._short.items() if one not in arrived])
 
     def _effected(self, caller: int) -> None:
         """What this thread of ours tells the kernel has made void what it ever will."""

@@ -267,3 +267,11 @@ async def test_a_short_answer_waits_for_an_invalidation_that_is_under_way(
         leave.set()
         caller.join()
     assert not crossings.refuses(5, 0, 4096, clock())
+
+
+def test_answers_of_long_ago_are_not_gone_through_for_each_invalidation(crossings: Crossings, clock: Clock) -> None:
+    assert all([crossings.protects(ino, 7, clock()) for ino in range(10, 1000)])
+    clock.now_s += QUEUE_S + 0.01
+    assert crossings.protects(6, 7, clock())
+    with crossings.invalidating(5):
+        assert list(crossings._short) == [(6, 7)]
