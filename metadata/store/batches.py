@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
 from metadata.raft.messages import Entry
@@ -11,7 +12,7 @@ from metadata.store.scan import segment_path
 from node.wire.limits import LOG_OPEN_FILES_MAX
 
 _GUESS_BYTES = 4096
-_BATCH_BYTES = 240  # what a batch takes in memory beside its entries
+_BATCH_BYTES = 300  # what a batch takes in memory beside its entries
 _ENTRY_BYTES = 120  # what an entry takes beside its data
 
 Read = Callable[[int, int], bytes]
@@ -25,7 +26,8 @@ class Batches:
         self._disk = disk
         self._path = path
         self.bytes_max = cache_bytes
-        self._cache: dict[int, tuple[Sequence[Entry], int]] = {}  # oldest first; each with the bytes it counts for
+        # Oldest first; each with the bytes it counts for. A dict finds its first only behind all that were taken out
+        self._cache: OrderedDict[int, tuple[Sequence[Entry], int]] = OrderedDict()
         self._files: dict[int, File] = {}
         self.cached_bytes = 0
 
@@ -35,7 +37,7 @@ class Batches:
         self._cache[position] = (entries, size)
         self.cached_bytes += size
         while self.cached_bytes > self.bytes_max and len(self._cache) > 1:
-            _, size = self._cache.pop(next(iter(self._cache)))
+            _, (_, size) = self._cache.popitem(last=False)
             self.cached_bytes -= size
 
     def get(self, position: int, current: int, read_current: Read) -> Sequence[Entry] | None:
