@@ -76,18 +76,22 @@ def lock_holder(path: Path) -> int | None:
 
 def _holds(pid: int, lock: os.stat_result) -> bool:
     """Whether the kernel confirms what the file says. Else root would signal whomever a user writes there, or who has
-    the number here that the holder has in its container."""
-    process = Path(f"/proc/{pid}")
+    the number here that the holder has in its container.
+
+    Linux does not list a lock that a FUSE filesystem keeps. So it is enough that the process has the file open, where
+    the file's owner could signal that process himself."""
+    process, entitled = Path(f"/proc/{pid}"), False
     try:
+        entitled = lock.st_uid in (0, process.stat().st_uid)
         for thread in (process / "task").iterdir():  # the first may have ended, and shows no descriptors then
             for name in _names_in(thread / "fdinfo"):
                 with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # closed meanwhile
-                    locked = b"FLOCK" in (thread / "fdinfo" / name).read_bytes()
-                    if locked and os.path.samestat((thread / "fd" / name).stat(), lock):
+                    info = (thread / "fdinfo" / name).read_bytes()  # first: a stat(2) of any file might hang
+                    likely = b"FLOCK" in info or (entitled and b"\nino:\t%d\n" % lock.st_ino in info)
+                    if likely and os.path.samestat((thread / "fd" / name).stat(), lock):
                         return True
     except PermissionError:  # it does not tell us: then only who could signal that process himself is believed
-        with contextlib.suppress(OSError):
-            return lock.st_uid in (0, process.stat().st_uid)
+        return entitled
     except OSError:
         pass
     return False

@@ -20,6 +20,7 @@ from typing import IO
 
 import pytest
 
+from node.host.lock import LivenessLock, lock_holder
 from tests.harness import LONG, Cluster, seed, wait_for
 
 # Locks a file as it is told, says so, and waits: argv is the path, flock|lockf, the operation and perhaps a length
@@ -373,6 +374,17 @@ while time.monotonic() < end:
     os.pwrite(told, b"%d" % (size + 1), 0)
     fcntl.flock(fd, fcntl.LOCK_UN)
 """
+
+
+def test_the_holder_of_a_liveness_lock_on_a_mount_is_named(work: Path) -> None:
+    """Linux does not list locks that a FUSE filesystem keeps, and a cluster on such a one could not be stopped."""
+    with LivenessLock(work / "lock"):
+        assert lock_holder(work / "lock") == os.getpid()
+        os.chown(work / "lock", os.getuid() or 1, -1)
+        assert lock_holder(work / "lock") == (os.getpid() if os.getuid() else 0), "not root's on the word of a user"
+        (work / "lock").write_text(f"{os.getppid()}\n")
+        os.chown(work / "lock", os.getuid(), -1)
+        assert lock_holder(work / "lock") == 0
 
 
 def test_who_reads_under_a_lock_sees_all_of_it_on_a_busy_machine(work: Path, other: Path, tmp_path: Path) -> None:
