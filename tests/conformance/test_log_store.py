@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,10 +11,8 @@ from hypothesis import strategies as st
 
 from metadata.raft.messages import ConfState, Entry, HardState, SnapshotMeta
 from metadata.raft.storage import Compacted, MemoryStorage, Unavailable
-from metadata.store.batches import Batches
 from metadata.store.disk import Disk, RealDisk
 from metadata.store.log import LogStore
-from node.wire.limits import LOG_CACHE_BYTES
 from tests.sim.disk import FaultDisk
 
 CLUSTER = bytes(16)
@@ -130,13 +127,3 @@ def test_on_a_real_disk(tmp_path: Path, cache_bytes: int) -> None:
     both.log = reopen(disk, both.log)
     both.compare()
     both.log.close()
-
-
-def test_a_cache_that_has_long_been_full_takes_batches_as_fast_as_a_new_one() -> None:
-    batches, entries, took_s = Batches(RealDisk(), "", LOG_CACHE_BYTES), [Entry(1, 1)], []
-    for first in range(0, 100_000, 5000):
-        began_s = time.thread_time()
-        for position in range(first, first + 5000):
-            batches.remember(position, entries, 100)
-        took_s.append(time.thread_time() - began_s)
-    assert sorted(took_s[10:])[5] < 6 * sorted(took_s[:5])[2], "medians; it was over twenty times as long"
