@@ -7,11 +7,12 @@ file is whole exactly where all pages behind its end are in that list. Knows the
 
 from __future__ import annotations
 
+import errno
 import os
 import struct
 import sys
 from collections.abc import Iterator
-from mmap import PAGESIZE
+from mmap import PAGESIZE, mmap
 from pathlib import Path
 from typing import NamedTuple
 
@@ -49,10 +50,18 @@ def check_machine() -> None:
 
 def allocate_lock(path: Path) -> None:
     """Give a lock file its first page, before it is opened. LMDB writes that through a map: on a full disk it is killed
-    by SIGBUS, where this raises OSError."""
+    by SIGBUS, where this raises OSError. So it does, with a reason that can be understood, where the file cannot be
+    mapped."""
     with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "rb") as file:
-        if not os.fstat(file.fileno()).st_blocks:
+        status = os.fstat(file.fileno())
+        if not (status.st_blocks and status.st_size):
             os.posix_fallocate(file.fileno(), 0, PAGESIZE)
+        try:
+            mmap(file.fileno(), 1).close()
+        except OSError as error:
+            if error.errno != errno.ENODEV:
+                raise
+            raise OSError(error.errno, "its filesystem has no shared mmap(2), which a server needs", path) from None
 
 
 def read_through(*paths: Path) -> None:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import lmdb
 import pytest
 
 from node.host.exitcodes import UsageError
-from node.host.lmdbfile import check_machine, is_cut_off
+from node.host.lmdbfile import allocate_lock, check_machine, is_cut_off
 
 PAGE_BYTES = 4096
 
@@ -85,3 +87,10 @@ def test_what_is_no_lmdb_file_is_for_lmdb_to_refuse(tmp_path: Path) -> None:
     path = tmp_path / "data.mdb"
     path.write_bytes(b"x" * 3 * PAGE_BYTES)
     assert not is_cut_off(path)
+
+
+def test_a_filesystem_without_shared_mappings_is_named_as_the_reason(tmp_path: Path) -> None:
+    allocate_lock(tmp_path / "lock")
+    refusing = mock.patch("node.host.lmdbfile.mmap", side_effect=OSError(errno.ENODEV, "No such device"))
+    with refusing, pytest.raises(OSError, match="has no shared mmap.*/lock"):
+        allocate_lock(tmp_path / "lock")
