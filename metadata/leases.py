@@ -41,7 +41,7 @@ lease has ended are fenced.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Sequence
 
 from metadata.debts import Debt, Debts, Fire, Recall
@@ -88,6 +88,7 @@ class LeaseTable:
         self._pending: dict[int, list[int]] = {}  # inode -> sessions with mutations of it that are not applied yet
         self._applying: dict[int, list[Fire]] = {}  # inode -> who waits until nothing is pending
         self._behind: dict[int, int] = {}  # inode that one of them is about -> the inode that he waits at
+        self._wanted: Counter[int] = Counter()  # inode -> how many mutations of it wait for acknowledgements
         self.cooling = Cooling()
         self._turns = Turns()
         self.slices = TimeSlices()
@@ -125,6 +126,7 @@ class LeaseTable:
         self._pending.clear()
         self._applying.clear()
         self._behind.clear()
+        self._wanted.clear()
         self.cooling.clear()
         self._turns.clear()
         self.slices.clear()
@@ -213,6 +215,7 @@ class LeaseTable:
                 len(self.holdings.holders(ino)) > 1
                 or (ino in self._pending and any(other != session for other in self._pending[ino]))
                 or ino in self._behind  # who waits would have to take it back, and then to queue anew
+                or ino in self._wanted
                 or self._unsettled.get(ino, (session, 0))[0] != session
                 or (self.cooling.bars(ino, session, now_s) and not self.slices.entitles(ino, session))
                 or (sliced and self.slices.reserved(ino, session, now_s))
@@ -476,6 +479,19 @@ class LeaseTable:
                     self._behind = {one: at for one, at in self._behind.items() if at != ino}
                     for fire in waiting:
                         fire()
+
+    def wait_paid(self, debts: set[Debt], fire: Fire, about: Collection[int]) -> None:
+        """Call ``fire`` when these are paid. Until then nobody gets exclusively what the waiter is ``about``: else each
+        of two busy owners might have his inode again by the time that the other one has given his back."""
+
+        def paid() -> None:
+            self._wanted.subtract(about)
+            for ino in [ino for ino in about if not self._wanted[ino]]:
+                del self._wanted[ino]
+            fire()
+
+        self._wanted.update(about)
+        self.debts.wait(debts, paid)
 
     def applying(self, inos: Iterable[int]) -> int:
         """One of the inodes with a mutation under way; 0: there is none."""

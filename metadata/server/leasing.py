@@ -376,7 +376,7 @@ class Leasing:
                 self._send(*recall)
             debts |= table.debts.unsaid(concerned.inos, session)
         if debts:
-            table.debts.wait(debts, self._park(call, partial(then, told=True)))
+            table.wait_paid(debts, self._park(call, partial(then, told=True)), concerned.inos)
             return True
         return False
 

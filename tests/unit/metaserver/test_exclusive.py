@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from metadata import api
 from metadata.leases import LeaseTable
 from metadata.server.leasing import NOTHING, Concerned, Leasing, concerned
+from metadata.sharing.turns import LONG
 from metadata.state.machine import Outcome
 from node.wire.errors import Code, FsError
 from node.wire.limits import RECALLS_BITS
@@ -354,6 +355,27 @@ def test_who_waits_in_a_directory_keeps_his_place_at_what_he_moves() -> None:
     assert withheld(api.SetAttr(INO, mode=0), B)
     table.unpend(C, [directory])
     assert tried == [A, B] and give(table, B)
+
+
+def test_who_waits_for_two_owners_does_not_take_from_them_in_turns() -> None:
+    """Each is busy in a directory, and would have it again before the other one has brought his journal."""
+    leasing, other = leading(), INO + 1
+    table, proposed = leasing.table, list[int]()
+    about = Concerned((INO, other), ())
+
+    def submit(call: Any, told: bool = False) -> None:
+        if not leasing.withholds(call, about, C, submit):
+            proposed.append(C)
+
+    assert give(table, A) and table.grant(B, [other], 0.0) and table.own(B, [other], 0.0) == ()
+    submit(SimpleNamespace(expired=False))
+    table.debts.acknowledge(*table.debts.outstanding(A)[0][:2])
+    for _ in range(LONG):
+        table.come([INO], A, 0.0)
+    assert not table.cooling.bars(INO, A, 0.0)
+    assert not give(table, A), "it is nobody's alone meanwhile"
+    table.debts.acknowledge(*table.debts.outstanding(B)[0][:2])
+    assert proposed == [C] and give(table, A)
 
 
 def test_what_is_kept_is_told_to_this_leader_and_before_its_term_is_named() -> None:
