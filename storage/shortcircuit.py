@@ -111,7 +111,7 @@ class SegmentReader:
         the last call. Return how many are left. To close the last descriptor of a removed file takes long."""
         with self._lock:
             files, read, self._read = dict(self._files), self._read, set()
-        idle = [number for number, file in files.items() if number not in read or file.removed()]
+        idle = [number for number, file in files.items() if number not in read or _gone(file)]
         with self._lock:  # ``files`` has them until this is free again; each closes when the last reader lets it go
             for number in idle:
                 self._files.pop(number, None)
@@ -135,3 +135,11 @@ class SegmentReader:
             surplus = self._files.popitem(last=False) if len(self._files) > SHORT_CIRCUIT_FILES_MAX else None
         del surplus  # closes it, which no other thread shall wait for
         return file
+
+
+def _gone(file: SystemFile) -> bool:
+    """Whether it was removed, or its disk has failed: nothing more is read there either."""
+    try:
+        return file.removed()
+    except OSError:
+        return True

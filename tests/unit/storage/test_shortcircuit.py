@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -211,3 +213,15 @@ def test_a_directory_has_an_absolute_path() -> None:
         with pytest.raises(FsError) as failure:
             SegmentReader(path, b"")
         assert failure.value.code == Code.INVALID
+
+
+def test_a_removed_file_is_closed_on_a_disk_that_has_failed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """XFS answers so once it has shut down. The error would end the mount that reads there."""
+    store, block = open_store(tmp_path), put(DATAS[1])
+    commit(store, block)
+    reader, where = SegmentReader(str(tmp_path / "segments"), store.identity), place(store, block.block)
+    reader.check(where)
+    (tmp_path / "segments" / segment_name(where.segment)).unlink()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fstat", Mock(side_effect=OSError(errno.EIO, "the disk has failed")))
+        assert reader.tidy() == 0
