@@ -28,6 +28,7 @@ from fusefs.client.leases import BARRED_MAX, Leases, Ticket
 from fusefs.client.marks import Marks
 from fusefs.client.options import ClientOptions
 from fusefs.client.recalls import Recalls
+from fusefs.client.tasks import dispensable
 from fusefs.client.window import Window
 from metadata import api
 from node.wire.errors import Code, FsError
@@ -133,7 +134,7 @@ class Registration(ABC):
         await self._open()
         await self.renew()  # learns the leader's term
         if self._options.process:
-            self._nursery.start_soon(end_dead_sessions, self, self._gone)
+            self._nursery.start_soon(dispensable, end_dead_sessions, self, self._gone)
         self._nursery.start_soon(self._watch)
         task_status.started()
         while True:

@@ -13,6 +13,7 @@ import trio
 
 from fusefs.client.caller import Caller
 from fusefs.client.options import Peer
+from fusefs.client.tasks import dispensable
 from metadata.api import GetStatus, StatusReply
 from node.wire.errors import FsError
 from node.wire.limits import SESSION_RENEW_S
@@ -38,7 +39,7 @@ class Roster:
         task_status.started()
         while True:
             await trio.sleep(SESSION_RENEW_S)
-            await self.refresh()
+            await dispensable(self.refresh)
 
     async def refresh(self) -> None:
         """Ask one member after the other until one answers, and take its word."""

@@ -222,7 +222,7 @@ class ShortCircuit:
         self._untidy = True
         if not self._tidying:
             self._tidying = True
-            self._nursery.start_soon(self._tidy)
+            self._nursery.start_soon(dispensable, self._tidy)
 
     async def _tidy(self) -> None:
         """Let go of what is not read any more; ends when no file is open."""

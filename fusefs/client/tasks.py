@@ -13,7 +13,7 @@ log = logging.getLogger(__name__)
 
 
 async def dispensable(work: Callable[..., Awaitable[object]], *arguments: object) -> None:
-    """Do what only makes things faster. A bug in that must not end the mount, with all that it has not brought."""
+    """Do what no promise rests on. A bug in that must not end the mount, with all that it has not brought."""
     try:
         await work(*arguments)
     except Exception:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -16,6 +18,7 @@ from metadata import api
 from node.rpc.memory import MemoryTransport
 from node.rpc.server import Call, Server
 from node.wire.errors import Code, FsError
+from node.wire.limits import SESSION_RENEW_S
 from node.wire.types import ROOT_INO
 from storage import api as storage
 
@@ -71,6 +74,29 @@ async def test_over_connections_that_break() -> None:
             assert len(world.machine.sessions()) == 1
         assert not world.machine.sessions()
     world.check()
+
+
+@pytest.mark.logs_exceptions
+@pytest.mark.parametrize(
+    "chore", ["roster.Roster.refresh", "registration.end_dead_sessions", "shortcircuit.ShortCircuit._tidy"]
+)
+async def test_a_bug_in_a_chore_costs_no_data(
+    chore: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """A task that fails ends the connections too, so that nothing could be flushed."""
+    world, transport, bug = World(), MemoryTransport(), AsyncMock(side_effect=ZeroDivisionError)
+    monkeypatch.setattr(f"fusefs.client.{chore}", bug)
+    options = replace(OPTIONS, process="known")
+    async with served(world, transport) as cluster:
+        async with open_volume(cluster, keys=None, mount="/m", options=options, transport=transport) as volume:
+            handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+            await volume.write(handle, 0, b"dirty")
+            if chore.endswith("tidy"):
+                volume._blocks.short._keep_tidy()
+            await trio.sleep(2 * SESSION_RENEW_S)
+        assert bug.called
+        async with world.mount() as other:
+            assert await contents(other, attr.ino) == b"dirty"
 
 
 async def test_errors_come_out_as_they_are() -> None:
