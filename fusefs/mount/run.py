@@ -407,7 +407,10 @@ class _Kernel:
 
     async def _loop(self, done: trio.CancelScope) -> None:
         workers_max = WORKERS_MAX if self._loop_of_ours is None else WORKERS_ADMITTED_MAX
-        await pyfuse3.main(min_tasks=WORKERS_MIN, max_tasks=workers_max)
+        try:
+            await pyfuse3.main(min_tasks=WORKERS_MIN, max_tasks=workers_max)
+        except* ConnectionAbortedError:  # pyfuse3's own loop: a read has crossed the end, also of a plain umount(8)
+            pass
         done.cancel()
 
     def _roomy(self) -> bool:

@@ -66,6 +66,15 @@ failing = sys.argv.pop()
 launch.Announcer.serving = lambda *_: setattr(table, failing, fail)
 raise SystemExit(main.main())
 """
+# Its read of the device takes a request just as the connection ends.
+CROSSED = """
+from fusefs.mount import main, run
+async def serve(real=run.pyfuse3.main, **named):
+    await real(**named)
+    raise ExceptionGroup("workers", [ConnectionAbortedError(103, "fuse_session_receive_buf failed")])
+run.pyfuse3.main = serve
+raise SystemExit(main.main())
+"""
 # It looks often after the processes beside it, and at first none is to be had in their place.
 WATCHFUL = """
 import subprocess
@@ -170,6 +179,12 @@ def test_a_mount_that_cannot_unmount_flushes_all_the_same(made: Cluster, tmp_pat
             assert "everything is durable" in process.communicate(timeout=30)[1] and process.returncode == 0
     finally:
         run("umount", "-l", tmp_path, check=False)
+
+
+def test_the_stock_loop_takes_a_read_that_crosses_the_end_for_the_end(made: Cluster, tmp_path: Path) -> None:
+    with serving(CROSSED, made, tmp_path, "-o", "loop=stock") as process:
+        table.unmount(str(tmp_path))
+        assert "everything is durable" in process.communicate(timeout=30)[1] and process.returncode == 0
 
 
 def test_the_processes_beside_a_mount_are_replaced_when_they_are_killed(made: Cluster, tmp_path: Path) -> None:
