@@ -9,12 +9,11 @@ import pyfuse3
 from fusefs.mount.attributes import statfs_of
 from fusefs.mount.errors import handler
 from fusefs.mount.handlers.attributes import AttributeHandlers
+from fusefs.mount.handlers.base import QUIET
 from fusefs.mount.handlers.directories import DirectoryHandlers
 from fusefs.mount.handlers.files import FileHandlers
 from fusefs.mount.handlers.names import NameHandlers
 from fusefs.mount.handlers.plain import PlainAnswers
-
-QUIET = ("flush", "getxattr", "readdir", "getattr", "lookup", "write", "lazy", "plain")  # as the extension counts
 
 
 class Operations(NameHandlers, AttributeHandlers, FileHandlers, DirectoryHandlers, PlainAnswers):

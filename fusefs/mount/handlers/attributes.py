@@ -14,7 +14,7 @@ from fusefs.client.fileio import CAPABILITY, is_setid
 from fusefs.mount.attributes import entry_of, permitted, storable_time
 from fusefs.mount.errors import handler
 from fusefs.mount.groups import may_override
-from fusefs.mount.handlers.base import Handlers
+from fusefs.mount.handlers.base import QUIET, Handlers
 from fusefs.mount.rights import check_access, in_group
 from fusefs.mount.xattrs import ACLS, TRUSTED, check_xattr
 from metadata import acl
@@ -23,6 +23,7 @@ from node.wire.errors import Code, FsError
 
 ASKED_MAX = 4  # times for one reader's size, while other reads find the file shorter: theirs may be the older word
 SETID = stat.S_ISUID | stat.S_ISGID
+_QUIET_GETXATTR = QUIET.index("getxattr")
 
 R = TypeVar("R")
 
@@ -34,9 +35,10 @@ class AttributeHandlers(Handlers):
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         of_reader, asked_s = self.of_reader(), self._crossings.asked_s()  # before anything is awaited
         self._heard(ctx)
+        acls_told = self._acls_told()
         if self.moves is not None and self.moves.expects(ctx.pid, inode):
             await self.moves.follow(ctx.pid, inode)
-        cache, acls_told, sizes = self.cache, self.kernel.acls_told, self.kernel.sizes(inode)
+        cache, sizes = self.cache, self.kernel.sizes(inode)
         shown, truncated, marked = sizes.shown, sizes.truncations, None
         for _ in range(ASKED_MAX):
             truncations = self.kernel.sizes(inode).truncations
@@ -74,13 +76,19 @@ class AttributeHandlers(Handlers):
                 break
         if truncated == sizes.truncations:  # else the reply is void
             self._shortens(attr, ctx.pid, shown)
-        if acls_told == self.kernel.acls_told:  # it has forgotten them before it asked
+        if acls_told == self._acls_told():  # it has forgotten them before it asked
             self.kernel.acls_hold(attr)
         attr_s = 0.0 if cache is None else cache.attr_s(attr, ctx.pid)
         if marked is not None:
             attr_s = 0.0
         sizes.lags = not attr_s and (cache is None or not cache.knows_end(attr))
         return entry_of(attr, attr_s)
+
+    def _acls_told(self) -> int:
+        """Grows with each answer about an access control list. The extension denies extended attributes by itself, and
+        counts those answers together, whichever was asked for."""
+        quiet = self.quiet_answers()
+        return self.kernel.acls_told + (quiet[_QUIET_GETXATTR] if quiet else 0)
 
     @handler
     async def setattr(

@@ -50,6 +50,8 @@ if TYPE_CHECKING:
     from fusefs.client.handles import Handle
     from fusefs.client.volume import Volume
 
+QUIET = ("flush", "getxattr", "readdir", "getattr", "lookup", "write", "lazy", "plain")  # as the extension counts
+
 
 class Handlers(pyfuse3.Operations):
     """Of one volume. ``dropper`` is told of pages that the kernel would keep wrongly."""

@@ -23,6 +23,7 @@ from fusefs.mount.attributes import entry_of, missing_entry
 from fusefs.mount.caching import KernelCache
 from fusefs.mount.crossing import Crossings
 from fusefs.mount.endured import LONG_S
+from fusefs.mount.handlers.base import QUIET
 from fusefs.mount.incapable import Incapable
 from fusefs.mount.operations import Operations
 from metadata import acl, api
@@ -35,7 +36,7 @@ from tests.unit.state.test_acl import value
 
 from .test_incapable import Table
 from .test_lazy import mounted
-from .test_operations import FakeDropper
+from .test_operations import CTX, FakeDropper
 
 NAMES = (b"a", b"b", b"link", b"directory", b"missing", b".", b"..", b"n" * 256)
 XATTRS = (None, b"user.x", b"user.", b"other", acl.ACCESS)
@@ -266,3 +267,20 @@ async def test_a_page_is_not_believed_from_a_name_on_that_is_being_looked_up(
             meanwhile = await believed()
             slow.opened.set()
         assert meanwhile == [b"a"] and b"c" in await believed()
+
+
+@pytest.mark.parametrize("answered", [False, True])
+async def test_no_list_is_taken_for_forgotten_that_the_extension_has_denied_meanwhile(answered: bool) -> None:
+    """The kernel forgets lists before it asks for attributes, and keeps what it is told of them while it waits."""
+    async with mounted(World(alone=True)) as (operations, _, ino):
+        volume, counts = operations.volume, dict.fromkeys(QUIET, 0)
+        operations.quiet_answers, real = lambda: tuple(counts.values()), volume.getattr
+
+        async def late(ino: int) -> api.Attr:
+            counts["getxattr"] += answered
+            await volume.setxattr(ino, acl.ACCESS, value(6, 0, 4, 4, 0))  # to the kernel, another mount does this
+            return await real(ino)
+
+        with mock.patch.object(volume, "getattr", late):
+            entry = await operations.getattr(ino, CTX)
+        assert operations.kernel.acls_lag(await real(ino)) == answered == (not entry.attr_timeout)
