@@ -9,6 +9,10 @@ from __future__ import annotations
 import ctypes
 import logging
 import os
+import threading
+from collections.abc import Callable
+
+from node.wire.limits import UTAB_WAIT_S
 
 log = logging.getLogger(__name__)  # as in ``table``
 
@@ -32,13 +36,28 @@ def note(source: str, mount: str, netdev: bool) -> None:
 
     mount(8) adds nothing to an entry that is there. Where systemd does not find ``_netdev`` in it, it takes the mount
     for a local one whatever fstab says, and ends it after the network."""
-    forget(mount)  # what a killed process has left
-    _change(mount, source, _HELPER + (b",_netdev" if netdev else b""))
+
+    def replace() -> None:
+        _change(mount, None)  # what a killed process has left
+        _change(mount, source, _HELPER + (b",_netdev" if netdev else b""))
+
+    _briefly(replace)
 
 
 def forget(mount: str) -> None:
     """The mount has ended."""
-    _change(mount, None)
+    _briefly(lambda: _change(mount, None))
+
+
+def _briefly(work: Callable[[], None]) -> None:
+    """libmount waits for a lock that any user may take and keep. Then the change is made late, or never."""
+    thread = threading.Thread(target=work, name="utab", daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:  # no thread is to be had
+        work()
+    else:
+        thread.join(UTAB_WAIT_S)
 
 
 def _change(mount: str, source: str | None, options: bytes = b"") -> None:

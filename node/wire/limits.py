@@ -242,6 +242,7 @@ SEALED_BYTES_MAX = 256 * MIB  # of a database: a larger one is not read through 
 CHECKED_ROWS_MAX = 200_000  # a database of up to so many is verified at each start
 THREAD_RETRY_S = 0.05  # where the host allows no further thread
 HELPER_AGAIN_S = 10.0  # until a process beside a mount is started again, at most
+UTAB_WAIT_S = 2.0  # for the table of libmount to be changed
 STDERR_WAIT_S = 0.25  # for a line of the log to be written; after that none is waited for until all are
 STDERR_BYTES_MAX = 1 * MIB  # of lines that wait; further ones are counted and left out
 STARTING_TELL_S = 10.0  # a server that takes long to start says so often that it gets on

@@ -7,6 +7,8 @@ import fcntl
 import os
 import shutil
 import signal
+import subprocess
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import Mock
@@ -326,3 +328,29 @@ def test_root_unmounts_nothing_through_a_link(tmp_path: Path) -> None:
     (tmp_path / "his").symlink_to("srv")
     with pytest.raises(OSError, match="symbolic link"):
         table.unmount(str(tmp_path / "his" / "data"))
+
+
+LOCKED_OUT = """
+import fcntl, os, threading
+from fusefs.mount import utab
+utab.note("source", "/a", netdev=False)
+utab.UTAB_WAIT_S = 0.01
+with open(os.environ["LIBMOUNT_UTAB"] + ".lock") as lock:
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    utab.forget("/a")
+    utab.note("source", "/b", netdev=False)
+for late in set(threading.enumerate()) - {threading.main_thread()}:
+    late.join()
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root changes the table of libmount")
+def test_nobody_holds_a_flush_up_by_the_lock_of_libmount(tmp_path: Path) -> None:
+    """Any user may take it. In a new process: libmount ignores the environment of one that has changed its user."""
+    path = tmp_path / "utab"
+    with subprocess.Popen([sys.executable, "-c", LOCKED_OUT], env={**os.environ, "LIBMOUNT_UTAB": str(path)}) as child:
+        try:
+            assert child.wait(10) == 0
+        finally:
+            child.kill()
+    assert "TARGET=/a " not in path.read_text() and "TARGET=/b " in path.read_text()
