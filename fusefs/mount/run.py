@@ -275,6 +275,7 @@ class _Kernel:
         self._brought = False  # it has handed over all
         self._guard: Guard | None = None
         self._lister: Lister | None = None
+        self._lists = False  # there is to be one
         self._loop_of_ours = Loop(WORKERS_MAX) if plan.options.fast_loop else None
         if self._loop_of_ours is not None:
             self._crossings.idle_s = self._loop_of_ours.idle_s
@@ -464,10 +465,12 @@ class _Kernel:
             self._volume.caches(cache)
             operations.cache = cache
             operations.store = self._notifier.store
-            if options.statahead and options.cache_names and self._device and os.geteuid() == 0:
-                self._list_ahead()
+            self._lists = options.statahead and options.cache_names and bool(self._device) and os.geteuid() == 0
+            self._list_ahead()
 
     def _list_ahead(self) -> None:
+        if not self._lists or self._lister is not None:
+            return
         try:
             self._lister = Lister(self._plan.mount, self._device)
         except OSError as error:
@@ -483,6 +486,7 @@ class _Kernel:
             for helper in self._guard, self._lister:
                 if helper is not None:
                     helper.renew()
+            self._list_ahead()
 
     async def _watch_inside(self, names: KernelNames) -> None:
         """See whether something is mounted inside, or an overlayfs shows what is: forgetting all names would take it

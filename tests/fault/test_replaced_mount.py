@@ -201,6 +201,14 @@ def test_the_processes_beside_a_mount_are_replaced_when_they_are_killed(made: Cl
     assert process.returncode == 0 and not any(map(alive, second))
 
 
+def test_processes_that_were_not_to_be_had_at_the_start_come_later(made: Cluster, tmp_path: Path) -> None:
+    made.mounts.append(tmp_path)
+    with serving(WATCHFUL.replace("(3, 4)", "(1, 2, 3, 4)"), made, tmp_path) as process:
+        wait_for(lambda: len(children(process.pid)) == 2, 10, "both processes")
+        process.terminate()
+        process.communicate(timeout=30)
+
+
 @pytest.mark.parametrize("kernel", ["new", "old", "refusing"])
 @pytest.mark.parametrize("dead", [1, 2])
 def test_nothing_dead_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kernel: str, dead: int) -> None:
