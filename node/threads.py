@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -22,3 +23,20 @@ async def in_thread(work: Callable[..., T], *arguments: Any, **options: Any) -> 
             if str(error) != "can't start new thread":
                 raise
         await trio.sleep(THREAD_RETRY_S)
+
+
+def has_threads(count: int) -> bool:
+    """Whether so many more can be started just now."""
+    over, started = threading.Event(), list[threading.Thread]()
+    try:
+        for _ in range(count):
+            thread = threading.Thread(target=over.wait)
+            thread.start()
+            started.append(thread)
+        return True
+    except RuntimeError:
+        return False
+    finally:
+        over.set()
+        for thread in started:
+            thread.join()

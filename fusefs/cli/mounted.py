@@ -38,7 +38,10 @@ def interruptibly(call: Callable[..., T], *arguments: object) -> T:
         except Exception as error:
             outcome.put(error)
 
-    threading.Thread(target=run, daemon=True).start()
+    try:
+        threading.Thread(target=run, daemon=True).start()
+    except RuntimeError:  # no thread is to be had: Ctrl-C then waits for the call
+        run()
     if isinstance(result := outcome.get(), Exception):
         raise result
     return result[0]

@@ -17,6 +17,7 @@ from node.rpc.client import Connection
 from node.rpc.context import Transport
 from node.rpc.names import Name, host_name
 from node.rpc.security import CurveKeys
+from node.threads import has_threads
 from node.wire.catalogue import Catalogue
 from node.wire.errors import REFUSALS, Code, FsError
 from storage.api import CATALOGUE as STORAGE
@@ -24,6 +25,7 @@ from storage.api import GetServerStatus, ServerStatus
 
 ASK_TIMEOUT_S = 2.0
 ROLES_TIMEOUT_S = 0.5  # ``down`` waits so long for a member that is dead
+ASKING_THREADS = 16  # twice what it takes to ask, with those of libzmq
 REACHED_TIMES = 2.5  # as long where somebody is there: connection, handshake and question take seven round trips
 NAME_S = 12.0  # a resolver waits 5 s for each name server that is dead
 
@@ -134,7 +136,11 @@ async def ask_one(connection: Connection, request: Any, timeout_s: float) -> Any
 
 
 def with_voters_only(config: ClusterConfig, keys: CurveKeys | None) -> ClusterConfig:
-    """cluster.toml does not say who votes. A learner that lives says so itself, and a leader knows all. Blocks."""
+    """cluster.toml does not say who votes. A learner that lives says so itself, and a leader knows all. Blocks.
+
+    Nobody is asked while threads are short: libzmq aborts the process where it gets none."""
+    if not has_threads(ASKING_THREADS):
+        return config
     with ThreadPoolExecutor(1) as thread:  # ``up`` comes here with a loop of its own running
         answers = thread.submit(lambda: trio.run(ask_all, config, keys, ROLES_TIMEOUT_S)).result()
     replies = [reply for reply in answers.members.values() if isinstance(reply, StatusReply)]

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import os
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from fusefs.cli import cmd_down, umount_helper, unmounting
 from fusefs.cli.create import Flags, create_cluster
 from fusefs.cli.layout import Layout, layout_of
+from fusefs.cli.mounted import interruptibly
 from fusefs.cli.output import Failure, Output
 from fusefs.cli.processes import Ending
 from fusefs.cli.query import Answers
@@ -152,3 +155,26 @@ def test_who_waits_for_a_mount_in_another_container_is_told_to_end_it_there(
 
     monkeypatch.setattr(Ending, "wait", wait)
     assert cmd_down.bring_down(layout, Output())["unmounted"] == ["/there"]
+
+
+@pytest.mark.parametrize("spare", [0, 3])
+def test_a_lack_of_threads_keeps_nothing_from_being_stopped(
+    spare: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Members must not be asked then: libzmq aborts the process where it gets none."""
+    layout, threads, real = layout_of(tmp_path / "d"), list[threading.Thread](), threading.Thread.start
+    create_cluster(layout, Flags())
+    layout.run.mkdir(exist_ok=True)
+    layout.pid("metadata-1").touch()
+
+    def start(thread: threading.Thread) -> None:
+        if sum(one.is_alive() for one in threads) >= spare:
+            raise RuntimeError("can't start new thread")
+        threads.append(thread)
+        real(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start)
+    monkeypatch.setattr("fusefs.cli.query.ask_all", Mock(side_effect=AssertionError("aborted")))
+    unmounting.warn_of_dead_servers(layout, Output())
+    assert "metadata-1" in capsys.readouterr().err
+    assert interruptibly(int, "3") == 3
