@@ -9,12 +9,12 @@ import threading
 import time
 from collections.abc import Iterator
 
-from node.wire.limits import STARTING_SILENT_MAX, STARTING_TELL_S
+from node.wire.limits import NOTIFY_WAIT_S, STARTING_SILENT_MAX, STARTING_TELL_S
 
 
 def ready(status_text: str = "") -> None:
-    """The service serves."""
-    _send("READY=1" + (f"\nSTATUS={_line(status_text)}" if status_text else ""))
+    """The service serves. Only this waits for a manager that does not read, which would else give the start up."""
+    _send("READY=1" + (f"\nSTATUS={_line(status_text)}" if status_text else ""), patient=True)
 
 
 def status(text: str) -> None:
@@ -74,12 +74,13 @@ def _line(text: str) -> str:
     return text.replace("\n", " ")
 
 
-def _send(message: str) -> None:
+def _send(message: str, *, patient: bool = False) -> None:
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address.startswith(("/", "@")):
         return
     if address.startswith("@"):
         address = "\0" + address[1:]  # the abstract name space
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
+        sock.settimeout(None if patient else NOTIFY_WAIT_S)
         sock.connect(address)
         sock.send(message.encode(errors="replace"))

@@ -245,6 +245,7 @@ HELPER_AGAIN_S = 10.0  # until a process beside a mount is started again, at mos
 UTAB_WAIT_S = 2.0  # for the table of libmount to be changed
 STDERR_WAIT_S = 0.25  # for a line of the log to be written; after that none is waited for until all are
 STDERR_BYTES_MAX = 1 * MIB  # of lines that wait; further ones are counted and left out
+NOTIFY_WAIT_S = 1.0  # for a service manager whose socket is full; then the word is left out
 STARTING_TELL_S = 10.0  # a server that takes long to start says so often that it gets on
 STARTING_SILENT_MAX = 6  # and may fail to so many times
 BACKUP_LOOK_S = 1.0  # whether the only voter needs a new backup of its state

@@ -14,6 +14,7 @@ import socket
 import subprocess
 import sys
 import syslog
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -224,6 +225,23 @@ def test_a_start_is_waited_for_only_while_it_gets_on(manager: socket.socket) -> 
             while True:
                 said.append(manager.recv(500))
     assert set(said) == {b"EXTEND_TIMEOUT_USEC=60000"} and len(said) < 8
+
+
+def test_a_manager_that_does_not_read_holds_no_stop_up(manager: socket.socket, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As ``fusefs up`` after Ctrl-Z. That the service is ready is said only once, so that must not be lost."""
+    monkeypatch.setattr(notify, "NOTIFY_WAIT_S", 0.01)
+    with contextlib.suppress(BlockingIOError):
+        while True:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as other:
+                other.sendto(b"STATUS=full", manager.getsockname())
+    ready, stopping = (threading.Thread(target=tell, daemon=True) for tell in (notify.ready, notify.stopping))
+    ready.start()
+    stopping.start()
+    stopping.join(5)
+    assert not stopping.is_alive()
+    while manager.recv(500) != b"READY=1":
+        pass
+    ready.join()
 
 
 def test_a_daemon_says_ready_and_stopping(manager: socket.socket) -> None:
