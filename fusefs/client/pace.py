@@ -6,6 +6,7 @@ requests would end at their time-outs, be sent again, and none would ever arrive
 
 from __future__ import annotations
 
+import math
 from collections import deque
 
 from node.wire.limits import BLOCK_STORED_BYTES_MAX, PUT_BLOCKS_MAX, PUT_BYTES_MAX
@@ -16,18 +17,23 @@ BLOCKS_MIN = 64  # of a put: each may be a seek or two for the server, however s
 CALM = 0.2  # of its time: a request that takes less leaves room for much more
 SLOW = 0.5  # and one that takes more has been given too much company
 IDLE_S = 30.0  # after that the line may be another one
+REGAIN_S = 5.0  # from a refusal to one block more; after twice as long four more
 TIMEOUT_S_MAX = 25.0  # where all takes long that is answered
 
 
 class Pace:
     """Of one way. ``bytes_max`` is what may be under way: more with each request that is answered soon, half of it
-    after one that took long. ``timeout_s`` is the time of the next request: as given, and more where all take long.
-    ``took_s`` is how long the last one did. ``blocks_max`` is what one put may have, and goes the same way.
+    after one that took long or found no room. ``timeout_s`` is the time of the next request: as given, and more where
+    all take long. ``took_s`` is how long the last one did. ``blocks_max`` is what one put may have, and goes the same
+    way.
 
     Little arrives soon on any line, so ``bytes_max`` falls to twice the most that was under way within ``IDLE_S``.
     No further, or a steady load would have to begin anew whenever it stays below its record."""
 
-    __slots__ = ("blocks_max", "bytes_max", "timeout_s", "took_s", "_bytes_min", "_peaks", "_timeout_s_min", "_used_s")
+    __slots__ = (
+        "blocks_max", "bytes_max", "timeout_s", "took_s", "_bytes_min", "_peaks", "_refused", "_timeout_s_min",
+        "_used_s",
+    )
 
     def __init__(self, timeout_s: float, bytes_min: int = BYTES_MIN) -> None:
         self.bytes_max = self._bytes_min = bytes_min
@@ -35,6 +41,7 @@ class Pace:
         self.timeout_s = self._timeout_s_min = timeout_s
         self.took_s = 0.0
         self._used_s = 0.0
+        self._refused = (-math.inf, 0)  # when a server had no room last, and ``bytes_max`` after that
         self._peaks: deque[tuple[float, int]] = deque()  # when how much had been under way, and never as much since
 
     def allowed(self, now_s: float) -> int:
@@ -68,7 +75,16 @@ class Pace:
         else:
             more = self.bytes_max if took_s <= CALM * self._timeout_s_min else self._bytes_min
             shown = max(self.bytes_max, 2 * flying_bytes)
-            self.bytes_max = min(self.bytes_max + more, shown, BYTES_MAX)
+            refused_s, left_bytes = self._refused
+            regained = left_bytes + ((now_s - refused_s) / REGAIN_S) ** 2 * BYTES_MIN
+            self.bytes_max = int(min(self.bytes_max + more, shown, regained, BYTES_MAX))
+
+    def refused(self, now_s: float) -> None:
+        """A server had no room for a request. All who share it halve what they send and regain it by equal amounts, so
+        their shares become alike (Chiu and Jain, 1989). As in CUBIC (RFC 9438) that goes by the clock, lest who is
+        served more regain faster, and ever more quickly, since the others may have gone."""
+        self.bytes_max = max(self.bytes_max // 2, self._bytes_min)
+        self._refused = now_s, self.bytes_max
 
     def expected_s(self, flying_bytes: int) -> float:
         """How long a request takes that has begun with so much under way, if the line is as it was for the last one."""

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, Optional
 
 import trio
 
+from fusefs.client.caller import Answer
 from fusefs.client.codec import Encoded
 from fusefs.client.pace import TIMEOUT_S_MAX, Pace
 from fusefs.client.placement import Placement
@@ -30,6 +31,7 @@ from fusefs.client.tasks import dispensable
 from node.host.sparing import Sparing, and_more
 from node.wire.errors import TRANSIENT, Code, FsError
 from node.wire.limits import KIB, MIB, PUT_BLOCKS_MAX, PUT_BYTES_MAX
+from node.wire.types import Buffer
 from storage.api import BlockInfo, Put, Touch
 
 log = logging.getLogger(__name__)
@@ -49,6 +51,7 @@ CHAIN_TIMEOUT_S = 3.0  # then its blocks are given to each server
 CHAIN_AVOIDED_S = 10.0
 PAUSE_S_MIN = 0.05
 PAUSE_S_MAX = 0.5
+OFFER_PAUSE_S_MAX = 0.2  # while a refused put pauses, the room that comes free goes to who was served last
 
 
 Route = tuple[int, ...]  # one server, or a chain of them
@@ -429,7 +432,7 @@ class Writer:
         began_s = trio.current_time()
         timeout_s = CHAIN_TIMEOUT_S if chain else outbox.pace.timeout_s
         try:
-            answer = await self._placement.call(server, request, [item.encoded.frame for item in batch], timeout_s)
+            answer = await self._offer(request, [item.encoded.frame for item in batch], outbox.pace, timeout_s)
             outbox.moved_s = trio.current_time()
             outbox.pace.done(outbox.moved_s - began_s, outbox.moved_s, flying_bytes, len(batch))
             outbox.moves_until_s = outbox.moved_s + (TIMEOUT_S_MAX if outbox.pace.took_s > SLOW_S else TRY_TIMEOUT_S)
@@ -465,6 +468,24 @@ class Writer:
             else:
                 item.stored(epoch)
         self._pump(route)
+
+    async def _offer(self, request: Put, frames: Sequence[Buffer], pace: Pace, timeout_s: float) -> Answer:
+        """Ask a server, and for a try's time again while others fill its memory: it is slow then, not failing.
+
+        To fail at once would send the blocks anew to those who have them too, and the next ones into the same refusal.
+        A chain is not tried again, since fan-out follows it."""
+        until_s, pause_s = trio.current_time() + TRY_TIMEOUT_S, PAUSE_S_MIN
+        while True:
+            try:
+                return await self._placement.call(request.server, request, frames, timeout_s)
+            except FsError as error:
+                if error.code is not Code.OVERLOADED or request.forward:
+                    raise
+                pace.refused(trio.current_time())
+                if trio.current_time() + pause_s >= until_s:
+                    raise
+            await trio.sleep(pause_s)
+            pause_s = min(2 * pause_s, OFFER_PAUSE_S_MAX)
 
     def _chain_ended(
         self, route: Route, batch: Sequence[_Item], codes: Sequence[int], copies: Sequence[int], epoch: int

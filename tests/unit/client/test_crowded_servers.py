@@ -1,0 +1,105 @@
+"""Many mounts that stream to chunk servers faster than their disks: the real writers, before a model of the servers."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import count
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+from fusefs.client.codec import Encoded
+from fusefs.client.pace import BYTES_MAX, BYTES_MIN, Pace
+from fusefs.client.writer import Writer
+from node.wire.errors import Code, FsError
+from node.wire.limits import MIB, REQUEST_TIMEOUT_S, STORE_PENDING_BYTES_MAX, WINDOW_GROUPS
+from storage.api import Put, PutReply
+
+FRAME = bytes(MIB)
+
+
+class Servers:
+    """Stands for a mount's placement: each server has every block."""
+
+    pg_epoch = 1
+    name_of = staticmethod(str)
+
+    def __init__(self, disks_mib_per_s: Sequence[float]) -> None:
+        self._rates = disks_mib_per_s
+        self._free_s = [0.0] * len(self._rates)
+        self.pending_bytes = [0] * len(self._rates)
+        self.durable_min = len(self._rates) // 2 + 1
+        self.blocks: Counter[str] = Counter()
+
+    async def ready(self, deadline: float) -> None:
+        await trio.lowlevel.checkpoint()
+
+    refresh = ready
+
+    def changed(self, block: bytes, pg_epoch: int) -> bool:
+        return False
+
+    def learn(self, difference: None) -> None:
+        pass
+
+    def writers_of(self, block: bytes) -> Sequence[int]:
+        return range(len(self._rates))
+
+    async def call(self, server: int, request: Put, data: Sequence[bytes], timeout_s: float) -> Any:
+        await trio.lowlevel.checkpoint()
+        if self.pending_bytes[server] + len(data) * MIB > STORE_PENDING_BYTES_MAX:
+            self.blocks["refused"] += len(data)
+            raise FsError(Code.OVERLOADED, "no room")
+        self.blocks["taken"] += len(data)
+        self.pending_bytes[server] += len(data) * MIB
+        self._free_s[server] = max(self._free_s[server], trio.current_time()) + len(data) / self._rates[server]
+        await trio.sleep_until(self._free_s[server])
+        self.pending_bytes[server] -= len(data) * MIB
+        return SimpleNamespace(body=PutReply((0,) * len(data), (1,) * len(data)))
+
+
+def writer_of(servers: Any, nursery: trio.Nursery) -> Writer:
+    session: Any = SimpleNamespace(gc_epoch=1)
+    return Writer(session, servers, nursery)
+
+
+@pytest.mark.parametrize("disks_mib_per_s", [(30,), (29, 30, 31)])
+async def test_all_mounts_get_on_and_little_is_sent_twice(disks_mib_per_s: tuple[int], autojump_clock: object) -> None:
+    servers, names, stored, lasts_s = Servers(disks_mib_per_s), count(), Counter[int](), 35
+
+    async def stream(mount: int, writer: Writer) -> None:
+        while True:
+            blocks = [Encoded(b"%32d" % next(names), MIB, FRAME) for _ in range(4)]
+            await writer.put(blocks, trio.current_time() + REQUEST_TIMEOUT_S)
+            stored[mount] += len(blocks)
+
+    async with trio.open_nursery() as nursery:
+        nursery.cancel_scope.deadline = trio.current_time() + lasts_s
+        for mount in range(10):
+            writer = writer_of(servers, nursery)
+            for _ in range(WINDOW_GROUPS):
+                nursery.start_soon(stream, mount, writer)
+    assert stored.total() > 0.8 * 30 * lasts_s and len(stored) == 10
+    assert servers.blocks["refused"] < servers.blocks["taken"]
+
+
+async def test_a_server_that_never_has_room_is_not_waited_for_beyond_the_deadline(autojump_clock: object) -> None:
+    servers, began_s = Servers([30]), trio.current_time()
+    servers.pending_bytes[0] = STORE_PENDING_BYTES_MAX  # its disk hangs
+    async with trio.open_nursery() as nursery:
+        with pytest.raises(FsError, match="TIMEOUT"):
+            await writer_of(servers, nursery).put([Encoded(bytes(32), MIB, FRAME)], began_s + REQUEST_TIMEOUT_S)
+        assert trio.current_time() <= began_s + REQUEST_TIMEOUT_S
+    assert trio.current_time() < began_s + 1.5 * REQUEST_TIMEOUT_S, "and is offered nothing more"
+
+
+def test_what_a_refusal_has_cost_is_regained_slowly_at_first_and_within_half_a_minute() -> None:
+    pace = Pace(10.0)
+    pace.refused(0.0)
+    for now_s, expected_bytes in (1.0, BYTES_MIN), (30.0, BYTES_MAX):
+        for _ in range(10):
+            pace.done(0.01, now_s, pace.bytes_max)
+        assert pace.bytes_max == pytest.approx(expected_bytes, rel=0.1)
