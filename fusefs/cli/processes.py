@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import select
 import signal
@@ -14,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fusefs.cli.layout import MEMBER_PREFIX, Layout
+from fusefs.cli.output import Failure
 from node.host.libc import pidfd_open, pidfd_send_signal
 from node.host.paths import open_plain, replace_file
 
@@ -76,12 +78,24 @@ def start(layout: Layout, name: str, notify_address: str) -> Child:
     finally:
         os.close(fd)
     try:
+        if (pidfd := _pidfd_of(process.pid)) is None:
+            raise Failure("cannot watch servers here: pidfd_open(2) needs Linux 5.3, and a container must allow it")
         replace_file(layout.pid(name), f"{process.pid}\n".encode())
-    except OSError:  # the disk is full, say: nobody would know of it, nor stop it
+    except (OSError, Failure):  # the disk is full, say: nobody would know of it, nor stop it
         process.kill()
         process.wait()
         raise
-    return Child(name, process, pidfd_open(process.pid), log, log_start)
+    return Child(name, process, pidfd, log, log_start)
+
+
+def _pidfd_of(pid: int) -> int | None:
+    """None where this host gives none: Linux is too old, or a filter of system calls refuses."""
+    try:
+        return pidfd_open(pid)
+    except OSError as error:
+        if error.errno in (errno.ENOSYS, errno.EPERM):
+            return None
+        raise
 
 
 def started(layout: Layout, name: str) -> int | None:
@@ -115,8 +129,14 @@ class Ending:
         self._pidfd: int | None = None
         if self.pid:
             with contextlib.suppress(ProcessLookupError, PermissionError):
-                self._pidfd = pidfd_open(self.pid)
-                pidfd_send_signal(self._pidfd, signal.SIGCONT)
+                self._pidfd = _pidfd_of(self.pid)
+                self._send(signal.SIGCONT)
+
+    def _send(self, number: int) -> None:
+        if self._pidfd is not None:
+            pidfd_send_signal(self._pidfd, number)
+        elif self.pid and self._holder() == self.pid:  # else the number may be another's by now
+            os.kill(self.pid, number)
 
     @property
     def over(self) -> bool:
@@ -130,9 +150,8 @@ class Ending:
 
     def terminate(self) -> None:
         """Ask it to stop; one that has gone already is as good."""
-        if self._pidfd is not None:
-            with contextlib.suppress(ProcessLookupError):
-                pidfd_send_signal(self._pidfd, signal.SIGTERM)
+        with contextlib.suppress(ProcessLookupError):
+            self._send(signal.SIGTERM)
 
     def stays_out_of_reach(self) -> bool:
         """Whether it has no pid here, so that ``terminate`` does nothing, and does not end in a moment by itself."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import signal
@@ -12,6 +13,7 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -19,6 +21,7 @@ import trio
 from fusefs.cli import processes
 from fusefs.cli.layout import layout_of
 from fusefs.cli.notifications import Notifications
+from fusefs.cli.output import Failure
 from fusefs.cli.processes import Child, Ending, command_of
 from fusefs.cli.starting import ROOM_BYTES, look_at
 from node.host.libc import pidfd_open
@@ -134,3 +137,41 @@ def test_a_server_whose_pid_cannot_be_written_is_not_left_alone(
     with pytest.raises(OSError):
         processes.start(layout_of(str(tmp_path)), "metadata-1", "@nobody")  # there is no directory for it
     assert started[0].returncode == -signal.SIGKILL
+
+
+@pytest.fixture(params=[errno.ENOSYS, errno.EPERM], ids=["old Linux", "filter of a container"])
+def without_pidfd(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(processes, "pidfd_open", Mock(side_effect=OSError(request.param, os.strerror(request.param))))
+
+
+def test_a_server_that_cannot_be_watched_is_not_left_alone(
+    tmp_path: Path, without_pidfd: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    layout, one = layout_of(tmp_path), child(tmp_path)
+    layout.run.mkdir()
+    monkeypatch.setattr(subprocess, "Popen", lambda *_, **__: one.process)
+    try:
+        with pytest.raises(Failure, match=r"pidfd_open\(2\).*Linux 5.3"):
+            processes.start(layout, "metadata-1", "@nobody")
+        assert one.process.returncode == -signal.SIGKILL and not layout.pid("metadata-1").exists()
+    finally:
+        end(one)
+
+
+def test_without_pidfd_a_process_is_stopped_by_its_number_while_it_holds_the_lock(
+    tmp_path: Path, without_pidfd: None
+) -> None:
+    one = child(tmp_path)
+    held: list[int | None] = [one.process.pid]
+    try:
+        one.process.send_signal(signal.SIGSTOP)
+        ending = Ending(lambda: held[0])
+        held[0] = None
+        ending.terminate()
+        with pytest.raises(subprocess.TimeoutExpired):  # the number may be another's by now
+            one.process.wait(0.05)
+        held[0] = one.process.pid
+        ending.terminate()
+        assert one.process.wait(5) == -signal.SIGTERM
+    finally:
+        end(one)
