@@ -66,6 +66,7 @@ from node.host.cluster import ClusterConfig, Member
 from node.host.identity import certainly_gone
 from node.host.keys import client_security, process_keys, server_security
 from node.host.logging import get_logger
+from node.host.paths import is_ours
 from node.rpc.client import Connection
 from node.rpc.link import AnyTransport
 from node.rpc.security import AllowList, Guests
@@ -396,7 +397,7 @@ class Parts:
             machine,
             config,
             wall_ns=wall_ns,
-            owner=volume_owner(),
+            owner=volume_owner(place.path),
             audits=audits,
             members=lambda: reporter.roster(),
             gone=certainly_gone,
@@ -538,7 +539,9 @@ class Parts:
         return {name: value for name, value in found.items() if name not in _LEADER_KNOWS}
 
 
-def volume_owner() -> tuple[int, int]:
-    """Who owns the root directory of a new volume: the person who starts the cluster, root for a service account."""
+def volume_owner(cluster_path: Path) -> tuple[int, int]:
+    """Who owns the root directory of a new volume: the person who starts the cluster, root for a service account. Whose
+    cluster.toml it is counts as a person whatever his number: root could not enter a mount of his to hand it over."""
     uid, gid = os.geteuid(), os.getegid()
-    return (uid, gid) if uid >= PERSONS_MIN and uid not in DYNAMIC_USERS else (0, 0)
+    person = (uid >= PERSONS_MIN and uid not in DYNAMIC_USERS) or (uid != 0 and is_ours(cluster_path))
+    return (uid, gid) if person else (0, 0)

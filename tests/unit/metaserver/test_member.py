@@ -36,6 +36,18 @@ async def test_a_new_volume_is_formatted_and_serves(tmp_path: Path) -> None:
         assert (await session.look(b"b")).code == Code.NOT_FOUND
 
 
+@pytest.mark.root
+@pytest.mark.parametrize(("uid", "maker", "owner"), [(501, 501, 501), (501, 0, 0), (61200, 0, 0), (1000, 0, 1000)])
+async def test_a_new_volume_is_his_who_made_the_cluster(uid: int, maker: int, owner: int, tmp_path: Path) -> None:
+    (tmp_path / "cluster.toml").touch()
+    shutil.chown(tmp_path / "cluster.toml", maker)
+    with mock.patch("os.geteuid", lambda: uid):
+        async with world(tmp_path) as made:
+            session = await Session.open(made)
+            reply = await made.ask(api.Read(session.ident, (api.GetAttr(1),)))
+    assert reply.results[0].attr.uid == owner
+
+
 async def test_a_member_that_waits_for_the_others_tells_the_watchdog(
     tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
