@@ -123,7 +123,10 @@ def check_entry(directory: str | os.PathLike[str]) -> None:
 
 def data_directory(path: Path) -> None:
     """Make the private directory of a process's data, or check the one that is there. A symlink may lead to it, as to
-    another disk, or as systemd makes one for a dynamic user; NOT_FOUND where it leads nowhere."""
+    another disk, or as systemd makes one for a dynamic user; NOT_FOUND where it leads nowhere. INVALID for a path that
+    is not UTF-8, in which LMDB opens nothing."""
+    if (shown := os.fsencode(path).decode(errors="replace")) != str(path):
+        raise FsError(Code.INVALID, f"the path of the data, {shown}, is not UTF-8; use another directory")
     if path.is_symlink() and not path.exists():
         where = os.readlink(path)
         raise FsError(Code.NOT_FOUND, f"{path} leads to {where}, which is not there: is its disk not mounted?")

@@ -255,6 +255,13 @@ def test_data_may_lie_behind_a_symlink(tmp_path: Path) -> None:
     assert (tmp_path / "new").is_dir()
 
 
+def test_data_are_refused_a_path_in_which_lmdb_opens_nothing(tmp_path: Path) -> None:
+    data = tmp_path / os.fsdecode(b"caf\xe9")
+    with pytest.raises(FsError, match="caf\ufffd, is not UTF-8"):
+        paths.data_directory(data)
+    assert not data.exists()
+
+
 def test_a_private_directory_is_durable_with_those_above_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[Path] = []
     monkeypatch.setattr(paths, "fsync_directory", synced.append)
