@@ -215,3 +215,14 @@ def test_sync_says_unreachable_where_the_path_cannot_be_looked_at(monkeypatch: p
 
     monkeypatch.setattr("fusefs.cli.cmd_sync.mount_of", timed_out)
     assert main(["sync", "/"]) == 4
+
+
+def test_a_command_learns_how_its_children_end_whoever_has_started_it() -> None:
+    program = """
+import signal, subprocess, sys, types
+from fusefs.cli import entry
+entry.load = lambda _: types.SimpleNamespace(main=lambda: subprocess.call(["sh", "-c", "exit 7"]))
+signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+sys.exit(entry.main())
+"""
+    assert subprocess.run([sys.executable, "-c", program], timeout=60).returncode == 7
