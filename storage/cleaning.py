@@ -96,9 +96,9 @@ class Cleaner:
         if self._stuck:
             enough_bytes = min(enough_bytes, held_bytes - min(COMPACTION_STEP_BYTES, store.options.segment_bytes))
         over: list[tuple[bytes, Entry]] = []
-        more = False
+        more, until_s = False, self._clock() + _STEP_S
         for seen, (record, behind) in enumerate(walk(self._segments, place, end)):
-            if len(over) == _PURGE_MAX or seen == _WALK_RECORDS_MAX:
+            if len(over) == _PURGE_MAX or seen == _WALK_RECORDS_MAX or (seen and self._clock() > until_s):
                 more = True
                 break
             entry = journal.catalog.get(record.block) if record.kind == Kind.DELETE else None

@@ -122,6 +122,25 @@ def test_compaction_takes_short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     assert cleaner.statistics()["compacted"] and read(store, names[-1]) == DATAS[-1]
 
 
+def test_a_step_that_looks_for_deletions_is_short_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They may lie behind a terabyte of blocks, and the header of each large one is a seek."""
+    store = open_store(FaultDisk(), quarantine_s=0, segment_bytes=1 << 22)
+    names = store_all(store, [plain(seed + 1, 40_000) for seed in range(40)])
+    assert commit(store, delete(names[0], 1)) == [0]
+    cleaner, clock = cleaner_of(store)
+    segments, began_s = store.journal.segments, clock.now_s + 1e6
+    clock.now_s, read_at = began_s, segments.read
+
+    def seeking(number: int, length: int, offset: int) -> bytes:
+        clock.now_s += 0.2
+        return read_at(number, length, offset)
+
+    monkeypatch.setattr(segments, "read", seeking)
+    assert cleaner.step() and clock.now_s - began_s < 2
+    clean(store, cleaner)
+    assert not store.quarantined_bytes
+
+
 async def test_fsck_asks_for_what_can_be_answered_in_time() -> None:
     async def answer(request: Any) -> api.FindBlocksReply:
         assert len(request.blocks) * SEEK_S < CALL_TIMEOUT_S / 4
