@@ -33,6 +33,7 @@ be a candidate is deleted, or kept as a candidate, after that. Copies that repai
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple, Optional
 
 import trio
@@ -68,6 +69,17 @@ class Round(NamedTuple):
     deleted: int = 0  # blocks that were forgotten because every server had deleted them
     kept: int = 0  # touched again in time, or not decided because a server did not answer
     advanced: bool = False
+
+
+@dataclass(slots=True)
+class _Listing:
+    """How far one server is in a sweep."""
+
+    record: ServerRecord
+    told_bytes: int  # unconfirmed, by its heartbeat
+    blocks: Sequence[bytes] = ()  # its last page
+    place: tuple[int, int] = (0, 0)  # behind that
+    ended: bool = False
 
 
 class Collector:
@@ -164,51 +176,67 @@ class Collector:
     # --- sweep -----------------------------------------------------------------------------------------------
 
     async def _sweep(self) -> tuple[int, int]:
-        fleet = self._fleet()
+        """All servers list a page at the same time. Each block may be a seek there, and they are written at the same
+        time: one after the other they would fall behind a steady copy, and each round take longer than the last."""
+        beats = self._fleet().beats
         self._left_bytes, self._highest = {}, 0
         listed = adopted = 0
         # What is deleted makes no room before it is confirmed, and a heartbeat may be older than its writing.
         deleting = bool(self._machine.candidates(self._machine.gc_epoch, (0, b""), 1))
+        epoch = max(0, self._machine.gc_epoch - DISTANCE)
+        going: list[_Listing] = []
         for record in self._machine.servers():
-            beat = fleet.beats.get(record.server)
-            if record.state in GONE or beat is None or not beat.alive:
-                continue
-            if not deleting and not beat.status.unconfirmed_bytes:
-                continue
-            try:
-                more_listed, more_adopted = await self._sweep_server(record)
-            except FsError as error:
-                if not self._group.leads:
-                    raise
-                log.info("a chunk server does not list its blocks", server=record.server, reason=str(error))
-                self._left_bytes[record.server] = beat.status.unconfirmed_bytes
-                continue
-            listed, adopted = listed + more_listed, adopted + more_adopted
+            beat = beats.get(record.server)
+            if record.state not in GONE and beat and beat.alive and (deleting or beat.status.unconfirmed_bytes):
+                going.append(_Listing(record, beat.status.unconfirmed_bytes))
+        for _ in range(GC_PAGES_PER_ROUND_MAX):
+            if not (going := [listing for listing in going if not listing.ended]):
+                break
+            async with trio.open_nursery() as nursery:
+                for listing in going:
+                    nursery.start_soon(self._list, listing, epoch)
+            if not self._group.leads:
+                raise FsError(Code.NOT_LEADER, "leadership is lost")
+            for listing in [listing for listing in going if not listing.ended]:
+                try:
+                    adopted += await self._adopt(listing.blocks)
+                    listed += len(listing.blocks)
+                except FsError as error:
+                    if not self._group.leads:
+                        raise
+                    self._give_up(listing, error)
         return listed, adopted
 
-    async def _sweep_server(self, record: ServerRecord) -> tuple[int, int]:
-        epoch = max(0, self._machine.gc_epoch - DISTANCE)
-        listed = adopted = 0
-        place = (0, 0)
-        for _ in range(GC_PAGES_PER_ROUND_MAX):
-            request = ListUnconfirmed(record.uuid, epoch, GC_PAGE_BLOCKS, place)
-            reply: Unconfirmed = await self._call(record, request, timeout_s=GC_CALL_S)
-            self._left_bytes[record.server] = reply.left_bytes
-            if reply.epoch_max < EPOCH_BELIEVED_MAX:
-                self._highest = max(self._highest, reply.epoch_max)
-            if not reply.blocks and not reply.more and reply.place == place:
-                break  # all that was listed is confirmed
-            await self._group.barrier()
-            for _, unknown in self._steps(reply.blocks):
-                if unknown:
-                    await self._group.propose(CommandKind.ADOPT_BLOCKS, AdoptBlocks(unknown))
-                    adopted += len(unknown)
-                else:
-                    await self._group.barrier()  # it may have been deposed meanwhile
-                    await trio.lowlevel.checkpoint()
-            listed += len(reply.blocks)
-            place = reply.place
-        return listed, adopted
+    async def _list(self, listing: _Listing, epoch: int) -> None:
+        """Confirm a server's last page, and get its next one."""
+        request = ListUnconfirmed(listing.record.uuid, epoch, GC_PAGE_BLOCKS, listing.place)
+        try:
+            reply: Unconfirmed = await self._call(listing.record, request, timeout_s=GC_CALL_S)
+        except FsError as error:
+            return self._give_up(listing, error)
+        self._left_bytes[listing.record.server] = reply.left_bytes
+        if reply.epoch_max < EPOCH_BELIEVED_MAX:
+            self._highest = max(self._highest, reply.epoch_max)
+        listing.ended = not reply.blocks and not reply.more and reply.place == listing.place  # all is confirmed
+        listing.blocks, listing.place = reply.blocks, reply.place
+
+    def _give_up(self, listing: _Listing, error: FsError) -> None:
+        log.info("a chunk server does not list its blocks", server=listing.record.server, reason=str(error))
+        self._left_bytes[listing.record.server] = listing.told_bytes
+        listing.ended = True
+
+    async def _adopt(self, blocks: Sequence[bytes]) -> int:
+        """Make candidates of those that the volume does not know; return how many. Then they may be confirmed."""
+        adopted = 0
+        await self._group.barrier()
+        for _, unknown in self._steps(blocks):
+            if unknown:
+                await self._group.propose(CommandKind.ADOPT_BLOCKS, AdoptBlocks(unknown))
+                adopted += len(unknown)
+            else:
+                await self._group.barrier()  # it may have been deposed meanwhile
+                await trio.lowlevel.checkpoint()
+        return adopted
 
     def _steps(self, blocks: Sequence[bytes]) -> Iterator[tuple[tuple[bytes, ...], tuple[bytes, ...]]]:
         """Yield (known, unknown) for as many blocks at a time as are looked up in DUTY_STEP_S. An entry about them

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from metadata.server.leader import next_rows
@@ -69,6 +70,23 @@ async def test_a_chunk_server_that_seeks_gets_short_deletes(autojump_clock: Mock
     await made.collect(7)
     assert not any(store.live() for store in made.reals)
     assert max(len(delete.blocks) for store in made.reals for delete in store.deletes) * SEEK_S < 1
+
+
+async def test_chunk_servers_that_seek_list_at_the_same_time(autojump_clock: MockClock) -> None:
+    """They are written at the same time: one after the other, each round would find more than the one before."""
+
+    class Seeking(GcWorld):
+        async def call_server(self, record: Any, request: Any, data: Any = (), *, timeout_s: float) -> Any:
+            if not isinstance(request, storage.ListUnconfirmed):
+                return await super().call_server(record, request, data, timeout_s=timeout_s)
+            reply = await super().call_server(record, replace(request, limit=100), timeout_s=timeout_s)
+            await trio.sleep(SEEK_S * len(reply.blocks))
+            return reply
+
+    made, began_s = littered(Seeking()), trio.current_time()
+    await made.collect(7)
+    assert not any(store.live() for store in made.reals)
+    assert trio.current_time() - began_s == pytest.approx(300 * SEEK_S)
 
 
 async def test_a_chunk_server_that_syncs_slowly_gets_long_deletes(autojump_clock: MockClock) -> None:
