@@ -17,6 +17,8 @@ from metadata.api import CollectGarbage, GarbageReply
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.units import format_size
 from node.rpc.security import CurveKeys
+from node.wire.errors import Code, FsError
+from node.wire.limits import REQUEST_TIMEOUT_S
 from storage.api import ServerStatus
 
 ROUNDS_MAX = 6  # a block is deleted two to three rounds after its end; a touch on the way costs two more
@@ -44,13 +46,21 @@ def gc(context: click.Context, cluster: str, key: Path | None, dry_run: bool) ->
 
 
 async def collect(config: ClusterConfig, keys: CurveKeys | None, dry_run: bool) -> dict[str, Any]:
-    """Ask the leader for rounds until nothing waits, at most ROUNDS_MAX; return the report."""
+    """Ask the leader for rounds until nothing waits, at most ROUNDS_MAX, or one takes long; return the report."""
     before = await _statuses(config, keys)
     deleted = adopted = rounds = 0
+    goes_on = False
     async with asking_leader(config, keys) as ask:
         reply: GarbageReply = await ask(CollectGarbage(), ROUND_TIMEOUT_S)
         while not dry_run and rounds < ROUNDS_MAX and (reply.waiting or not rounds):
-            reply = await ask(CollectGarbage(advance=True), ROUND_TIMEOUT_S)
+            try:
+                reply = await ask(CollectGarbage(advance=True), ROUND_TIMEOUT_S)
+            except FsError as error:
+                if error.code is not Code.TIMEOUT:
+                    raise
+                # A round over a terabyte takes longer than that, and goes on; a leader that hangs fails here too
+                reply, goes_on = await ask(CollectGarbage(), REQUEST_TIMEOUT_S), True
+                break
             deleted, adopted, rounds = deleted + reply.deleted, adopted + reply.adopted, rounds + 1
     after = await _statuses(config, keys)
     freed_bytes = sum(before[name].used_bytes - after[name].used_bytes for name in before.keys() & after.keys())
@@ -65,6 +75,7 @@ async def collect(config: ClusterConfig, keys: CurveKeys | None, dry_run: bool) 
         "deleted_blocks": deleted,
         "adopted_blocks": adopted,
         "freed_bytes": max(0, freed_bytes),
+        "goes_on": goes_on,
         "not_counted": [server.name for server in config.servers if server.name not in after],
     }
 
@@ -83,5 +94,7 @@ def _print(output: Output, report: dict[str, Any]) -> None:
     output.line(f"{stored} stored, {held} in quarantine")
     if report["deleted_blocks"]:
         output.line(f"{count(report['deleted_blocks'], 'block')} deleted, {format_size(report['freed_bytes'])} freed")
+    if report["goes_on"]:
+        output.warning("the leader is still collecting, and more may be deleted than is told here: --dry-run shows it")
     for name in report["not_counted"]:
         output.warning(f"{name} does not answer: what it stores is not counted")
