@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Container, Mapping
 from typing import Any, Optional
 
@@ -17,6 +18,8 @@ from node.wire.limits import LEADER_REQUESTS_MAX
 
 TRY_TIMEOUT_S = 5.0  # of one attempt; the next one, with the same sequence, may go to another member
 SLOW_BYTES_PER_S = 50_000  # and so much longer for a large request: its share of a slow line, beside puts
+BUSY_TIMEOUT_S = 25.0  # instead, with a leader that is busy
+PROMPT_S = 1.0  # it is not where it answers a renewal within this
 PAUSE_S_MIN = 0.01
 PAUSE_S_MAX = 0.5
 
@@ -28,13 +31,20 @@ _NEXT_MEMBER = frozenset({Code.NOT_LEADER, Code.UNREACHABLE, Code.TIMEOUT, Code.
 
 
 class Leader:
-    """Finds the leader among the members, by their hints, and keeps to it."""
+    """Finds the leader among the members, by their hints, and keeps to it.
+
+    A leader with more than a try's time of work before it would answer each request when that has been given up, and
+    have it once more: for as long as programs go on, nobody would get anything. So it counts as busy, and is waited
+    for, where it has missed a try and no other can lead: it is alone, or another member still names it. Not where it
+    has answered a renewal promptly meanwhile, which waits for no other mount: then that request does."""
 
     def __init__(self, members: Mapping[int, Caller]) -> None:
         assert members, "a cluster without members"
         self._members = members
         self._current = min(members)
         self._answered = 0  # who has last
+        self._prompt_s = -math.inf  # when a renewal was last answered promptly
+        self._missed = self._busy = 0  # who has missed a try since, and who is busy
         self._places = trio.Semaphore(LEADER_REQUESTS_MAX)
         self.calls = 0
         self.retries = 0
@@ -76,12 +86,15 @@ class Leader:
             if self.parted:
                 raise FsError(Code.UNKNOWN_SESSION, self.parted)
             asked = self._current = self._askable()
-            timeout_s = min(TRY_TIMEOUT_S + size_bytes / SLOW_BYTES_PER_S, deadline - trio.current_time())
+            began_s, try_s = trio.current_time(), BUSY_TIMEOUT_S if asked == self._busy else TRY_TIMEOUT_S
+            timeout_s = min(try_s + size_bytes / SLOW_BYTES_PER_S, deadline - began_s)
             if timeout_s <= 0:
                 raise FsError(Code.TIMEOUT, "no metadata member answered in time")
             try:
                 answer = await self._members[asked].call(request, timeout_s=timeout_s)
                 self._heard(asked)
+                if isinstance(request, api.RenewSession) and trio.current_time() - began_s < PROMPT_S:
+                    self._prompt_s, self._missed, self._busy = trio.current_time(), 0, 0
                 return answer
             except FsError as error:
                 if error.code is Code.STATE_DIFFERS:  # it will catch up, and not be what it was
@@ -93,6 +106,7 @@ class Leader:
                     self._heard(asked)
                     raise
                 self.retries += 1
+                self._note_busy(asked, error, began_s)
                 if error.code in _LEADER_LOST:
                     self.on_lost()
                 if misses_seen is not None:
@@ -109,6 +123,14 @@ class Leader:
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
             tried.clear()
             refusals.clear()
+
+    def _note_busy(self, asked: int, error: FsError, began_s: float) -> None:
+        """A try has failed."""
+        waited = trio.current_time() - began_s > PROMPT_S  # the last try before a deadline may be short
+        if error.code is Code.TIMEOUT and waited and self._prompt_s <= began_s:
+            self._missed = asked
+        if self._missed and (len(self._members) == 1 or (error.code is Code.NOT_LEADER and error.hint == self._missed)):
+            self._busy = self._missed
 
     def _heard(self, member: int) -> None:
         """Who has answered before does not know what another one has executed, and is believed no more without a

@@ -10,7 +10,7 @@ import trio
 from fusefs.client.options import Peer
 from fusefs.client.roster import Roster
 from fusefs.client.leader import TRY_TIMEOUT_S, Leader
-from metadata.api import GetStatus, MemberAddress, MemberStatus, StatusReply
+from metadata.api import GetStatus, MemberAddress, MemberStatus, RenewSession, StatusReply
 from node.wire.errors import Code, FsError
 
 
@@ -48,6 +48,19 @@ class Member:
 
     def close(self) -> None:
         self.closed = True
+
+
+class Busy(Member):
+    """A leader that works through what it is sent in order, whether anybody still waits for that or not."""
+
+    each_s = free_s = 0.0
+
+    async def call(self, request: Any, data: Any = (), *, timeout_s: float) -> Any:
+        self.free_s = max(self.free_s, trio.current_time()) + self.each_s
+        with trio.move_on_after(timeout_s):
+            await trio.sleep_until(self.free_s)
+            return await super().call(request, timeout_s=timeout_s)
+        raise FsError(Code.TIMEOUT)
 
 
 def world(*members: Member) -> tuple[dict[int, Any], Roster]:
@@ -94,6 +107,47 @@ async def test_a_removed_member_is_not_asked_any_more(autojump_clock: Any) -> No
 
 async def test_a_member_that_is_silent_does_not_take_all_the_time_there_is(autojump_clock: Any) -> None:
     leader = Leader(world(Member(1, "stopped"), Member(2, "leader"))[0])
+    assert (await leader.call(object(), trio.current_time() + 2 * TRY_TIMEOUT_S)).body == 2
+
+
+@pytest.mark.parametrize("followers", [(), (2, 3)])
+async def test_a_leader_with_more_than_a_try_of_work_serves_all(
+    followers: tuple[int, ...], autojump_clock: Any
+) -> None:
+    busy = Busy(1, "leader")
+    busy.each_s = 1.0
+
+    async def program() -> None:
+        leader = Leader(world(busy, *[Member(ident, hint=1) for ident in followers])[0])
+        for _ in range(5):
+            await leader.call(object(), trio.current_time() + 30)
+
+    with trio.fail_after(7 * 8 * busy.each_s):
+        async with trio.open_nursery() as nursery:
+            for _ in range(8):
+                nursery.start_soon(program)
+
+
+@pytest.mark.parametrize("was_busy", [False, True])
+async def test_a_leader_that_renews_promptly_is_left_after_one_try(
+    was_busy: bool, autojump_clock: Any, nursery: trio.Nursery
+) -> None:
+    """Also where a request has waited there for longer, as for another mount."""
+    first, second = Busy(1, "leader"), Member(2, hint=1)
+    leader = Leader(world(first, second)[0])
+
+    async def renew() -> None:
+        await trio.sleep(1)
+        first.free_s = 0.0
+        await leader.call(RenewSession(1, 0), 1e9)
+
+    first.free_s = TRY_TIMEOUT_S + 1
+    if not was_busy:
+        nursery.start_soon(renew)
+    await leader.call(object(), 1e9)
+    if was_busy:
+        await renew()
+    first.role, second.role = "stopped", "leader"
     assert (await leader.call(object(), trio.current_time() + 2 * TRY_TIMEOUT_S)).body == 2
 
 
