@@ -15,8 +15,8 @@ from typing import Any, Optional
 import trio
 
 from fusefs.client.codec import Codec
-from fusefs.client.fetching import Fetcher, Logged, Wanted
-from fusefs.client.pace import BYTES_MAX
+from fusefs.client.fetching import TRY_TIMEOUT_S, Fetcher, Logged, Wanted
+from fusefs.client.pace import BYTES_MAX, CALM
 from fusefs.client.parts import Parts
 from fusefs.client.placement import Placement
 from metadata.api import Extents, Result
@@ -32,6 +32,7 @@ BATCH_BLOCKS_MAX = 64
 BATCH_BYTES_MAX = 2 * MIB  # of plaintext, in one request that nobody waits for yet
 ENTRY_COST = 300  # bytes of bookkeeping for a cached block
 FETCHES_AHEAD_MAX, AHEAD_BYTES_MAX = 4096, 256 * MIB  # whole blocks under way; beyond, nothing is fetched on suspicion
+BRING_BLOCKS_MIN = 4  # that are fetched on suspicion at a time, however slow the servers are
 PARTS_MAX = 4  # pieces of one block; then it comes whole: sparse readers lose 4 %, dense ones gain 40 % (measured)
 PARTS_HERE_MAX = 8  # where it lies on this host, because the next piece costs less there
 PIECES_HERE_BYTES = 1 * MIB  # for pieces of blocks on this host, which are kept apart from the cache
@@ -101,6 +102,7 @@ class Blocks:
         self._pieces_here = BlockCache(min(PIECES_HERE_BYTES, cache_bytes_max // 16) if self.short.on else 0)
         self.cache = BlockCache(cache_bytes_max - self._pieces_here.bytes_max)
         self._parts = Parts(self.cache.bytes_max // BLOCK_BYTES_MAX + 1)
+        self._bring_max = FETCHES_AHEAD_MAX  # blocks
         self._stays = False  # the last small read was of a piece that had been read before
 
     def came(self, block: bytes, plain: bytes) -> None:
@@ -130,7 +132,15 @@ class Blocks:
     def bring(self, blocks: Sequence[tuple[bytes, int]]) -> None:
         """Fetch whole blocks (name, length) of several files, as far as not too many are under way."""
         missing = [one for one in dict(blocks).items() if not self._comes(one[0])]
-        self._batches(self._affordable(missing))
+        self._batches(self._affordable(missing[: self._bring_max]))
+
+    def _batch_took(self, blocks: int, took_s: float) -> None:
+        """Each block may be a seek, however small it is. Where many mounts have a disk seek for all that they will
+        want, readers time out who would get their own blocks within a second."""
+        if took_s <= CALM * TRY_TIMEOUT_S:
+            self._bring_max = min(2 * self._bring_max, FETCHES_AHEAD_MAX)
+        elif took_s >= TRY_TIMEOUT_S and blocks > BRING_BLOCKS_MIN:
+            self._bring_max = max(min(self._bring_max, blocks // 4), BRING_BLOCKS_MIN)
 
     def _affordable(self, blocks: Sequence[tuple[bytes, int]]) -> Sequence[tuple[bytes, int]]:
         """The first of these, as many as may be under way: what somebody waits for should not wait for them."""
@@ -289,10 +299,11 @@ class Blocks:
         left = dict(batch)
         try:
             if len(batch) > 1:
-                deadline = trio.current_time() + self._timeout_s
-                for block, plain in (await self._fetcher.batch(server, batch, deadline)).items():
+                began_s = trio.current_time()
+                for block, plain in (await self._fetcher.batch(server, batch, began_s + self._timeout_s)).items():
                     self._finish(block, plain)
                     del left[block]
+                self._batch_took(len(batch), trio.current_time() - began_s)
         except Exception:
             log.exception("a fetch of %d blocks failed unexpectedly", len(left))
         finally:

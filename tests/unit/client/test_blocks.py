@@ -81,3 +81,21 @@ async def test_a_failure_is_told_at_once_and_not_remembered(blocks: Blocks, code
         await blocks.whole(A, 1, TIMEOUT_S)
     assert caught.value.code is code and trio.current_time() == 1
     assert await blocks.whole(A, 1, TIMEOUT_S) == b"a"
+
+
+async def test_few_blocks_are_fetched_on_suspicion_while_a_disk_is_crowded(
+    blocks: Blocks, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """Each is a seek, behind those of all other mounts."""
+    brought: list[int] = []
+
+    async def batch(_server: int, wanted: Sequence[tuple[bytes, int]], _deadline: float) -> dict[bytes, bytes]:
+        brought.append(len(wanted))
+        await trio.sleep(len(wanted) * each_s)
+        return {block: b"x" for block, _ in wanted}
+
+    monkeypatch.setattr(blocks._fetcher, "batch", batch)
+    for window, each_s in enumerate([0.01, 0.4, 0.4, 0.4, 0.01, 0.01, 0.01, 0.01, 0.01]):  # noqa: B007
+        blocks.bring([(bytes([window, number]), 1) for number in range(64)])
+        await trio.sleep(64 * each_s + 1)
+    assert brought == [64, 64, 16, 4, 4, 8, 16, 32, 64]
