@@ -86,8 +86,8 @@ class Leader:
             if self.parted:
                 raise FsError(Code.UNKNOWN_SESSION, self.parted)
             asked = self._current = self._askable()
-            began_s, try_s = trio.current_time(), BUSY_TIMEOUT_S if asked == self._busy else TRY_TIMEOUT_S
-            timeout_s = min(try_s + size_bytes / SLOW_BYTES_PER_S, deadline - began_s)
+            began_s = trio.current_time()
+            timeout_s = min(self._try_s(asked, request) + size_bytes / SLOW_BYTES_PER_S, deadline - began_s)
             if timeout_s <= 0:
                 raise FsError(Code.TIMEOUT, "no metadata member answered in time")
             try:
@@ -123,6 +123,12 @@ class Leader:
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
             tried.clear()
             refusals.clear()
+
+    def _try_s(self, asked: int, request: msgspec.Struct) -> float:
+        """A renewal of leases is repeated however busy the leader is: that prolongs them when one arrives, and would
+        fence a mount that waits for an answer for longer than they last."""
+        prolongs = isinstance(request, api.RenewSession) and request.lease_term
+        return BUSY_TIMEOUT_S if asked == self._busy and not prolongs else TRY_TIMEOUT_S
 
     def _note_busy(self, asked: int, error: FsError, began_s: float) -> None:
         """A try has failed."""

@@ -192,3 +192,15 @@ async def test_small_syncs_do_not_keep_up_the_belief_in_a_line_that_was_fast(
         await far.elect()
     await far.volume.syncfs()
     assert not far.truth.leasing.table.counts["fenced"]
+
+
+async def test_large_answers_fence_nobody(nursery: trio.Nursery, autojump_clock: object) -> None:
+    """They make the leader seem busy. It has to hear of the mount all the same, whose recall waits behind them."""
+    far = Far(nursery)
+    (handle,) = await far.files(1)
+    await far.volume.write(handle, 0, b"x")
+    far.down.bytes_per_s = 3 * 125_000
+    nursery.start_soon(far.down.carry, far.members[far.leader], 8 * MIB)
+    await far.look(handle.ino)
+    assert not far.truth.leasing.table.counts["fenced"]
+    await far.volume.fsync(handle)
