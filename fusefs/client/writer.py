@@ -30,7 +30,7 @@ from fusefs.client.session import Session
 from fusefs.client.tasks import dispensable
 from node.host.sparing import Sparing, and_more
 from node.wire.errors import TRANSIENT, Code, FsError
-from node.wire.limits import KIB, MIB, PUT_BLOCKS_MAX, PUT_BYTES_MAX
+from node.wire.limits import KIB, MIB, PUT_BLOCKS_MAX, PUT_BYTES_MAX, STORE_HUNG_S
 from node.wire.types import Buffer
 from storage.api import BlockInfo, Put, Touch
 
@@ -157,6 +157,7 @@ class _Outbox:
         self.pace = Pace(TRY_TIMEOUT_S)
         self.moved_s = -math.inf  # when it took something last
         self.moves_until_s = -math.inf  # until when it is believed to go on by that
+        self.refuses_since_s = math.inf  # it has had no room since, and taken nothing
 
     def spare_bytes(self) -> int:
         """How much waits that is durable without it. That counts against no bound of dirty bytes any more."""
@@ -432,8 +433,8 @@ class Writer:
         began_s = trio.current_time()
         timeout_s = CHAIN_TIMEOUT_S if chain else outbox.pace.timeout_s
         try:
-            answer = await self._offer(request, [item.encoded.frame for item in batch], outbox.pace, timeout_s)
-            outbox.moved_s = trio.current_time()
+            answer = await self._offer(request, [item.encoded.frame for item in batch], outbox, timeout_s)
+            outbox.moved_s, outbox.refuses_since_s = trio.current_time(), math.inf
             outbox.pace.done(outbox.moved_s - began_s, outbox.moved_s, flying_bytes, len(batch))
             outbox.moves_until_s = outbox.moved_s + (TIMEOUT_S_MAX if outbox.pace.took_s > SLOW_S else TRY_TIMEOUT_S)
             codes, copies = answer.body.codes, answer.body.copies
@@ -469,11 +470,12 @@ class Writer:
                 item.stored(epoch)
         self._pump(route)
 
-    async def _offer(self, request: Put, frames: Sequence[Buffer], pace: Pace, timeout_s: float) -> Answer:
+    async def _offer(self, request: Put, frames: Sequence[Buffer], outbox: _Outbox, timeout_s: float) -> Answer:
         """Ask a server, and for a try's time again while others fill its memory: it is slow then, not failing.
 
         To fail at once would send the blocks anew to those who have them too, and the next ones into the same refusal.
-        A chain is not tried again, since fan-out follows it."""
+        A chain is not tried again, since fan-out follows it. Nor is a server that has had no room for as long as a disk
+        takes to count as hung: a block that needs its answer would wait a try's time for each one before it."""
         until_s, pause_s = trio.current_time() + TRY_TIMEOUT_S, PAUSE_S_MIN
         while True:
             try:
@@ -481,8 +483,10 @@ class Writer:
             except FsError as error:
                 if error.code is not Code.OVERLOADED or request.forward:
                     raise
-                pace.refused(trio.current_time())
-                if trio.current_time() + pause_s >= until_s:
+                now_s = trio.current_time()
+                outbox.pace.refused(now_s)
+                outbox.refuses_since_s = min(outbox.refuses_since_s, now_s)
+                if now_s + pause_s >= min(until_s, outbox.refuses_since_s + STORE_HUNG_S):
                     raise
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, OFFER_PAUSE_S_MAX)

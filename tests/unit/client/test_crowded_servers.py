@@ -15,7 +15,7 @@ from fusefs.client.codec import Encoded
 from fusefs.client.pace import BYTES_MAX, BYTES_MIN, Pace
 from fusefs.client.writer import Writer
 from node.wire.errors import Code, FsError
-from node.wire.limits import MIB, REQUEST_TIMEOUT_S, STORE_PENDING_BYTES_MAX, WINDOW_GROUPS
+from node.wire.limits import MIB, REQUEST_TIMEOUT_S, STORE_HUNG_S, STORE_PENDING_BYTES_MAX, WINDOW_GROUPS
 from storage.api import Put, PutReply
 
 FRAME = bytes(MIB)
@@ -31,6 +31,7 @@ class Servers:
         self._rates = disks_mib_per_s
         self._free_s = [0.0] * len(self._rates)
         self.pending_bytes = [0] * len(self._rates)
+        self.away_until_s = [0.0] * len(self._rates)
         self.durable_min = len(self._rates) // 2 + 1
         self.blocks: Counter[str] = Counter()
 
@@ -50,6 +51,8 @@ class Servers:
 
     async def call(self, server: int, request: Put, data: Sequence[bytes], timeout_s: float) -> Any:
         await trio.lowlevel.checkpoint()
+        if trio.current_time() < self.away_until_s[server]:
+            raise FsError(Code.UNREACHABLE, "it restarts")
         if self.pending_bytes[server] + len(data) * MIB > STORE_PENDING_BYTES_MAX:
             self.blocks["refused"] += len(data)
             raise FsError(Code.OVERLOADED, "no room")
@@ -94,6 +97,23 @@ async def test_a_server_that_never_has_room_is_not_waited_for_beyond_the_deadlin
             await writer_of(servers, nursery).put([Encoded(bytes(32), MIB, FRAME)], began_s + REQUEST_TIMEOUT_S)
         assert trio.current_time() <= began_s + REQUEST_TIMEOUT_S
     assert trio.current_time() < began_s + 1.5 * REQUEST_TIMEOUT_S, "and is offered nothing more"
+
+
+async def test_a_server_whose_disk_has_long_hung_holds_nobody_up_while_another_restarts(autojump_clock: object) -> None:
+    servers, names = Servers([100] * 3), count()
+    servers.pending_bytes[2] = STORE_PENDING_BYTES_MAX
+    async with trio.open_nursery() as nursery:
+        writer = writer_of(servers, nursery)
+
+        async def put() -> None:
+            await writer.put([Encoded(b"%32d" % next(names), MIB, FRAME)], trio.current_time() + REQUEST_TIMEOUT_S)
+
+        for pause_s in 2 * STORE_HUNG_S, 0, 0, 0, 0, 0:
+            await put()
+            await trio.sleep(pause_s)
+        back_s = servers.away_until_s[0] = trio.current_time() + 2
+        await put()
+        assert trio.current_time() < back_s + 1
 
 
 def test_what_a_refusal_has_cost_is_regained_slowly_at_first_and_within_half_a_minute() -> None:
