@@ -75,7 +75,7 @@ class Backups:
         if self._index and not await _is_whole(path):
             log.error("the backup of the state is damaged, and is made anew", path=path)
             self._index = 0
-        self._keep(self._index)
+        await self._keep(self._index)
         while True:
             rest_s = await self._look()
             await trio.sleep(max(BACKUP_LOOK_S, rest_s))
@@ -84,18 +84,18 @@ class Backups:
         """Do what is due; return for how many seconds to rest."""
         began_s, self._paused_s = trio.current_time(), 0.0
         if not self._wanted:
-            self._do_without()
+            await self._do_without()
         elif self.protected and not self._stable.held_back and began_s < self._renew_s:
             self._stable.keep_behind(self._index)
         else:
             try:
-                self._keep(await self._make())
+                await self._keep(await self._make())
             except FsError as error:
                 if error.code is Code.OVERLOADED and self.protected:
                     log.warning("no new backup of the state for the moment: the log is kept", reason=error.detail)
                     return BACKUP_AGAIN_S
                 log.warning("no new backup of the state: a bad sector in it can cost the volume", reason=error.detail)
-                self._do_without()
+                await self._do_without()
                 return BACKUP_AGAIN_S
             self._renew_s = began_s + BACKUP_AGE_S
             self._stable.keep_behind(self._index)
@@ -120,27 +120,32 @@ class Backups:
                     self._paused_s += trio.current_time() - ended_s
                 held = committed_of(view)
         except FsError:
-            self._disk.remove_directory(new)
+            with trio.CancelScope(shield=True):
+                await self._remove(new)
             raise
         assert held is not None and held.index
         path = self._directory.backup_path(held.index)
-        self._disk.remove_directory(path)  # of yesterday, where nothing has happened since
+        await self._remove(path)  # of yesterday, where nothing has happened since
         self._disk.rename(new, path)
         self._disk.sync_directory(self._directory.path)
         return held.index
 
-    def _do_without(self) -> None:
+    async def _do_without(self) -> None:
         """The log waits no longer; the old backup stays while it is of use."""
         self._stable.keep_behind(None)
         if self._index and not (self._wanted and self.protected):
-            self._keep(0)
+            await self._keep(0)
 
-    def _keep(self, index: int) -> None:
+    async def _keep(self, index: int) -> None:
         """Remove all others, and one that was not finished."""
         self._index = index
         for other in self._directory.backups(self._disk):
             if not other or other != index:
-                self._disk.remove_directory(self._directory.backup_path(other))
+                await self._remove(self._directory.backup_path(other))
+
+    async def _remove(self, path: str) -> None:
+        """In a thread: ext4 takes half a second for each gigabyte."""
+        await in_thread(self._disk.remove_directory, path)
 
     def statistics(self) -> dict[str, float]:
         return {"backup_index": self._index, "backup_protects": int(self.protected)}

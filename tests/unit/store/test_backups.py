@@ -7,6 +7,7 @@ import mmap
 import os
 import shutil
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import lmdb
@@ -231,7 +232,7 @@ async def test_the_log_does_not_grow_for_a_backup_that_finds_no_room(tmp_path: P
         with mock.patch("node.host.lmdbrows.copy", side_effect=lmdb.DiskError("full")):
             await compacted(made, 1)
             await made.until(lambda: made[1].statistics()["log_first"] > 70)
-        assert not list(tmp_path.glob("metadata-1/backup-*"))
+            await made.until(lambda: not list(tmp_path.glob("metadata-1/backup-*")))
 
 
 @pytest.mark.parametrize("where", ["metadata.store.engine_lmdb.write_seal", "node.host.lmdbrows.copy", "lmdb.open"])
@@ -265,6 +266,38 @@ async def test_there_is_a_backup_while_there_is_no_other_voter(tmp_path: Path, a
         await made.until(lambda: not backups(made))
         await made.remove(2)
         await made.until(lambda: backups(made))
+
+
+async def test_no_backup_is_removed_on_the_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """That takes seconds for a large one, and the last goes just when there is a second voter to miss the leader."""
+    remove, on_the_loop, removed = RealDisk.remove, True, []
+
+    def removing(disk: RealDisk, path: str) -> None:
+        if "/backup-" in path:
+            removed.append(on_the_loop)
+        remove(disk, path)
+
+    async def as_in_a_thread(*work: Any) -> Any:
+        nonlocal on_the_loop
+        await trio.sleep(0.05)
+        on_the_loop = False
+        try:
+            return work[0](*work[1:])
+        finally:
+            on_the_loop = True
+
+    monkeypatch.setattr(RealDisk, "remove", removing)
+    monkeypatch.setattr("trio.to_thread.run_sync", as_in_a_thread)
+    async with world(tmp_path, 1, trailing=5) as made:
+        await compacted(made, 1)
+        await made.add(2)
+        await made.start(2)
+        await made.caught_up(2)
+        await made.promote(2)
+        await made.until(lambda: not backups(made))
+    assert removed and not any(removed)
 
 
 async def test_a_state_without_checksums_gets_them(tmp_path: Path, autojump_clock: object) -> None:
