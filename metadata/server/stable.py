@@ -24,7 +24,9 @@ from metadata.store.disk import FileGone, unless_full
 from metadata.store.log import LogStore, reconcile
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
-from node.wire.limits import LOG_TRAILING_ENTRIES, STATE_COMMIT_CHANGES, STATE_COMMIT_ENTRIES, STATE_COMMIT_S
+from node.wire.limits import (
+    LOG_DROP_SEGMENTS, LOG_TRAILING_ENTRIES, STATE_COMMIT_CHANGES, STATE_COMMIT_ENTRIES, STATE_COMMIT_S,
+)
 
 log = get_logger(__name__)
 
@@ -62,6 +64,7 @@ class Stable:
         self._commit_s = commit_s
         self._trailing = trailing
         self._trail = Trail()
+        self._shrinking = False  # more of the log is to go than could at once
         self._commit_due_s = 0.0
         self._room_due_s = 0.0
         self._uncommitted = 0
@@ -140,7 +143,7 @@ class Stable:
 
     def maintain(self, now_s: float) -> None:
         """Commit the state and compact the log when it is time."""
-        if not self._uncommitted:
+        if not self._uncommitted and not self._shrinking:
             self._commit_due_s = now_s + self._commit_s
         elif now_s >= self._commit_due_s or self.laden:
             self.commit()
@@ -191,8 +194,10 @@ class Stable:
         last = min([last, *self._kept_for_peers])
         allowed = last if self._kept_behind is None else min(last, self._kept_behind)
         self.held_back = allowed < last
-        if allowed >= first:
-            self._drop(committed - allowed)
+        step = min(allowed, self.store.last_in_oldest(LOG_DROP_SEGMENTS))  # what was kept may be gigabytes
+        self._shrinking = step < allowed
+        if step >= first:
+            self._drop(committed - step)
 
     def _make_room(self) -> None:
         """The disk is full: drop all of the log that the state holds durably, and take the reserve back if possible."""

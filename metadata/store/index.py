@@ -99,6 +99,11 @@ class LogIndex:
         found = batch < len(self._batch_position) and self._batch_position[batch] == position
         return self._batch_first[batch] if found else 0
 
+    def last_before(self, position: int) -> int:
+        """Return the last entry of the batches before a position."""
+        batch = bisect_left(self._batch_position, position)
+        return self._batch_first[batch] - 1 if batch < len(self._batch_first) else self.last
+
     def oldest_position(self) -> int | None:
         """Return the position of the oldest batch still needed, None where the log is empty."""
         return self._batch_position[0] if self._batch_position else None

@@ -354,6 +354,11 @@ class LogStore:
         """Remove what ``lose_all`` has kept, if anything."""
         self._disk.remove_directory(f"{self.path}/{SET_ASIDE}")
 
+    def last_in_oldest(self, segments: int) -> int:
+        """Return the last entry of so many segments, counted from that of the first entry."""
+        oldest = (self._index.oldest_position() or 0) >> 32
+        return self._index.last_before((oldest + segments) << 32)
+
     def compact(self, snapshot: SnapshotMeta, trailing: int = LOG_TRAILING_ENTRIES) -> None:
         """Let the log begin ``trailing`` entries before what a snapshot, durable elsewhere, holds. Durable on return.
 

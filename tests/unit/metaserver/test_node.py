@@ -23,8 +23,9 @@ from metadata.state.machine import Machine
 from metadata.store.disk import RealDisk
 from metadata.store.engine_memory import MemoryEngine
 from metadata.store.log import LogStore
+from metadata.store.scan import segment_numbers
 from node.wire.errors import Code, FsError
-from node.wire.limits import APPLYING_S, RAFT_TICK_S, READING_S
+from node.wire.limits import APPLYING_S, LOG_DROP_SEGMENTS, RAFT_TICK_S, READING_S
 
 CLUSTER = b"c" * 16
 ADD = ConfChange((ConfChangeItem(ConfChangeKind.ADD_LEARNER, 4),))
@@ -241,6 +242,24 @@ def test_a_change_of_members_that_was_left_for_later_is_not_made_to_a_snapshot(s
     one.hear(Kind.SNAPSHOT, snapshot=one.receive(ahead))
     assert one.node.core.conf.state() == one.stable.conf == ConfState((1, 2, 3, 4))
     assert one.node.core.log.applied == 4 and not one.node.core.log.applying_bytes
+
+
+def test_a_log_that_was_kept_long_goes_a_few_segments_at_a_time(start: Callable[..., One]) -> None:
+    """Removing gigabytes at once, as after a peer has got a snapshot, would silence the leader for seconds."""
+    one = start()
+    one.store._segment_bytes, one.stable._trailing = 1, 1
+    with one.stable.keeping(0):
+        for index in range(1, 21):
+            one.stable.append(HardState(1), [Entry(index, 1)], True)
+        one.stable.applied_to(20, 1, 20)
+        one.stable.maintain(60.0)
+    one.stable.applied_to(20, 1, 1)
+    for now_s in range(61, 70):  # also when nothing more is written
+        before = set(segment_numbers(RealDisk(), one.store.path))
+        one.stable.maintain(now_s)
+        one.stable.maintain(now_s)
+        assert len(before.difference(segment_numbers(RealDisk(), one.store.path))) <= LOG_DROP_SEGMENTS + 1
+    assert one.store.first_index() >= 19
 
 
 def test_large_entries_stay_in_the_log_until_the_state_has_them(start: Callable[..., One]) -> None:
