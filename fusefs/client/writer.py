@@ -84,7 +84,9 @@ class _Round:
 class _Item:
     """One block of a round on its way to its servers."""
 
-    __slots__ = ("round", "encoded", "needed", "chances", "spare", "passing", "lasting", "routes", "closed")
+    __slots__ = (
+        "round", "encoded", "needed", "chances", "spare", "passing", "lasting", "routes", "closed", "away", "again",
+    )
 
     def __init__(
         self, round_: _Round, encoded: Encoded, needed: int, servers: int, routes: Sequence[Route]
@@ -98,6 +100,8 @@ class _Item:
         self.lasting: Optional[FsError] = None  # and the last that it would
         self.routes = routes
         self.closed = False
+        self.away: Route = ()  # the first server that could not be reached; only that, so that an attempt can fail
+        self.again = False  # it is to be asked again
         round_.open += 1
         round_.items.append(self)
 
@@ -116,6 +120,11 @@ class _Item:
         else:
             self.spare, self.lasting = self.spare - 1, error
         self._decide()
+
+    def missed(self, route: Route) -> None:
+        """That server has it not because it is away."""
+        if self.away in ((), route):
+            self.away, self.again = route, True
 
     def _decide(self) -> None:
         """It has failed for good only where those who refuse it so leave no quorum, in whatever order they answer: one
@@ -158,6 +167,11 @@ class _Outbox:
         self.moved_s = -math.inf  # when it took something last
         self.moves_until_s = -math.inf  # until when it is believed to go on by that
         self.refuses_since_s = math.inf  # it has had no room since, and taken nothing
+
+    def add(self, item: _Item) -> None:
+        """Have it wait behind the others."""
+        self.waiting.append(item)
+        self.waiting_bytes += len(item.encoded.frame)
 
     def spare_bytes(self) -> int:
         """How much waits that is durable without it. That counts against no bound of dirty bytes any more."""
@@ -292,6 +306,7 @@ class Writer:
                 break
             if trio.current_time() < deadline:
                 await self._follow_rows(attempt, deadline)
+                self._ask_again(attempt)
                 continue
             if not self._comes(attempt):
                 raise FsError(Code.TIMEOUT, "the chunk servers did not answer in time")
@@ -307,6 +322,16 @@ class Writer:
         for item in attempt.items:
             if self._placement.changed(item.encoded.block, attempt.pg_epoch):
                 item.close(FsError(Code.STALE_EPOCH, "the block's group has changed"))
+
+    def _ask_again(self, attempt: _Round) -> None:
+        """Give what is undecided once more to a server that was away. It may be back long before one that hangs has
+        timed out for all that it was given."""
+        items = [item for item in attempt.items if item.again and not item.closed]
+        for item in items:
+            item.again, item.chances = False, item.chances + 1
+            self._outboxes[item.away].add(item)
+        for route in {item.away for item in items}:
+            self._pump(route)
 
     def moves(self) -> bool:
         """Whether blocks are on their way, and all of them get further. Also for a moment after a slow put: where
@@ -336,9 +361,7 @@ class Writer:
                 continue
             item = _Item(attempt, encoded, needed, len(servers), self._routes(servers, len(encoded.frame)))
             for route in item.routes:
-                outbox = self._outboxes[route]
-                outbox.waiting.append(item)
-                outbox.waiting_bytes += len(encoded.frame)
+                self._outboxes[route].add(item)
                 touched.add(route)
         if not attempt.open:
             attempt.done.set()
@@ -461,6 +484,8 @@ class Writer:
         for index, item in enumerate(batch):
             if failure is not None:
                 item.refused(failure)
+                if failure.code in (Code.UNREACHABLE, Code.SHUTTING_DOWN):
+                    item.missed(route)
             elif codes[index]:
                 refusal = _error_of(codes[index], self._placement.name_of(server))
                 if refusal.code is Code.STALE_EPOCH and item.round.pg_epoch == request.pg_epoch:

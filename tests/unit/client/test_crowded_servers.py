@@ -32,6 +32,7 @@ class Servers:
         self._free_s = [0.0] * len(self._rates)
         self.pending_bytes = [0] * len(self._rates)
         self.away_until_s = [0.0] * len(self._rates)
+        self.stopped: set[int] = set()
         self.durable_min = len(self._rates) // 2 + 1
         self.blocks: Counter[str] = Counter()
 
@@ -51,6 +52,9 @@ class Servers:
 
     async def call(self, server: int, request: Put, data: Sequence[bytes], timeout_s: float) -> Any:
         await trio.lowlevel.checkpoint()
+        if server in self.stopped:
+            await trio.sleep(timeout_s)
+            raise FsError(Code.TIMEOUT, "it is silent")
         if trio.current_time() < self.away_until_s[server]:
             raise FsError(Code.UNREACHABLE, "it restarts")
         if self.pending_bytes[server] + len(data) * MIB > STORE_PENDING_BYTES_MAX:
@@ -114,6 +118,19 @@ async def test_a_server_whose_disk_has_long_hung_holds_nobody_up_while_another_r
         back_s = servers.away_until_s[0] = trio.current_time() + 2
         await put()
         assert trio.current_time() < back_s + 1
+
+
+@pytest.mark.parametrize("stopped", [False, True])
+async def test_a_server_that_has_restarted_stands_in_for_one_that_hangs(stopped: bool, autojump_clock: object) -> None:
+    servers = Servers([100] * 3)
+    servers.pending_bytes[2], servers.stopped = STORE_PENDING_BYTES_MAX, {2} if stopped else set()
+    async with trio.open_nursery() as nursery:
+        writer = writer_of(servers, nursery)
+        for number, away_s in enumerate([0, 0, 0, 2.5]):
+            back_s = servers.away_until_s[0] = trio.current_time() + away_s
+            await writer.put([Encoded(b"%32d" % number, MIB, FRAME)], trio.current_time() + REQUEST_TIMEOUT_S)
+            assert back_s < trio.current_time() < back_s + 1.5
+        nursery.cancel_scope.cancel()
 
 
 def test_what_a_refusal_has_cost_is_regained_slowly_at_first_and_within_half_a_minute() -> None:
