@@ -38,14 +38,18 @@ class OwnedSocket:
     """A socket with its owner task.
 
     ``receive`` gets the first ``heads`` frames as bytes and the others as views into ZeroMQ's buffers. ``turn`` is
-    called before each wait and returns the time (trio's clock) at which the owner must not wait any longer.
+    called before each wait and returns the time (trio's clock) at which the owner must not wait any longer. When
+    it has been receiving for ``busy_s``, other tasks get a turn.
     """
 
-    def __init__(self, sock: zmq.Socket[bytes], heads: int, receive: Receive, turn: Callable[[], float]) -> None:
+    def __init__(
+        self, sock: zmq.Socket[bytes], heads: int, receive: Receive, turn: Callable[[], float], busy_s: float = math.inf
+    ) -> None:
         self.sock = sock
         self._heads = heads
         self._receive = receive
         self._turn = turn
+        self._busy_s = busy_s
         self._readable = functools.partial(zmq.zmq_poll, [(sock, _POLLIN)], 0)  # EVENTS, without its enumeration
         self._awake = True  # the owner will look at EVENTS before it waits
         self._park: trio.CancelScope | None = None
@@ -105,7 +109,7 @@ class OwnedSocket:
 
     def drain(self) -> None:
         """Receive what is there. From another task than the owner's too: what comes later is a new edge for it."""
-        recv = self.sock.recv
+        recv, until_s = self.sock.recv, trio.current_time() + self._busy_s
         for _ in range(_DRAIN_MAX):
             try:
                 frame = recv(_NOBLOCK, copy=False)
@@ -120,7 +124,7 @@ class OwnedSocket:
                 elif len(data) <= FRAME_PARTS_MAX:  # one more than allowed is enough to be refused
                     data.append(frame.buffer)
             self._receive(heads, data)
-            if not self._readable():  # cheaper than the exception
+            if not self._readable() or trio.current_time() >= until_s:  # the first is cheaper than the exception
                 return
 
 

@@ -35,6 +35,7 @@ from node.wire.limits import (
     LINGER_S,
     MESSAGE_BYTES_MAX,
     NAME_AGAIN_S,
+    RECEIVING_S,
     RECONNECT_MAX_S,
     RECONNECT_MIN_S,
     REFUSED_RETRY_S,
@@ -357,7 +358,7 @@ class ZmqServerLink:
         except BaseException:
             sock.close(0)
             raise
-        self._owned = OwnedSocket(sock, 2, self._message, self._turn)
+        self._owned = OwnedSocket(sock, 2, self._message, self._turn, RECEIVING_S)
 
     async def run(self, receive: ServerReceive, turn: Callable[[], float]) -> None:
         owned = self._owned

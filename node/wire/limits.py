@@ -195,6 +195,7 @@ INVENTORY_PLACE_BYTES_MAX = 64  # of where it goes on
 RAFT_TICK_S = 0.05
 READING_S = RAFT_TICK_S / 2  # for a member's answers to reads; then ticks and sockets get their turn
 APPLYING_S = RAFT_TICK_S / 2  # likewise for applying entries, of which one at least
+RECEIVING_S = RAFT_TICK_S / 2  # and for a server's handlers, of which one at least
 STALL_COUNTED_S = 1.0  # of each time that a member's loop stands still, so much counts for leases and sessions
 RAFT_ELECTION_TICKS = 10
 RAFT_HEARTBEAT_TICKS = 2

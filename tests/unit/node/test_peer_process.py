@@ -6,6 +6,7 @@ import contextlib
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -14,9 +15,9 @@ import trio
 
 from node.rpc.client import Connection
 from node.rpc.context import Transport
-from node.rpc.server import Server
+from node.rpc.server import Call, Server
 from node.wire.errors import Code, FsError
-from node.wire.limits import HEARTBEAT_TIMEOUT_S
+from node.wire.limits import HEARTBEAT_TIMEOUT_S, RECEIVING_S
 from tests.harness import free_port
 from tests.unit.node.echo_process import CATALOGUE, CLUSTER, Echo, EchoReply, Forget
 
@@ -112,6 +113,32 @@ async def test_a_killed_peer_fails_requests_at_once_and_its_successor_serves(
         await connected(connection)
         assert (await connection.call(Echo(3))).body == EchoReply(3)
         assert connection.peer_incarnation != first
+
+
+async def test_other_tasks_run_between_requests_that_take_long(tmp_path: Path) -> None:
+    """As when each mount tells a new leader of thousands of files: without its heartbeats it is voted out."""
+    address, handled, seen = f"ipc://{tmp_path}/s.sock", [], set()
+
+    def slow(call: Call) -> None:
+        time.sleep(RECEIVING_S)
+        handled.append(call)
+        call.reply(EchoReply(0))
+
+    async with Transport() as transport, trio.open_nursery() as nursery:
+        server = Server(transport, address, cluster_id=CLUSTER)
+        server.register(CATALOGUE.by_request[Echo], slow)
+        await nursery.start(server.run)
+        connection = Connection(transport, address, CATALOGUE, cluster_id=CLUSTER)
+        await nursery.start(connection.run)
+        await connected(connection)
+        async with trio.open_nursery() as callers:
+            for number in range(8):
+                callers.start_soon(connection.call, Echo(number))
+            while callers.child_tasks:
+                seen.add(len(handled))
+                await trio.lowlevel.checkpoint()
+        nursery.cancel_scope.cancel()
+    assert len(handled) == 8 and len(seen) > 4
 
 
 def test_the_first_large_message_needs_no_new_thread() -> None:
