@@ -7,6 +7,7 @@ names the leader; GetStatus and GetMembers are answered by anybody.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Optional
@@ -40,6 +41,8 @@ from storage.api import GetMembers, Heartbeat, Members
 # What is taken on a full disk
 FREEING = frozenset({api.Remove, api.Release, api.PunchHole, api.Unlock, api.CancelLock})
 
+BEHIND_S = 1.0  # a leader that had no time or no room for a request counts as behind for so long
+
 
 class Service:
     """The handlers over one node. ``wall_ns`` is the clock that stamps entries."""
@@ -63,6 +66,7 @@ class Service:
         self.reporter = reporter
         self.leasing = leasing
         self._wall_ns = wall_ns
+        self._behind_until_s = -math.inf
         self._counts = {"submits": 0, "reads": 0, "reads_covered": 0, "queries": 0, "overloaded": 0}
 
         self._handlers: dict[type[msgspec.Struct], Callable[[Call], None]] = {
@@ -98,6 +102,21 @@ class Service:
         """Take any request of the metadata service. Raises FsError to refuse it, else answers now or later."""
         self._handlers[type(call.request)](call)
 
+    def _hear(self, call: Call) -> None:
+        """As ``Leasing.hear``. While this leader is behind, a session's renewal may lie unread behind its other
+        requests for longer than leases last, or be refused. So each request counts for one, but for a journal's: that
+        goes on when a mount renews no more in order to let others come first."""
+        request: api.Submit | api.Read | api.RenewSession = call.request
+        self.leasing.hear(call, request.session, request.lease_term)
+        now_s = self.node.running_s
+        if not self.node.has_time or self.node.waiting >= METADATA_WAITING_MAX:
+            self._behind_until_s = now_s + BEHIND_S
+        if now_s >= self._behind_until_s or (not isinstance(request, api.RenewSession) and request.journal):
+            return
+        if self.machine.session(request.session) is not None:
+            self.leader.heard_session(request.session)
+            self.leasing.renewed(request.session, request.lease_term)
+
     # --- mutations -------------------------------------------------------------------------------------------
 
     def submit(self, call: Call) -> None:
@@ -108,7 +127,7 @@ class Service:
             if self.node.full and not request.journal and not all(type(op) in FREEING for op in request.ops):
                 self.node.check_proposal()  # where not even a removal is taken, data may wait for room
                 raise FsError(Code.NO_SPACE, "the disk of the metadata leader is full: only removals are taken")
-            self.leasing.hear(call, request.session, request.lease_term)
+            self._hear(call)
             self.leasing.table.settle(request.session, request.lowest_unacked)
         self._counts["submits"] += 1
         self.leader.heard_session(request.session)
@@ -223,7 +242,7 @@ class Service:
         self._counts["reads"] += 1
         self._counts["queries"] += len(request.queries)
         if self.node.role is Role.LEADER:
-            self.leasing.hear(call, request.session, request.lease_term)
+            self._hear(call)
         self._question(call, new=True)
 
     def _question(self, call: Call, *, new: bool = False, again: bool = False) -> None:
@@ -246,7 +265,7 @@ class Service:
                 self._check_fence(request.session, request.fence)
             if request.keeps:
                 self.leasing.reclaimed(request.session, request.lease_term, request.keeps)
-            self.leasing.hear(call, request.session, request.lease_term)
+            self._hear(call)
         self._read(call, self._answer_renew)
         if request.lease_term:
             self.leasing.renewing(call)

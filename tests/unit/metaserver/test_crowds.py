@@ -6,13 +6,18 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
+import pytest
 import trio
 import trio.testing
 
+from metadata import api
 from metadata.leases import LeaseTable
+from metadata.server import leader
+from metadata.server.node import Node
 from node.wire.errors import FsError
+from node.wire.limits import METADATA_WAITING_MAX, SESSION_LEASE_S
 
-from .world import world
+from .world import Session, world
 
 
 def _leased(sessions: int, inos: range) -> LeaseTable:
@@ -66,3 +71,31 @@ def test_a_leader_goes_on_ticking_while_it_answers_many_long_reads(tmp_path: Pat
             assert max(Counter(ticks).values()) <= 10 and node.leads(term)
 
     trio.run(main, clock=clock)
+
+
+@pytest.mark.parametrize("load", ["no time", "no room", "none"])
+def test_a_leader_that_is_behind_takes_any_request_for_a_renewal(
+    load: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The renewal itself lies unread behind the mount's other requests, or is refused like them."""
+    monkeypatch.setattr(leader, "SESSION_EXPIRY_S", SESSION_LEASE_S + 2)
+
+    async def main() -> None:
+        async with world(tmp_path) as made:
+            session = (await Session.open(made)).ident
+            term = made.parts(1).leasing.table.term
+            assert (await made.ask(api.Read(session, (api.GetAttr(1),), True, term))).shared == ()
+            if load == "no time":
+                monkeypatch.setattr(Node, "has_time", False)
+            elif load == "no room":
+                monkeypatch.setattr(Node, "waiting", METADATA_WAITING_MAX)
+            async with trio.open_nursery() as others:
+                others.start_soon(made.ask, api.Read(0, (api.GetAttr(1),)))
+                for _ in range(7):
+                    await trio.sleep(2)
+                    await made.call(1, api.Read(session, (api.StatVolume(),), True, term))
+                known = made.parts(1).node.machine.session(session)
+                assert (known is not None and not known.fence) == (load != "none")
+                others.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
