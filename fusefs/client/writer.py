@@ -86,6 +86,7 @@ class _Item:
 
     __slots__ = (
         "round", "encoded", "needed", "chances", "spare", "passing", "lasting", "routes", "closed", "away", "again",
+        "late",
     )
 
     def __init__(
@@ -102,6 +103,7 @@ class _Item:
         self.closed = False
         self.away: Route = ()  # the first server that could not be reached; only that, so that an attempt can fail
         self.again = False  # it is to be asked again
+        self.late: tuple[Route, ...] = ()  # who did not take it in a try's time, and has not been asked again
         round_.open += 1
         round_.items.append(self)
 
@@ -325,12 +327,20 @@ class Writer:
 
     def _ask_again(self, attempt: _Round) -> None:
         """Give what is undecided once more to a server that was away. It may be back long before one that hangs has
-        timed out for all that it was given."""
-        items = [item for item in attempt.items if item.again and not item.closed]
-        for item in items:
-            item.again, item.chances = False, item.chances + 1
-            self._outboxes[item.away].add(item)
-        for route in {item.away for item in items}:
+        timed out for all that it was given. So may one that was late, but that is asked only while another one stands
+        still: on a slow line, a second copy would hold up those that are about to arrive."""
+        now_s = trio.current_time()
+        still = {route for route, outbox in self._outboxes.items() if outbox.in_flight and now_s > outbox.moves_until_s}
+        asked: set[Route] = set()
+        for item in [item for item in attempt.items if not item.closed]:
+            routes, item.again = [item.away] if item.again else [], False
+            if item.late and still.intersection(item.routes).difference(item.late):
+                routes, item.late = [*routes, *item.late], ()
+            for route in routes:
+                item.chances += 1
+                self._outboxes[route].add(item)
+            asked.update(routes)
+        for route in asked:
             self._pump(route)
 
     def moves(self) -> bool:
@@ -486,6 +496,8 @@ class Writer:
                 item.refused(failure)
                 if failure.code in (Code.UNREACHABLE, Code.SHUTTING_DOWN):
                     item.missed(route)
+                elif failure.code in (Code.TIMEOUT, Code.OVERLOADED):
+                    item.late += (route,)
             elif codes[index]:
                 refusal = _error_of(codes[index], self._placement.name_of(server))
                 if refusal.code is Code.STALE_EPOCH and item.round.pg_epoch == request.pg_epoch:

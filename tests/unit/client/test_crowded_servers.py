@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from itertools import count
@@ -32,7 +33,7 @@ class Servers:
         self._free_s = [0.0] * len(self._rates)
         self.pending_bytes = [0] * len(self._rates)
         self.away_until_s = [0.0] * len(self._rates)
-        self.stopped: set[int] = set()
+        self.stopped_until_s = [0.0] * len(self._rates)
         self.durable_min = len(self._rates) // 2 + 1
         self.blocks: Counter[str] = Counter()
 
@@ -52,9 +53,10 @@ class Servers:
 
     async def call(self, server: int, request: Put, data: Sequence[bytes], timeout_s: float) -> Any:
         await trio.lowlevel.checkpoint()
-        if server in self.stopped:
+        if self.stopped_until_s[server] > trio.current_time() + timeout_s:
             await trio.sleep(timeout_s)
             raise FsError(Code.TIMEOUT, "it is silent")
+        await trio.sleep_until(self.stopped_until_s[server])
         if trio.current_time() < self.away_until_s[server]:
             raise FsError(Code.UNREACHABLE, "it restarts")
         if self.pending_bytes[server] + len(data) * MIB > STORE_PENDING_BYTES_MAX:
@@ -123,11 +125,27 @@ async def test_a_server_whose_disk_has_long_hung_holds_nobody_up_while_another_r
 @pytest.mark.parametrize("stopped", [False, True])
 async def test_a_server_that_has_restarted_stands_in_for_one_that_hangs(stopped: bool, autojump_clock: object) -> None:
     servers = Servers([100] * 3)
-    servers.pending_bytes[2], servers.stopped = STORE_PENDING_BYTES_MAX, {2} if stopped else set()
+    servers.pending_bytes[2], servers.stopped_until_s[2] = STORE_PENDING_BYTES_MAX, math.inf if stopped else 0
     async with trio.open_nursery() as nursery:
         writer = writer_of(servers, nursery)
         for number, away_s in enumerate([0, 0, 0, 2.5]):
             back_s = servers.away_until_s[0] = trio.current_time() + away_s
+            await writer.put([Encoded(b"%32d" % number, MIB, FRAME)], trio.current_time() + REQUEST_TIMEOUT_S)
+            assert back_s < trio.current_time() < back_s + 1.5
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("puts_before", [0, 1, 3])
+@pytest.mark.parametrize("stopped_s", [12, 22])
+async def test_a_server_that_has_stood_still_stands_in_for_one_that_hangs(
+    stopped_s: int, puts_before: int, autojump_clock: object
+) -> None:
+    servers = Servers([100] * 3)
+    servers.stopped_until_s[2] = math.inf
+    async with trio.open_nursery() as nursery:
+        writer = writer_of(servers, nursery)
+        for number, still_s in enumerate([0] * puts_before + [stopped_s]):
+            back_s = servers.stopped_until_s[0] = trio.current_time() + still_s
             await writer.put([Encoded(b"%32d" % number, MIB, FRAME)], trio.current_time() + REQUEST_TIMEOUT_S)
             assert back_s < trio.current_time() < back_s + 1.5
         nursery.cancel_scope.cancel()
