@@ -36,8 +36,11 @@ TRY_TIMEOUT_S = 5.0
 BEHIND_S = PATIENCE_S_FIRST / 2  # who has not answered for so long is not asked for much that another one owes
 PAUSE_S_MIN = 0.05
 PAUSE_S_MAX = 0.5
+AWAY_PAUSE_S = 1.0  # until a server that is away is asked again, while others are waited for
 SUSPECT_PAUSE_S = 0.2  # more may be found meanwhile
 NAMED_MAX = 4096  # bad copies that were logged and are not logged again
+
+_AWAY = (Code.UNREACHABLE, Code.SHUTTING_DOWN)
 
 
 class Wanted(NamedTuple):
@@ -184,7 +187,7 @@ class Fetcher:
                 else:
                     return
                 servers.remove(server)
-                nursery.start_soon(self._enter, race, server, wanted, deadline)
+                nursery.start_soon(self._insist, race, server, wanted, deadline)
                 race.running.add(server)
 
     async def _again(self, race: _Race, wanted: Wanted, deadline: float) -> list[int]:
@@ -238,8 +241,26 @@ class Fetcher:
             return left_s
         return min(self.pace.timeout_s, left_s)
 
+    async def _insist(self, race: _Race, server: int, wanted: Wanted, deadline: float) -> None:
+        """Enter a race; for something small, go on asking a server that is away for as long as others keep the race
+        open. Each of them that hangs may take a try's time, which grows, and this one be back long before."""
+        await self._enter(race, server, wanted, deadline)
+        while wanted.length <= SMALL_BYTES and race.plain is None and race.failures[server].code in _AWAY:
+            await trio.sleep(AWAY_PAUSE_S)
+            await self._ask(race, server, wanted, deadline)
+        if race.plain is not None:
+            race.waiting.cancel()
+
     async def _enter(self, race: _Race, server: int, wanted: Wanted, deadline: float) -> None:
         """Ask one server, as one of a race."""
+        try:
+            await self._ask(race, server, wanted, deadline)
+        finally:
+            race.running.discard(server)
+            race.waiting.cancel()
+
+    async def _ask(self, race: _Race, server: int, wanted: Wanted, deadline: float) -> None:
+        """Note the answer of one server, or its failure."""
         try:
             frame = (await self._get(server, (wanted,), deadline))[0]
             if isinstance(frame, FsError):
@@ -250,9 +271,6 @@ class Fetcher:
             race.failures[server] = error.anew()
             if not _may_be_logged(wanted, error):
                 self._note(server, wanted.block, error)
-        finally:
-            race.running.discard(server)
-            race.waiting.cancel()
 
     async def batch(self, server: int, blocks: Sequence[tuple[bytes, int]], deadline: float) -> dict[bytes, Buffer]:
         """Ask one server for whole blocks (name, length) in one request; return those that came intact in time."""

@@ -137,6 +137,33 @@ async def test_beside_a_server_that_hangs_another_is_asked_when_it_is_back_or_ne
             assert await contents(volume, ino) == data
 
 
+@pytest.mark.parametrize("budget", [True, False])
+@pytest.mark.parametrize("away_s", [2, 19])
+async def test_beside_two_servers_that_hang_the_third_is_read_from_as_soon_as_it_is_back(
+    away_s: int, budget: bool, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    world, data = World(servers=3, replicas=3), random.Random(1).randbytes(100_000)
+    async with world.mount() as volume:
+        await volume.fsync(handle := await write(volume, b"f", data))
+        await trio.sleep(1)  # a server that lags is not given its copy
+    monkeypatch.setattr(Fetcher, "order", lambda _self, _block: [1, 2, 3])
+    if not budget:
+        monkeypatch.setattr(Hedging, "spend", lambda _self, _requests=1: False)
+    world.stores[1].before.append(always(storage.Get, Code.UNREACHABLE))
+    for server in (2, 3):
+        world.stores[server].before.append(Gate(lambda request: isinstance(request, storage.Get)))
+
+    async def restart() -> None:
+        await trio.sleep(away_s)
+        world.stores[1].before.clear()
+
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        nursery.start_soon(restart)
+        began_s = trio.current_time()
+        assert await contents(volume, handle.ino) == data
+        assert away_s <= trio.current_time() - began_s < away_s + 1.5
+
+
 async def test_small_reads_do_not_pass_for_a_fast_line(autojump_clock: object) -> None:
     world, line, rng = World(servers=3, replicas=3), Line(12 * 125_000), random.Random(1)
     async with world.mount() as volume:
