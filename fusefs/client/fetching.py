@@ -25,7 +25,7 @@ from fusefs.client.pace import Pace
 from fusefs.client.placement import Placement
 from fusefs.client.shortcircuit import ShortCircuit
 from node.host.sparing import Sparing, and_more
-from node.wire.errors import TRANSIENT, Code, FsError
+from node.wire.errors import AWAY, TRANSIENT, Code, FsError
 from node.wire.limits import LOG_DATA_COMMIT_BYTES, SUSPECTS_MAX
 from node.wire.types import Buffer
 from storage.api import BlockRange, Get, Suspect, decode_pages, name_block
@@ -39,8 +39,6 @@ PAUSE_S_MAX = 0.5
 AWAY_PAUSE_S = 1.0  # until a server that is away is asked again, while others are waited for
 SUSPECT_PAUSE_S = 0.2  # more may be found meanwhile
 NAMED_MAX = 4096  # bad copies that were logged and are not logged again
-
-_AWAY = (Code.UNREACHABLE, Code.SHUTTING_DOWN)
 
 
 class Wanted(NamedTuple):
@@ -245,7 +243,7 @@ class Fetcher:
         """Enter a race; for something small, go on asking a server that is away for as long as others keep the race
         open. Each of them that hangs may take a try's time, which grows, and this one be back long before."""
         await self._enter(race, server, wanted, deadline)
-        while wanted.length <= SMALL_BYTES and race.plain is None and race.failures[server].code in _AWAY:
+        while wanted.length <= SMALL_BYTES and race.plain is None and race.failures[server].code in AWAY:
             await trio.sleep(AWAY_PAUSE_S)
             await self._ask(race, server, wanted, deadline)
         if race.plain is not None:

@@ -29,7 +29,7 @@ from fusefs.client.placement import Placement
 from fusefs.client.session import Session
 from fusefs.client.tasks import dispensable
 from node.host.sparing import Sparing, and_more
-from node.wire.errors import TRANSIENT, Code, FsError
+from node.wire.errors import AWAY, TRANSIENT, Code, FsError
 from node.wire.limits import KIB, MIB, PUT_BLOCKS_MAX, PUT_BYTES_MAX, STORE_HUNG_S
 from node.wire.types import Buffer
 from storage.api import BlockInfo, Put, Touch
@@ -267,11 +267,16 @@ class Writer:
             item = _Item(attempt, encoded, self._placement.durable_min, len(servers), ())
             for server in servers:
                 asked[server].append(item)
-        for server, items in asked.items():
-            for at in range(0, len(items), PUT_BLOCKS_MAX):
-                self._nursery.start_soon(dispensable, self._touch, server, items[at : at + PUT_BLOCKS_MAX], touched)
-        with trio.move_on_at(deadline):
-            await attempt.done.wait()
+        while not attempt.done.is_set() and trio.current_time() < deadline:
+            for server, items in asked.items():
+                for at in range(0, len(items), PUT_BLOCKS_MAX):
+                    self._nursery.start_soon(dispensable, self._touch, server, items[at : at + PUT_BLOCKS_MAX], touched)
+            with trio.move_on_at(min(deadline, trio.current_time() + LOOK_S)):
+                await attempt.done.wait()
+            asked.clear()
+            for item in [item for item in attempt.items if item.again and not item.closed]:  # as in ``_ask_again``
+                item.again, item.chances = False, item.chances + 1
+                asked[item.away[0]].append(item)
         attempt.items.clear()
         return touched if attempt.done.is_set() and not attempt.failed else None
 
@@ -289,6 +294,8 @@ class Writer:
         except FsError as error:
             self._note_failure("touch", len(items), server, error)
             lacking = set(range(len(items)))
+            for item in items if error.code in AWAY else ():
+                item.missed((server,))
         for index, item in enumerate(items):
             if index in lacking:
                 item.refused(FsError(Code.RETRY, "not touched"))
@@ -494,7 +501,7 @@ class Writer:
         for index, item in enumerate(batch):
             if failure is not None:
                 item.refused(failure)
-                if failure.code in (Code.UNREACHABLE, Code.SHUTTING_DOWN):
+                if failure.code in AWAY:
                     item.missed(route)
                 elif failure.code in (Code.TIMEOUT, Code.OVERLOADED):
                     item.late += (route,)

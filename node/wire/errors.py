@@ -114,6 +114,7 @@ REFUSALS = frozenset({Code.UNAUTHORIZED, Code.FOREIGN_CLUSTER, Code.UNSUPPORTED_
 TRANSIENT = REFUSALS | {
     Code.UNREACHABLE, Code.TIMEOUT, Code.OVERLOADED, Code.SHUTTING_DOWN, Code.RETRY, Code.STALE_EPOCH,
 }
+AWAY = frozenset({Code.UNREACHABLE, Code.SHUTTING_DOWN})  # the peer is not there, and it costs little to find that out
 # A peer has failed at a request, or its answer cannot be read
 BOTCHED = frozenset({Code.IO, Code.PROTOCOL})
 NO_ROOM = frozenset({Code.NO_SPACE, Code.MEMBER_FULL})

@@ -17,7 +17,7 @@ from fusefs.client.pace import BYTES_MAX, BYTES_MIN, Pace
 from fusefs.client.writer import Writer
 from node.wire.errors import Code, FsError
 from node.wire.limits import MIB, REQUEST_TIMEOUT_S, STORE_HUNG_S, STORE_PENDING_BYTES_MAX, WINDOW_GROUPS
-from storage.api import Put, PutReply
+from storage.api import Put, PutReply, Touch, TouchReply
 
 FRAME = bytes(MIB)
 
@@ -51,7 +51,7 @@ class Servers:
     def writers_of(self, block: bytes) -> Sequence[int]:
         return range(len(self._rates))
 
-    async def call(self, server: int, request: Put, data: Sequence[bytes], timeout_s: float) -> Any:
+    async def call(self, server: int, request: Put | Touch, data: Sequence[bytes], timeout_s: float) -> Any:
         await trio.lowlevel.checkpoint()
         if self.stopped_until_s[server] > trio.current_time() + timeout_s:
             await trio.sleep(timeout_s)
@@ -59,6 +59,8 @@ class Servers:
         await trio.sleep_until(self.stopped_until_s[server])
         if trio.current_time() < self.away_until_s[server]:
             raise FsError(Code.UNREACHABLE, "it restarts")
+        if isinstance(request, Touch):
+            return SimpleNamespace(body=TouchReply(()))
         if self.pending_bytes[server] + len(data) * MIB > STORE_PENDING_BYTES_MAX:
             self.blocks["refused"] += len(data)
             raise FsError(Code.OVERLOADED, "no room")
@@ -148,6 +150,15 @@ async def test_a_server_that_has_stood_still_stands_in_for_one_that_hangs(
             back_s = servers.stopped_until_s[0] = trio.current_time() + still_s
             await writer.put([Encoded(b"%32d" % number, MIB, FRAME)], trio.current_time() + REQUEST_TIMEOUT_S)
             assert back_s < trio.current_time() < back_s + 1.5
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_server_that_has_restarted_is_touched_in_place_of_one_that_hangs(autojump_clock: object) -> None:
+    servers, back_s = Servers([100] * 3), trio.current_time() + 2.5
+    servers.away_until_s[0], servers.stopped_until_s[2] = back_s, math.inf
+    async with trio.open_nursery() as nursery:
+        touched = await writer_of(servers, nursery).touch([Encoded(bytes(32), MIB, FRAME)], 1, back_s + 20)
+        assert trio.current_time() < back_s + 1.5 and touched is not None
         nursery.cancel_scope.cancel()
 
 
