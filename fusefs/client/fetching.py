@@ -114,11 +114,13 @@ class Fetcher:
             return plain
         pause_s = PAUSE_S_MIN
         refreshed = False
+        silent: set[int] = set()
         while True:
             await self._placement.ready(deadline)
-            race = await self._race(wanted, deadline)
+            race = await self._race(wanted, deadline, silent)
             if race.plain is not None:
                 return race.plain
+            silent = {server for server, error in race.failures.items() if error.code is Code.TIMEOUT}
             lost = self._placement.lost
             lacking = any(error.code is Code.MISSING_BLOCK or lost(server) for server, error in race.failures.items())
             if lacking or (not refreshed and wanted.block_length <= LOG_DATA_COMMIT_BYTES):
@@ -155,10 +157,10 @@ class Fetcher:
         log.error("block %s cannot be read: %s", block.hex(), story or "no chunk server is known")
         return FsError(Code.TIMEOUT if passing else Code.IO, f"block {block.hex()} cannot be read: {story}")
 
-    async def _race(self, wanted: Wanted, deadline: float) -> _Race:
-        """Ask one server after the other, and the next one too when it takes long."""
+    async def _race(self, wanted: Wanted, deadline: float, silent: set[int]) -> _Race:
+        """Ask one server after the other, and the next one too when it takes long; last who was ``silent`` before."""
         race = _Race()
-        servers = self.order(wanted.block)
+        servers = sorted(self.order(wanted.block), key=silent.__contains__)
         if len(servers) == 1:
             await self._enter(race, servers[0], wanted, deadline)
         elif servers:

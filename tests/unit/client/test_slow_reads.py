@@ -146,7 +146,8 @@ async def test_beside_two_servers_that_hang_the_third_is_read_from_as_soon_as_it
     async with world.mount() as volume:
         await volume.fsync(handle := await write(volume, b"f", data))
         await trio.sleep(1)  # a server that lags is not given its copy
-    monkeypatch.setattr(Fetcher, "order", lambda _self, _block: [1, 2, 3])
+    orders = iter([[1, 2, 3]])
+    monkeypatch.setattr(Fetcher, "order", lambda _self, _block: next(orders, [2, 3, 1]))  # they take turns
     if not budget:
         monkeypatch.setattr(Hedging, "spend", lambda _self, _requests=1: False)
     world.stores[1].before.append(always(storage.Get, Code.UNREACHABLE))
