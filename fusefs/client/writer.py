@@ -86,7 +86,7 @@ class _Item:
 
     __slots__ = (
         "round", "encoded", "needed", "chances", "spare", "passing", "lasting", "routes", "closed", "away", "again",
-        "late",
+        "late", "repeated",
     )
 
     def __init__(
@@ -104,6 +104,7 @@ class _Item:
         self.away: Route = ()  # the first server that could not be reached; only that, so that an attempt can fail
         self.again = False  # it is to be asked again
         self.late: tuple[Route, ...] = ()  # who did not take it in a try's time, and has not been asked again
+        self.repeated: tuple[Route, ...] = ()  # who was asked again
         round_.open += 1
         round_.items.append(self)
 
@@ -335,7 +336,9 @@ class Writer:
     def _ask_again(self, attempt: _Round) -> None:
         """Give what is undecided once more to a server that was away. It may be back long before one that hangs has
         timed out for all that it was given. So may one that was late, but that is asked only while another one stands
-        still: on a slow line, a second copy would hold up those that are about to arrive."""
+        still: on a slow line, a second copy would hold up those that are about to arrive.
+
+        Such a request is no chance that the attempt waits for: two that hang would keep it open in turns."""
         now_s = trio.current_time()
         still = {route for route, outbox in self._outboxes.items() if outbox.in_flight and now_s > outbox.moves_until_s}
         asked: set[Route] = set()
@@ -344,7 +347,7 @@ class Writer:
             if item.late and still.intersection(item.routes).difference(item.late):
                 routes, item.late = [*routes, *item.late], ()
             for route in routes:
-                item.chances += 1
+                item.repeated += () if route in item.repeated else (route,)
                 self._outboxes[route].add(item)
             asked.update(routes)
         for route in asked:
@@ -499,6 +502,7 @@ class Writer:
             self._pump(route)
             return
         for index, item in enumerate(batch):
+            item.chances += route in item.repeated  # its first answer has used up its chance
             if failure is not None:
                 item.refused(failure)
                 if failure.code in AWAY:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -34,6 +35,7 @@ class Servers:
         self.pending_bytes = [0] * len(self._rates)
         self.away_until_s = [0.0] * len(self._rates)
         self.stopped_until_s = [0.0] * len(self._rates)
+        self.refusals: dict[int, Code] = {}  # of the next request
         self.durable_min = len(self._rates) // 2 + 1
         self.blocks: Counter[str] = Counter()
 
@@ -59,6 +61,8 @@ class Servers:
         await trio.sleep_until(self.stopped_until_s[server])
         if trio.current_time() < self.away_until_s[server]:
             raise FsError(Code.UNREACHABLE, "it restarts")
+        if server in self.refusals:
+            raise FsError(self.refusals.pop(server), "not this time")
         if isinstance(request, Touch):
             return SimpleNamespace(body=TouchReply(()))
         if self.pending_bytes[server] + len(data) * MIB > STORE_PENDING_BYTES_MAX:
@@ -150,6 +154,20 @@ async def test_a_server_that_has_stood_still_stands_in_for_one_that_hangs(
             back_s = servers.stopped_until_s[0] = trio.current_time() + still_s
             await writer.put([Encoded(b"%32d" % number, MIB, FRAME)], trio.current_time() + REQUEST_TIMEOUT_S)
             assert back_s < trio.current_time() < back_s + 1.5
+        nursery.cancel_scope.cancel()
+
+
+async def test_two_servers_that_hang_and_time_out_in_turns_do_not_keep_an_attempt_open(autojump_clock: object) -> None:
+    """Only the next attempt asks one that has refused for a moment, and by a map that is fetched anew."""
+    servers = Servers([100] * 5)
+    servers.stopped_until_s[:2] = math.inf, math.inf
+    async with trio.open_nursery() as nursery:
+        writer = writer_of(servers, nursery)
+        with mock.patch.object(servers, "writers_of", return_value=[1, 2, 3, 4]):
+            await writer.put([Encoded(b"%32d" % 0, MIB, FRAME)], trio.current_time() + REQUEST_TIMEOUT_S)
+        await trio.sleep(7)
+        servers.refusals[2] = Code.RETRY
+        await writer.put([Encoded(b"%32d" % 1, MIB, FRAME)], trio.current_time() + REQUEST_TIMEOUT_S)
         nursery.cancel_scope.cancel()
 
 
