@@ -513,6 +513,8 @@ class Writer:
                 refusal = _error_of(codes[index], self._placement.name_of(server))
                 if refusal.code is Code.STALE_EPOCH and item.round.pg_epoch == request.pg_epoch:
                     item.close(refusal)  # no commit by that row is taken, whatever a server says that may hang
+                if refusal.code not in TRANSIENT:  # what it takes of others does not get this one further
+                    item.routes = [other for other in item.routes if other != route]
                 item.refused(refusal)
             else:
                 item.stored(epoch)

@@ -36,6 +36,7 @@ class Servers:
         self.away_until_s = [0.0] * len(self._rates)
         self.stopped_until_s = [0.0] * len(self._rates)
         self.refusals: dict[int, Code] = {}  # of the next request
+        self.full_for: dict[int, bytes] = {}  # a block for which it has no space
         self.durable_min = len(self._rates) // 2 + 1
         self.blocks: Counter[str] = Counter()
 
@@ -73,7 +74,8 @@ class Servers:
         self._free_s[server] = max(self._free_s[server], trio.current_time()) + len(data) / self._rates[server]
         await trio.sleep_until(self._free_s[server])
         self.pending_bytes[server] -= len(data) * MIB
-        return SimpleNamespace(body=PutReply((0,) * len(data), (1,) * len(data)))
+        codes = [Code.NO_SPACE if one.block == self.full_for.get(server) else 0 for one in request.blocks]
+        return SimpleNamespace(body=PutReply(tuple(codes), (1,) * len(data)))
 
 
 def writer_of(servers: Any, nursery: trio.Nursery) -> Writer:
@@ -168,6 +170,26 @@ async def test_two_servers_that_hang_and_time_out_in_turns_do_not_keep_an_attemp
         await trio.sleep(7)
         servers.refusals[2] = Code.RETRY
         await writer.put([Encoded(b"%32d" % 1, MIB, FRAME)], trio.current_time() + REQUEST_TIMEOUT_S)
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("replicas", [3, 5])
+async def test_a_full_server_that_answers_others_puts_off_no_deadline(replicas: int, autojump_clock: object) -> None:
+    servers, hung, began_s = Servers([100] * replicas), replicas // 2, trio.current_time()
+    servers.stopped_until_s[:hung], servers.full_for[hung] = [math.inf] * hung, bytes(32)
+
+    async def others() -> None:
+        for number in count():
+            await trio.sleep(1.3)
+            await writer.put([Encoded(b"%32d" % number, MIB, FRAME)], math.inf)
+
+    async with trio.open_nursery() as nursery:
+        writer = writer_of(servers, nursery)
+        nursery.start_soon(others)
+        with trio.fail_after(2 * REQUEST_TIMEOUT_S), pytest.raises(FsError, match="TIMEOUT"):
+            await trio.sleep(7)
+            await writer.put([Encoded(bytes(32), MIB, FRAME)], began_s + REQUEST_TIMEOUT_S)
+        assert trio.current_time() <= began_s + REQUEST_TIMEOUT_S
         nursery.cancel_scope.cancel()
 
 
