@@ -20,6 +20,18 @@ from storage.api import ServerStatus
 from tests.unit.cli.test_status import CONFIG, GONE
 
 
+def pretend(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ask_all: object, ask: object) -> None:
+    """Make a cluster there whose servers answer by ``ask_all``, and its leader by ``ask``."""
+
+    @asynccontextmanager
+    async def asking_leader(*_: object) -> AsyncIterator[Any]:
+        yield ask
+
+    monkeypatch.setattr(cmd_gc, "ask_all", ask_all)
+    monkeypatch.setattr(cmd_gc, "asking_leader", asking_leader)
+    save_cluster(tmp_path / "cluster.toml", CONFIG)
+
+
 @pytest.mark.parametrize(("before", "after", "freed_bytes"), [(500, 400, 110), (500, None, 10), (None, 500, 10)])
 def test_what_a_silent_server_stores_is_not_called_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], before: int | None,
@@ -38,13 +50,7 @@ def test_what_a_silent_server_stores_is_not_called_freed(
             gc_epoch=3, candidates=0, due=0, more_candidates=False, quarantined_bytes=0, unconfirmed_bytes=0, deleted=1
         )
 
-    @asynccontextmanager
-    async def asking_leader(*_: object) -> AsyncIterator[Any]:
-        yield ask
-
-    monkeypatch.setattr(cmd_gc, "ask_all", ask_all)
-    monkeypatch.setattr(cmd_gc, "asking_leader", asking_leader)
-    save_cluster(tmp_path / "cluster.toml", CONFIG)
+    pretend(tmp_path, monkeypatch, ask_all, ask)
     assert main(["gc", str(tmp_path), "--json"]) == 0
     said = capsys.readouterr()
     assert json.loads(said.out)["freed_bytes"] == freed_bytes
@@ -71,13 +77,7 @@ def test_a_round_that_takes_long_is_no_failure_while_the_leader_answers(
             unconfirmed_bytes=0, waiting=True,
         )
 
-    @asynccontextmanager
-    async def asking_leader(*_: object) -> AsyncIterator[Any]:
-        yield ask
-
-    monkeypatch.setattr(cmd_gc, "ask_all", ask_all)
-    monkeypatch.setattr(cmd_gc, "asking_leader", asking_leader)
-    save_cluster(tmp_path / "cluster.toml", CONFIG)
+    pretend(tmp_path, monkeypatch, ask_all, ask)
     assert (main(["gc", str(tmp_path)]) == 0) == answers and len(rounds) == 1
     said = capsys.readouterr()
     assert ("8 due" in said.out) == ("still collecting" in said.err) == answers
