@@ -48,9 +48,9 @@ def whole(cluster: Cluster) -> bool:
 
     try:
         trio.run(once)
-    except FsError:
-        return False
-    return seen.fewest >= config.replicas
+    except* FsError:
+        seen.failures += 1
+    return not seen.failures and seen.fewest >= config.replicas
 
 
 class CopiesWatch:

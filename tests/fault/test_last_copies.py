@@ -83,7 +83,8 @@ class Scene:
 
     def let_go(self) -> None:
         """Return when it is in none of the rare groups that it was leaving."""
-        self.rows(lambda now: self.rare.isdisjoint([row.group for row in now.rows if self.one in row.leaving]))
+        now = self.rows(lambda now: self.rare.isdisjoint([row.group for row in now.rows if self.one in row.leaving]))
+        assert not any(one.alive for one in now.servers if one.server == self.one), "let go before it was overdue"
 
     def resume(self) -> None:
         os.kill(self.pid(1), signal.SIGCONT)
