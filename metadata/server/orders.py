@@ -16,6 +16,7 @@ from storage.api import DropGroup, DropReport, GroupReport, Order, Report, Scrub
 
 TERM_SHIFT = 32
 TRIALS_MAX = 4  # places in the whole cluster that orders which are held up get before others
+PATIENCE_MIN = 2  # calls of ``widen``: the first may come at once after a source has failed
 
 
 @dataclass(slots=True)
@@ -38,6 +39,8 @@ class Task:
     outdated: frozenset[int] = frozenset()  # sources that have got more since it was made: they are to be read again
     repeated: bool = False  # one of those has got all that it could
     in_vain: bool = False  # it or one of those did not get on, and no block has come since: a new try is no progress
+    narrow: int = 0  # calls of ``widen`` that have found it pulling without some sources
+    patience: int = PATIENCE_MIN  # at so many it asks those again
 
     @property
     def read(self) -> frozenset[int]:
@@ -97,7 +100,7 @@ class OrderBook:
                 if without != task.without:
                     task = Task(
                         self._number(), epoch, sources, given=task.given, without=without, before=task.before,
-                        repeated=task.repeated, turn=task.turn, in_vain=task.in_vain,
+                        repeated=task.repeated, turn=task.turn, in_vain=task.in_vain, patience=task.patience,
                         failed=frozenset() if without else sources,  # all have, one after the other
                     )
             tasks[server, group] = task
@@ -146,12 +149,22 @@ class OrderBook:
                 task.before, task.outdated = task.before - {source}, task.outdated | {source}
 
     def widen(self) -> None:
-        """Who has got all that he can without some of his sources asks them again. What he has read still counts."""
+        """Who has got all that he can without some of his sources asks them again. What he has read still counts.
+
+        So does one who is still pulling: they may have been away for a moment only, and those that are left take hours.
+        As he has to begin anew, he is left alone for twice as long each time; so he comes to an end without them."""
         for key, task in self.tasks.items():
             if task.without and (task.done or task.stuck):
                 self.tasks[key] = Task(
                     self._number(), task.epoch, task.sources, before=task.read, repeated=True, in_vain=task.in_vain
                 )
+            elif task.without and task.pulled:
+                task.narrow += 1
+                if task.narrow >= task.patience:
+                    self.tasks[key] = Task(
+                        self._number(), task.epoch, task.sources, given=task.given, before=task.before,
+                        repeated=task.repeated, turn=task.turn, in_vain=task.in_vain, patience=2 * task.patience,
+                    )
 
     def drop(self, wanted: Mapping[Key, int], groups: int, pg_epoch: int) -> None:
         """Set what servers are to give up by the table of ``pg_epoch``: (server, group) -> the group's epoch."""

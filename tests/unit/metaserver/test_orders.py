@@ -123,3 +123,29 @@ def test_a_source_that_was_left_out_is_asked_again_while_what_was_read_counts() 
     assert book.read_by(5, 20, (7, 8)) == {7: {8}}
     book.outdate(8, 5)
     assert not book.read_by(5, 20, (7, 8)), "unless that source has got more"
+
+
+def test_who_reads_a_large_group_without_a_source_asks_it_again_more_and_more_seldom() -> None:
+    """That one may have only restarted, and the other one take hours. But each new order has to list the group anew."""
+    book, wanted = OrderBook(3), [(7, 5, 20, frozenset({8, 9}))]
+
+    def asked_again(times: int, pulled: int) -> list[int]:
+        found = []
+        for turn in range(1, times + 1):
+            book.want(wanted)
+            (order,) = book.orders_for(7, 64)
+            assert isinstance(order, SyncGroup)
+            if 9 in order.sources:
+                book.reported(7, [GroupReport(order.order, 5, 64, 20, False, 0, 0, 0, 0, 0, b"", 0, (9,))])
+                book.want(wanted)
+                (order,) = book.orders_for(7, 64)
+            book.reported(7, [GroupReport(order.order, 5, 64, 20, False, 9, 9, pulled, 0, 0, b"", 0)])
+            book.widen()
+            (after,) = book.orders_for(7, 64)
+            if after != order:
+                assert isinstance(after, SyncGroup) and after.sources == (8, 9)
+                found.append(turn)
+        return found
+
+    assert not asked_again(5, pulled=0), "it may be waiting for its turn, and would lose that each time"
+    assert asked_again(30, pulled=1) == [2, 6, 14, 30]
