@@ -11,6 +11,7 @@ import errno
 import logging
 import re
 import threading
+import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Optional
@@ -75,6 +76,7 @@ class Segments:
         self.salts: dict[int, Optional[int]] = {}  # None: lost with the header, its records cannot be scanned
         self.store = b""
         self.misreads = 0  # how often ``read_around`` has given zeros for a sector
+        self.reads_begun_s: dict[int, float] = {}  # by thread, of those under way; by ``time.perf_counter``
         self._sealed = 0  # a segment to which nothing more is appended
         self._failure = ""  # of a sync or a cut: the process is ending
         headless = self._load(known, salts)
@@ -300,7 +302,12 @@ class Segments:
 
     def read(self, number: int, length: int, offset: int) -> bytes:
         """Return bytes of a segment, fewer where it ends. Raises OSError; FileNotFoundError for a removed segment."""
-        return self._file(number).pread(length, offset)
+        thread = threading.get_ident()
+        self.reads_begun_s[thread] = time.perf_counter()
+        try:
+            return self._file(number).pread(length, offset)
+        finally:
+            del self.reads_begun_s[thread]
 
     def payload(self, block: bytes, number: int, length: int, offset: int) -> Optional[memoryview]:
         """As ``read``, of the payload of a block's record: None unless the disk reads all of that record, and it is

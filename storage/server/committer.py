@@ -68,8 +68,10 @@ class Committer:
         self._arrived.set()
 
     def hangs(self) -> bool:
-        """Whether the disk has had anything that is ``watched`` for more than STORE_HUNG_S."""
-        return any(time.perf_counter() > overdue_s for overdue_s in self._overdue_s.copy().values())
+        """Whether the disk has had anything that is ``watched`` for more than STORE_HUNG_S, or any one read of a
+        segment: those who scrub and heal do no bounded work, and on an idle volume nobody else reads."""
+        reads_s = [begun_s + STORE_HUNG_S for begun_s in self._store.journal.segments.reads_begun_s.copy().values()]
+        return any(time.perf_counter() > overdue_s for overdue_s in (*reads_s, *self._overdue_s.copy().values()))
 
     async def watched(self, work: Callable[[], _T], limiter: Optional[trio.CapacityLimiter] = None) -> _T:
         """Do bounded work of the disk's in a thread. The wait for that thread does not count."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -29,6 +30,7 @@ class Store:
         self.meanwhile: Callable[[], object] = lambda: None
         self.checkpoint_due = self.checkpoint_wanted = False
         self.checkpoints = 0
+        self.journal = SimpleNamespace(segments=SimpleNamespace(reads_begun_s={}))
         self._loop = threading.get_ident()
         self._now_s = 0.0
 

@@ -25,6 +25,7 @@ from storage import api
 from storage.cleaning import Cleaner
 from storage.order import group_of
 from storage.records import SEGMENT_HEADER_BYTES
+from storage.scrubbing import Scrubber
 from storage.segments import Segments, segment_name
 from tests.unit.storage.cluster import chunk_servers
 from tests.unit.storage.stores import plain
@@ -218,6 +219,27 @@ async def test_batches_on_a_disk_that_seeks_hold_up_nobody_else(size: int, monke
             sought.set()
         await server.service.finish()
         assert len(reads) <= 2 * len(batch)  # what nobody waits for any more is not begun
+
+
+async def test_a_disk_that_hangs_is_noticed_where_only_the_server_itself_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On an idle volume nobody else would. Who heals reads its own copies, and does nothing else meanwhile."""
+    data, hung = plain(1, 1 << 20), []
+    async with chunk_servers() as (server,):
+        await send(server.client, [data])
+        file = type(server.disk.open(segment_name(1)))
+        pread = file.pread
+
+        def overdue(*arguments: Any) -> Any:
+            hung.append(server.committer.hangs())
+            return pread(*arguments)
+
+        monkeypatch.setattr("storage.server.committer.STORE_HUNG_S", -1)
+        monkeypatch.setattr(file, "pread", overdue)
+        scrubber = Scrubber(server.store, clock=lambda: 0.0)
+        scrubber.restart()
+        for work in (scrubber.step, lambda: server.store.intact(api.name_block(data))):
+            hung.clear()
+            assert work() and hung and all(hung) and not server.committer.hangs()
 
 
 async def test_puts_that_wait_share_a_sync() -> None:
