@@ -41,6 +41,7 @@ class Closing:
         session.exclusive.surrender = self.surrender
         session.exclusive.give_up = self.give_up
         session.exclusive.kept = self.kept
+        session.leases.facts.file = files.get
         self._journal.give = self.give
         self._journal.seal_open = self.seal_open
         local.changing = self._changing

@@ -21,6 +21,7 @@ from typing import Optional
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fusefs.client.files import File
 from metadata.api import Attr, AttrResult, Changes, Commit, Committed, Extent, Op, PunchHole, Result, SetAttr, Xattrs
 from metadata.extents import amend, erase, meeting
 from node.wire.limits import LEASES_UNUSED_MAX, LEASES_USED_MAX
@@ -34,7 +35,6 @@ _EXTENT_BYTES = 220
 _TABLE_BYTES, _SLOT_BYTES = 512, 160  # more than a dict takes, and each entry in it, just after it has grown
 _LISTED_BYTES = _RECORD_BYTES + _NAME_BYTES + 32
 FILLED_SHARE = 0.75  # of all, by one directory that nobody has asked to list
-RECALLED_MAX = 1024  # inodes
 TYPES_MAX = 16_384  # inodes
 SKETCHES_MAX = 32  # in a page of a listing: should the files be looked at after all, each may cost a question
 BUSY = 3  # changes; more than it takes to replace a file, or what is in it
@@ -97,13 +97,13 @@ class Facts:
 
     def __init__(self, bytes_max: int) -> None:
         self._records: OrderedDict[int, Record] = OrderedDict()
-        self._recalled: OrderedDict[int, int] = OrderedDict()  # their ctimes, until their attributes are known again
         self._types: OrderedDict[int, int] = OrderedDict()  # modes, the oldest first
         self._erased: dict[int, deque[tuple[int, int]]] = {}  # in files, by what the journal has still to bring
         self.bytes_max = bytes_max
         self.listed_max = min(bytes_max // _LISTED_BYTES, LEASES_USED_MAX)  # names that fit with their attributes
         self._unused: list[int] = []  # evicted since ``on_unused`` was told last
         self.on_unused: Callable[[tuple[int, ...]], None] = lambda inos: None
+        self.file: Callable[[int], Optional[File]] = lambda ino: None  # ``Files.get``
         self.bytes = 0
         self.evicted = 0
 
@@ -218,10 +218,9 @@ class Facts:
                 self._note_type(ino, record.attr.mode)
 
     def _promised(self, ino: int, record: Record) -> None:
-        if record.exclusive and record.attr is not None:
-            self._recalled[ino] = record.attr.ctime_ns
-            if len(self._recalled) > RECALLED_MAX:
-                self._recalled.popitem(last=False)
+        """Only a file that is open or dirty can be committed before its attributes are known again."""
+        if record.exclusive and record.attr is not None and (file := self.file(ino)) is not None:
+            file.ctime_ns = record.attr.ctime_ns
 
     def clear(self) -> None:
         """Forget all inodes, but for their ctimes as in ``recall``."""
@@ -235,8 +234,10 @@ class Facts:
         said since, unless its attributes were changed later. None: not known. Who compares ctime, as git and tar do,
         must not find a change that no program has made."""
         record = self._records.get(ino)
-        ctime_ns = self._recalled.get(ino) if record is None or record.attr is None else record.attr.ctime_ns
-        return None if ctime_ns is None else max(mtime_ns, ctime_ns)
+        if record is not None and record.attr is not None:
+            return max(mtime_ns, record.attr.ctime_ns)
+        file = self.file(ino)
+        return None if file is None or file.ctime_ns is None else max(mtime_ns, file.ctime_ns)
 
     def times_ns(self, ops: Sequence[Op]) -> tuple[int, ...]:
         """``written_ns`` for each of these commits; empty where one is not known, or other changes are among them."""
@@ -306,7 +307,8 @@ class Facts:
                     self.put_xattr(attr.ino, name, value)
             if granted:
                 record.since = attr.data_version
-            self._recalled.pop(attr.ino, None)
+            if (file := self.file(attr.ino)) is not None:
+                file.ctime_ns = None
             if record.layout is not None and record.layout.data_version != attr.data_version:
                 self.put_layout(attr.ino, None)
             if not attr.size and not record.complete and attr.nlink and stat.S_ISDIR(attr.mode):
@@ -416,7 +418,6 @@ class Facts:
     def restart(self) -> None:
         """The journal begins anew, with nothing to be brought."""
         self._erased.clear()
-        self._recalled.clear()
 
     def brought(self, op: Op, result: Result, *, foretold: bool) -> None:
         """A part of the journal was executed: where data is now. ``foretold``: but for extents that was known."""
@@ -490,6 +491,7 @@ class Facts:
             ino, record = records.popitem(last=False)
             self.bytes -= record.weight
             self.evicted += 1
+            self._promised(ino, record)
             self._unused.append(ino)
             if len(self._unused) >= LEASES_UNUSED_MAX:
                 unused, self._unused = self._unused, []

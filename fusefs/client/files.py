@@ -56,6 +56,7 @@ class File(Struct, eq=False):
     dirty: Dirty = field(default_factory=Dirty)
     ledger: Ledger = field(default_factory=Ledger)
     mtime_ns: int = 0  # of the last write
+    ctime_ns: Optional[int] = None  # as it was when its attributes were forgotten, until they are known again
     known: Optional[Attr] = None  # newest attributes that a commit of ours returned
     incapable_at: Optional[int] = None  # it had no capabilities after so many changes of other things than its data
     append_base: Optional[int] = None  # set: all that is dirty continues the end of the file, believed here
@@ -265,7 +266,7 @@ class Files:
         for file in files:
             del self._files[file.ino]
         for file in self:
-            file.incarnation, file.known, file.incapable_at = successor, None, None
+            file.incarnation, file.known, file.incapable_at, file.ctime_ns = successor, None, None, None
             file.forget_bounds()
         self.disproofs += 1
         self._newest.clear()

@@ -39,7 +39,7 @@ SOMETIMES: dict[str, dict[str, float]] = {
     },
     "fusefs.client.commit": {"BOUNDS_KEPT_MAX": 1},
     "fusefs.client.directories": {"MARKS_MAX": 1, "WHOLE_MAX": 2, "RENEWED_MAX": 1, "KEPT_SHARE": 1e9},
-    "fusefs.client.facts": {"RECALLED_MAX": 1, "TYPES_MAX": 2, "SKETCHES_MAX": 1},
+    "fusefs.client.facts": {"TYPES_MAX": 2, "SKETCHES_MAX": 1},
     "fusefs.client.files": {"BOUNDS_MAX": 1},
     "fusefs.client.holds": {"RELEASED_MAX": 2, "RELEASE_BATCH": 1},
     "fusefs.client.journal": {"ENTRIES_MAX": 5, "INOS": 2},

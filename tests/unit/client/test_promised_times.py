@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from fusefs.client.volume import Volume
 from metadata.api import GetExtents
@@ -46,6 +47,28 @@ def test_no_change_is_shown_that_no_program_has_made(lose: Callable[[Truth, Volu
         await trio.sleep(2.0)
         after = await second.lookup(ROOT_INO, b"f")
         assert (after.size, after.mtime_ns, after.ctime_ns) == (size, before.mtime_ns, before.ctime_ns)
+
+    with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("evicted", [False, True])
+def test_nor_where_many_other_files_were_used_since(evicted: bool) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        for name in (b"inodes", b"numbers", b"f"):
+            handle, attr = await first.create(ROOT_INO, name, 0o644, os.O_RDWR, 0, 0)
+        await first.syncfs()
+        await first.write(handle, 0, b"data")
+        before = await first.getattr(attr.ino)
+        truth.world.now_ns += 10**9
+        facts = first._session.leases.facts
+        if evicted:
+            facts.bytes_max = 100_000
+        for ino in range(1 << 40, (1 << 40) + 2000):  # as who looks at a tree that nobody else uses
+            facts.made(replace(attr, ino=ino), b"", {})
+        if not evicted:
+            first._session.leases.drop_all()
+        after = await second.lookup(ROOT_INO, b"f")
+        assert (after.size, after.mtime_ns, after.ctime_ns) == (4, before.mtime_ns, before.ctime_ns)
 
     with_two_mounts(scene)
 
