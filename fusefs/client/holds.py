@@ -53,7 +53,9 @@ class Holds:
         self._removing: dict[int, trio.Event] = {}
         self._creating: dict[trio.Event, None] = {}  # in an order that a seed repeats
         self._doubted: OrderedDict[int, None] = OrderedDict()  # vouched for in removals that were not answered
-        self._released: OrderedDict[int, Optional[Last]] = OrderedDict()  # gone for this mount; how it was, if known
+        self._released: OrderedDict[int, None] = OrderedDict()  # gone for this mount
+        # How those were that it has removed itself. Apart, or what other mounts remove would push them out
+        self._last: OrderedDict[int, Last] = OrderedDict()
         self._queue: dict[int, None] = {}
         self._sending = False
         self.on_unlinked: Callable[[int, bool, int], None] = lambda ino, over, left: None  # Volume.on_unlinked
@@ -129,14 +131,14 @@ class Holds:
     def last(self, ino: int) -> Optional[Attr]:
         """How an inode was that this mount has removed, and has no handle of. Programs may have it all the same: a
         directory that they work in, a pipe that they have opened."""
-        last = self._released.get(ino)
+        last = self._last.get(ino)
         return None if last is None else msgspec.structs.replace(last.attr, nlink=0)
 
     def bare(self, ino: int) -> bool:
         """Whether it is such an inode, to be shown without extended attributes. STALE for a file that may have had
         some: Linux then looks its name up again, and finds the file that has replaced it. Directories and pipes are
         still in use, and each access to them asks for their ACL."""
-        last = self._released.get(ino)
+        last = self._last.get(ino)
         if last is not None and not last.bare and stat.S_ISREG(last.attr.mode):
             raise FsError(Code.STALE, f"inode {ino} was removed")
         return last is not None
@@ -222,6 +224,7 @@ class Holds:
     def forgotten(self, ino: int) -> None:
         """The kernel does not know this inode any more, so it cannot ask for it; or it was not removed after all."""
         self._released.pop(ino, None)
+        self._last.pop(ino, None)
 
     def stays(self, ino: int) -> None:
         """What was done to an inode here has failed at the service, maybe its removal."""
@@ -232,6 +235,7 @@ class Holds:
     def lost(self) -> None:
         """The session has ended: what it had removed and not brought is there again."""
         self._released.clear()
+        self._last.clear()
         self._doubted.clear()
         self._queue.clear()
 
@@ -240,10 +244,10 @@ class Holds:
     def _gone(self, ino: int, last: Optional[Last] = None) -> None:
         """Nobody here can open the inode from now on. What is dirty in it is still brought, for as long as somebody may
         have it open elsewhere."""
-        self._released[ino] = last
+        keep_newest(self._released, ino, None, RELEASED_MAX)
+        if last is not None:
+            keep_newest(self._last, ino, last, RELEASED_MAX)
         self._unwritten.losses.forget(ino)
-        if len(self._released) > RELEASED_MAX:
-            self._released.popitem(last=False)
         file = self._files.get(ino)
         if file is not None and file.dirty:
             file.removed = True

@@ -497,6 +497,25 @@ async def test_the_kernel_may_ask_for_what_was_removed_until_it_forgets_it() -> 
             assert raised.value.code is Code.STALE
 
 
+async def test_and_however_many_files_other_mounts_remove(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel here never knew those, so it never forgets them."""
+    monkeypatch.setattr("fusefs.client.holds.RELEASED_MAX", 4)
+    world = World(alone=True)
+    async with world.mount() as volume:
+        pipe = await volume.mknod(ROOT_INO, b"pipe", stat.S_IFIFO | 0o640, 0, 7, 8)
+        await volume.lookup(ROOT_INO, b"pipe")
+        await volume.unlink(ROOT_INO, b"pipe")
+        await volume.syncfs()
+        async with world.mount() as other:
+            for _ in range(5):
+                await other.mknod(ROOT_INO, b"f", stat.S_IFREG | 0o644, 0, 0, 0)
+                await other.unlink(ROOT_INO, b"f")
+            await other.syncfs()
+        await volume._session.renew()
+        assert (await volume.getattr(pipe.ino)).mode == pipe.mode
+        assert await volume.listxattr(pipe.ino) == []
+
+
 async def test_create_without_exclusive_opens_what_is_there() -> None:
     world = World()
     async with world.mount() as volume:
