@@ -219,7 +219,8 @@ class Facts:
 
     def _promised(self, ino: int, record: Record) -> None:
         """Only a file that is open or dirty can be committed before its attributes are known again."""
-        if record.exclusive and record.attr is not None and (file := self.file(ino)) is not None:
+        file = self.file(ino)
+        if file is not None and record.attr is not None and (record.exclusive or file.private):
             file.ctime_ns = record.attr.ctime_ns
 
     def clear(self) -> None:

@@ -10,6 +10,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from fusefs.client.leases import BARRED_MAX
 from fusefs.client.volume import Volume
 from metadata.api import GetExtents
 from node.wire.limits import GROUP_BYTES_MAX
@@ -30,7 +31,16 @@ def without_leases(truth: Truth, first: Volume) -> None:
     first._session.leases.drop_all()
 
 
-@pytest.mark.parametrize("lose", [cut_off, under_another_leader, without_leases])
+def among_many_recalls(truth: Truth, first: Volume) -> None:
+    """More cross a batch than are remembered, so its inodes may be among them; and then they are."""
+    leases, now_s = first._session.leases, first._session.now_s()
+    ticket, inos = leases.ask(now_s), [file.ino for file in first._files]
+    leases.recall(range(1 << 40, (1 << 40) + BARRED_MAX + 1), now_s)
+    leases.confirmed(ticket, inos, ())
+    leases.recall(inos, now_s)
+
+
+@pytest.mark.parametrize("lose", [cut_off, under_another_leader, without_leases, among_many_recalls])
 @pytest.mark.parametrize("size", [4, 2 * GROUP_BYTES_MAX + 1])
 def test_no_change_is_shown_that_no_program_has_made(lose: Callable[[Truth, Volume], None], size: int) -> None:
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
