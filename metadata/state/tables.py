@@ -61,7 +61,9 @@ class Engine(Tables, Protocol):
         ...
 
     def snapshot(self) -> AbstractContextManager[SnapshotView]:
-        """Give a consistent read-only view of the last committed state; uncommitted changes are not in it."""
+        """Give a consistent read-only view of the last committed state; uncommitted changes are not in it.
+
+        NO_SPACE from the block where the view was read after the engine had to end it for what it cost."""
         ...
 
     def replace(self, items: Iterable[tuple[bytes, bytes]]) -> None:

@@ -10,6 +10,9 @@ state is opened only where there is no other. Rows have checksums (``node.host.l
 
 Memory: dirty pages of the open transaction are private memory; everything else is page cache. The owner commits by
 ``dirty``. A page is as large as those of the machine that began the file, up to 32 KiB.
+
+While a view is open no page that is freed is used again: the file grows by a page or more for each scattered change,
+and never shrinks. Nor can the map grow. So views are ended before they cost the member its disk or its life.
 """
 
 from __future__ import annotations
@@ -71,6 +74,8 @@ class _Environment:
         self.disk = disk
         self.path = path
         self.views = 0
+        self.lent: list[Any] = []  # the transactions of those views that may be ended
+        self.unviewed_bytes = 0  # what was used before they made the file grow; 0: none did
         self.retired = False
         try:
             allocate_lock(Path(f"{path}-lock"))
@@ -103,6 +108,16 @@ class _Environment:
             raise
         except (lmdb.Error, OSError) as error:
             raise FsError(_code_of(error), f"{path}: {error}") from error
+
+    def end(self, transaction: Any) -> None:
+        transaction.abort()
+        self.lent.remove(transaction)
+        self.release()
+
+    def release(self) -> None:
+        self.views -= 1
+        if self.retired:
+            self.retire()
 
     def retire(self) -> None:
         self.retired = True
@@ -242,6 +257,7 @@ class LmdbEngine:
         """As in Engine. NO_SPACE where the disk may be too full: nothing is lost, to be repeated once there is room."""
         if not self.dirty:
             return
+        before_bytes = self._environment.used_bytes()
         try:
             needed = self._commit_bytes() + STATE_MARGIN_BYTES
             room = self._disk.free_bytes(self._path)
@@ -251,23 +267,32 @@ class LmdbEngine:
         except lmdb.Error as error:
             self._fail("commit", error)
         self._commits += 1
+        if self._environment.used_bytes() > before_bytes:
+            self._end_costly_views(room - needed)
         self._grow()
         self._begin()
 
     @contextmanager
     def snapshot(self) -> Iterator[LmdbView]:
+        """As in Engine. A commit may end the view: to read it then ends the block with NO_SPACE."""
         environment = self._environment
         transaction = environment.lmdb.begin(write=False)
         environment.views += 1
+        environment.lent.append(transaction)
+        environment.unviewed_bytes = environment.unviewed_bytes or environment.used_bytes()
         try:
             yield LmdbView(transaction)
-        except lmdbrows.DAMAGE as error:
-            self._fail("snapshot", error)
+        except lmdb.Error as error:
+            if transaction not in environment.lent:
+                raise FsError(Code.NO_SPACE, f"{self._path}: a view was ended, as it made the file grow") from error
+            if isinstance(error, lmdbrows.DAMAGE):
+                self._fail("snapshot", error)
+            raise
         finally:
-            transaction.abort()
-            environment.views -= 1
-            if environment.retired:
-                environment.retire()
+            if transaction in environment.lent:
+                environment.end(transaction)
+                if not environment.lent:
+                    environment.unviewed_bytes = 0
 
     def replace(self, items: Iterable[tuple[bytes, bytes]]) -> None:
         self.switch(self.load(items))
@@ -342,8 +367,13 @@ class LmdbEngine:
         room = self._disk.free_bytes(self._path)
         if room < 2 * environment.used_bytes() + STATE_MARGIN_BYTES:
             raise FsError(Code.NO_SPACE, f"{self._path}: only {room} bytes are free")
-        with self.snapshot():
+        environment.views += 1  # the copy has a transaction of its own, which nobody can end
+        try:
             yield environment.copy
+        except lmdbrows.DAMAGE as error:
+            self._fail("snapshot", error)
+        finally:
+            environment.release()
 
     @contextmanager
     def copy_at(self, path: str) -> Iterator[LmdbView]:
@@ -372,6 +402,15 @@ class LmdbEngine:
         pages = tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"]
         whole_bytes: int = pages * page_bytes + self._environment.used_bytes() // page_bytes * _FREED_PAGE_BYTES
         return min(whole_bytes, self._dirty_bytes + self.dirty * _PAGES_PER_CHANGE * page_bytes)
+
+    def _end_costly_views(self, spare_bytes: int) -> None:
+        """End all views where the map must grow, or they have taken more of the disk than it has to spare. What ended
+        views have taken counts for the next ones: else each of those would take half of the rest."""
+        environment = self._environment
+        used_bytes = environment.used_bytes()
+        if used_bytes * 4 > self._map_bytes * 3 or used_bytes - environment.unviewed_bytes > spare_bytes:
+            while environment.lent:
+                environment.end(environment.lent[0])
 
     def _grow(self) -> None:
         """Keep the map twice as large as what is used. Only between transactions, so a view puts it off."""

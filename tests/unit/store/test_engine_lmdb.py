@@ -8,7 +8,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from mmap import PAGESIZE
 from pathlib import Path
 
@@ -111,7 +111,7 @@ def test_growth_waits_for_views(tmp_path: Path) -> None:
     fill(engine, 0, 1000)
     engine.commit()
     with engine.snapshot() as view:
-        fill(engine, 1000, 800)
+        fill(engine, 1000, 300)
         engine.commit()
         assert engine.statistics()["map_bytes"] == 4 * MIB
         assert sum(1 for _ in view.items()) == 1000
@@ -119,6 +119,49 @@ def test_growth_waits_for_views(tmp_path: Path) -> None:
     engine.commit()
     assert engine.statistics()["map_bytes"] == 8 * MIB
     engine.close()
+
+
+def rewrite(engine: LmdbEngine, times: int) -> None:
+    """Make the state no larger."""
+    for _ in range(times):
+        fill(engine, 0, 200)
+        engine.commit()
+
+
+def test_views_end_before_they_have_filled_the_map(tmp_path: Path) -> None:
+    with closing(LmdbEngine(RealDisk(), f"{tmp_path}/state", map_bytes=4 * MIB)) as engine:
+        rewrite(engine, 1)
+        with pytest.raises(FsError, match="was ended") as caught, engine.snapshot() as view, engine.snapshot():
+            next(rows := view.items())
+            rewrite(engine, 20)
+            next(rows)
+        assert caught.value.code is Code.NO_SPACE and engine.statistics()["map_bytes"] == 8 * MIB
+        with engine.snapshot() as view:
+            rewrite(engine, 2)
+            assert len(list(view.items())) == 200
+    LmdbEngine(RealDisk(), f"{tmp_path}/state").close()  # that was not taken for damage
+
+
+def test_the_map_stays_where_it_is_while_a_thread_copies(tmp_path: Path) -> None:
+    with closing(LmdbEngine(RealDisk(), f"{tmp_path}/state", map_bytes=4 * MIB)) as engine, engine.copying():
+        fill(engine, 0, 1700)
+        engine.commit()
+        assert 3 * MIB < engine.statistics()["used_bytes"] < engine.statistics()["map_bytes"] == 4 * MIB
+
+
+def test_one_view_after_the_other_does_not_fill_the_disk(tmp_path: Path) -> None:
+    class Filling(RealDisk):
+        def free_bytes(self, path: str) -> int:
+            return 12 * MIB - os.path.getsize(f"{path}/state-00000001.mdb")
+
+    with closing(LmdbEngine(Filling(), f"{tmp_path}/state")) as engine:
+        rewrite(engine, 1)
+        for _ in range(4):
+            with pytest.raises(FsError, match="was ended"), engine.snapshot() as view:
+                for _ in range(40):
+                    rewrite(engine, 1)
+                    view.get(b"key")
+        assert engine.statistics()["used_bytes"] < 6 * MIB
 
 
 def test_a_full_map_ends_the_process_and_loses_nothing_committed(tmp_path: Path) -> None:
