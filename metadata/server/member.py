@@ -62,6 +62,7 @@ from metadata.state.machine import Machine, Outcome
 from metadata.store import layout
 from metadata.store.disk import Disk, read_file, write_file
 from metadata.store.layout import MemberDirectory
+from metadata.store.snapshot import SnapshotCopy
 from node.host.cluster import ClusterConfig, Member
 from node.host.identity import certainly_gone
 from node.host.keys import client_security, process_keys, server_security
@@ -443,6 +444,7 @@ class Parts:
             source=stable.view,
             receiver=receiver,
             lost=lambda: stable.store.damaged,
+            new_copy=lambda: SnapshotCopy(disk, directory.copy_path),
         )
 
     def _make_duties(self, connect: Callable[[ServerRecord], Connection], wall_ns: Callable[[], int]) -> None:

@@ -9,7 +9,7 @@ go over a third connection that exists only while one is sent.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Optional, Protocol
@@ -35,6 +35,7 @@ from metadata.server.wire import (
     encode_messages,
 )
 from metadata.state.tables import SnapshotView
+from metadata.store.snapshot import SnapshotCopy
 from node.host.cluster import Member
 from node.host.logging import get_logger
 from node.host.tasks import Tasks
@@ -121,6 +122,7 @@ class Peers:
         self._highest = max((other.id for other in members), default=0)  # nobody above it can have been removed
         self._node: Optional[Steps] = None
         self._source: Optional[SnapshotSource] = None
+        self._new_copy: Optional[Callable[[], SnapshotCopy]] = None
         self._receiver: Optional[Receiver] = None
         self._later: Callable[[int], bool] = lambda member: False
         self._standing: Callable[[], Optional[Standing]] = lambda: None
@@ -143,12 +145,12 @@ class Peers:
     def attach(
         self, node: Steps, first: ConfState, *, later: Callable[[int], bool],
         standing: Callable[[], Optional[Standing]], source: SnapshotSource, receiver: Receiver,
-        lost: Callable[[], bool],
+        lost: Callable[[], bool], new_copy: Callable[[], SnapshotCopy],
     ) -> None:
         """From now on this member has a log, which began with ``first``, and takes part. ``later``: whether a member is
         no founder. ``lost``: whether this one has lost entries, and does not have them again yet."""
         self._node, self.first, self._source, self._receiver = node, first, source, receiver
-        self._later, self._standing, self._lost = later, standing, lost
+        self._later, self._standing, self._lost, self._new_copy = later, standing, lost, new_copy
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the connections and introduce this member until cancelled. Raises where a peer says it was wiped,
@@ -411,14 +413,15 @@ class Peers:
                 await caught_up(partial(self._node.lag, peer.member.id))
 
     async def _stream(self, peer: Peer, message: Message, kept: ExitStack) -> bool:
-        node, source = self._node, self._source
-        assert node is not None and source is not None
+        node, source, new_copy = self._node, self._source, self._new_copy
+        assert node is not None and source is not None and new_copy is not None
         sent = False
         try:
             async with trio.open_nursery() as nursery:
                 connection = self._connect(peer.member)
                 await nursery.start(connection.run)
-                with source() as (meta, view):
+                with closing(new_copy()) as copy, ExitStack() as viewing:
+                    meta, view = viewing.enter_context(source())
                     kept.enter_context(node.keeping(meta.index))
                     log.info("sending a snapshot", peer=peer.member.name, index=meta.index)
                     wanted = await stream_snapshot(
@@ -429,6 +432,8 @@ class Peers:
                         incarnation=self.incarnation,
                         target_incarnation=self.pins.get(peer.member.id),
                         current=lambda: node.leads(message.term) and peer.member.id in self.peers,
+                        copy=copy,
+                        close_view=viewing.close,
                     )
                 nursery.cancel_scope.cancel()
             install = msgspec.structs.replace(message, snapshot=meta)

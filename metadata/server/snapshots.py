@@ -1,7 +1,8 @@
 """Snapshots between members: one view of the state, in chunks that are checked, resumed and kept to a rate.
 
-The sender walks a read transaction of its engine, so it goes on serving; a broken connection is resumed at the chunk
-where it broke, as long as the view lives. The receiver spools (``metadata.store.snapshot``) and answers each chunk
+The sender walks a read transaction of its engine, so it goes on serving. That keeps the engine from reusing pages, so
+it is walked into a file, at the sender's own pace, and closed; only where that fails is it kept until the end. A broken
+connection is resumed at the chunk where it broke. The receiver spools (``metadata.store.snapshot``) and answers a chunk
 with the number of the next one that it wants. When it has all it builds the new state beside the old one, in a thread,
 while it goes on following. Only then is the Raft message stepped that lets the core install the snapshot, which is a
 switch. Until then the leader's core knows it as under way, so it does not begin another.
@@ -20,7 +21,7 @@ from metadata.raft.messages import SnapshotMeta
 from metadata.server.wire import OfferSnapshot, SnapshotPiece, SnapshotPosition
 from metadata.state.tables import SnapshotView
 from metadata.store.disk import Disk
-from metadata.store.snapshot import SnapshotName, SnapshotSource, SnapshotSpool
+from metadata.store.snapshot import SnapshotCopy, SnapshotName, SnapshotSource, SnapshotSpool
 from node.host.logging import get_logger
 from node.rpc.client import Connection
 from node.rpc.server import Call
@@ -46,6 +47,22 @@ def _require(current: Callable[[], bool]) -> None:
         raise FsError(Code.NOT_LEADER, "leadership is lost")
 
 
+async def _copy_out(source: SnapshotSource, copy: SnapshotCopy, current: Callable[[], bool]) -> bool:
+    """Cut all chunks into ``copy``, in half of the loop's time; return whether they are there. Else it is empty."""
+    while len(copy) != source.chunks:
+        _require(current)
+        began_s = trio.current_time()
+        chunk = source.chunk(len(copy))
+        try:
+            copy.add(chunk)
+        except FsError as error:
+            log.warning("no copy of the state: its file grows until a member has it", reason=error.detail)
+            copy.close()
+            return False
+        await trio.sleep(trio.current_time() - began_s)
+    return True
+
+
 async def stream_snapshot(
     connection: Connection,
     view: SnapshotView,
@@ -55,6 +72,8 @@ async def stream_snapshot(
     incarnation: bytes,
     target_incarnation: bytes,
     current: Callable[[], bool] = _always,
+    copy: SnapshotCopy | None = None,
+    close_view: Callable[[], None] = lambda: None,
     bytes_per_s: float = SNAPSHOT_BYTES_PER_S,
     stall_s: float = SNAPSHOT_STALL_S,
     load_s: float = SNAPSHOT_LOAD_S,
@@ -64,17 +83,25 @@ async def stream_snapshot(
     Broken connections and damaged chunks are resumed; FsError where nothing moved for ``stall_s``, or loading took
     longer than ``load_s`` and a second for each chunk, or as soon as ``current`` says that it is nobody's business any
     more: streams of an earlier and of the present leader would take the receiver's one place from each other for ever.
+
+    Once the peer wants the view it is put into ``copy``, and ``close_view`` is called where that has succeeded.
     """
     source = SnapshotSource(view, SnapshotName(meta, os.urandom(16)))
     offer = OfferSnapshot(member, incarnation, target_incarnation, source.name)
     moved_s = answered_s = trio.current_time()
     delivered, furthest = False, 0
+    chunk_of, last_sent = source.chunk, False
     while True:
         _require(current)
         try:
             position: SnapshotPosition = (await connection.call(offer, timeout_s=_TIMEOUT_S)).body
             if not position.wanted:
                 return False
+            if copy is not None:
+                if await _copy_out(source, copy, current):
+                    chunk_of = copy.chunk
+                    close_view()
+                copy, moved_s = None, trio.current_time()
             if position.following > furthest:  # a chunk has arrived whose answer came too late
                 moved_s, furthest = trio.current_time(), position.following
             if delivered and position.following == 0:
@@ -82,7 +109,8 @@ async def stream_snapshot(
             while source.chunks is None or position.following < source.chunks:
                 _require(current)
                 began_s = trio.current_time()
-                chunk = source.chunk(position.following)
+                chunk = chunk_of(position.following)
+                last_sent |= position.following + 1 == source.chunks
                 piece = SnapshotPiece(source.name.nonce)
                 position = (await connection.call(piece, [chunk], timeout_s=_TIMEOUT_S)).body
                 moved_s = trio.current_time()
@@ -93,7 +121,7 @@ async def stream_snapshot(
             if trio.current_time() - moved_s > load_s + source.chunks:
                 raise FsError(Code.IO, f"not loaded within {load_s + source.chunks:g} s")  # TIMEOUT would be resumed
         except FsError as error:
-            patience_s = load_s if source.chunks is not None else stall_s
+            patience_s = load_s if last_sent else stall_s
             if error.code not in _RESUMABLE or trio.current_time() - max(moved_s, answered_s) > patience_s:
                 raise
         await trio.sleep(_RETRY_S)

@@ -10,6 +10,7 @@
     CRASH       the stack of a process that a signal has killed, until the next start
     damaged/    a state that was found damaged, until a start finds all well again; log/damaged/ has its log
     incoming    a snapshot on its way in (``snapshot.py``)
+    outgoing    empty, and only for a moment: a snapshot on its way out has no name
 
 ``metadata.server.member`` keeps INCARNATION, PEERS, EPOCH_AGE and DIFFERS beside them; ``metadata.server.recovery``
 looks for WITHOUT_LOG and ALONE_WITHOUT_LOG.
@@ -80,6 +81,11 @@ class MemberDirectory:
     def spool_path(self) -> str:
         """Where a snapshot on its way in is kept."""
         return f"{self.path}/incoming"
+
+    @property
+    def copy_path(self) -> str:
+        """Where a snapshot on its way out is kept."""
+        return f"{self.path}/outgoing"
 
     def backup_path(self, index: int) -> str:
         """Where the backup of the state as of this entry is."""

@@ -20,8 +20,8 @@ from xxhash import xxh3_128_digest
 from metadata.raft.messages import SnapshotMeta
 from metadata.state.tables import SnapshotView
 from metadata.store.disk import Disk, File
-from node.wire.errors import Code, FsError
-from node.wire.limits import SNAPSHOT_CHUNK_BYTES
+from node.wire.errors import Code, FatalDiskError, FsError
+from node.wire.limits import SNAPSHOT_CHUNK_BYTES, STATE_MARGIN_BYTES
 
 FORMAT_VERSION = 1
 _LENGTH = struct.Struct("<I")
@@ -111,6 +111,46 @@ class SnapshotSource:
             items.append(item)
         self.chunks = len(self._starts)
         return items
+
+
+class SnapshotCopy:
+    """The chunks of one snapshot at its sender, so that he can close the view. The file has its name ``path`` only for
+    a moment: several may use the same, and a crash leaves no data behind."""
+
+    def __init__(self, disk: Disk, path: str) -> None:
+        self._disk = disk
+        self._path = path
+        self._file: File | None = None
+        self._offsets = [0]  # of each chunk, and behind the last
+
+    def __len__(self) -> int:
+        return len(self._offsets) - 1
+
+    def add(self, data: bytes) -> None:
+        """Keep the next chunk. NO_SPACE where the copy would take more than half of the room, IO for other trouble."""
+        end = self._offsets[-1] + len(data)
+        try:
+            room = self._disk.free_bytes(self._path.rpartition("/")[0])
+            if room < end + len(data) + STATE_MARGIN_BYTES:
+                raise FsError(Code.NO_SPACE, f"{self._path}: only {room} bytes are free")
+            if self._file is None:
+                self._file = self._disk.open(self._path, create=True)
+                self._disk.remove(self._path)
+            self._file.pwrite(data, self._offsets[-1])
+        except (FatalDiskError, OSError) as error:  # as for want of a descriptor; nothing durable depends on it
+            raise FsError(Code.IO, str(error)) from error
+        self._offsets.append(end)
+
+    def chunk(self, number: int) -> bytes:
+        """Return a chunk that was added."""
+        assert self._file is not None
+        return self._file.pread(self._offsets[number + 1] - self._offsets[number], self._offsets[number])
+
+    def close(self) -> None:
+        """Give the room back."""
+        file, self._file, self._offsets = self._file, None, [0]
+        if file is not None:
+            file.close()
 
 
 class SnapshotSpool:

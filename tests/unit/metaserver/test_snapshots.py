@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -21,12 +22,12 @@ from metadata.server.wire import CATALOGUE, OfferSnapshot, SnapshotPiece, Snapsh
 from metadata.state.tables import Engine
 from metadata.store.disk import RealDisk
 from metadata.store.engine_memory import MemoryEngine
-from metadata.store.snapshot import SnapshotName, SnapshotSource
+from metadata.store.snapshot import SnapshotCopy, SnapshotName, SnapshotSource
 from node.rpc.client import Connection
 from node.rpc.memory import MemoryClientLink, MemoryTransport
 from node.rpc.server import Call, Server
-from node.wire.errors import Code, FsError
-from node.wire.limits import SNAPSHOT_LOAD_S
+from node.wire.errors import Code, FatalDiskError, FsError
+from node.wire.limits import MIB, SNAPSHOT_LOAD_S
 from tests.unit.metaserver.world import Session, make, without_a_thread, world
 
 META = SnapshotMeta(100, 3, ConfState((1, 2, 3)))
@@ -96,6 +97,26 @@ async def test_a_broken_stream_goes_on_where_it_broke(tmp_path: Path, nursery: t
     assert content(target) == content(source)
     pair.receiver.discard()
     assert not (tmp_path / "incoming").exists()
+    nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("lacking", [None, "room", "descriptor"])
+async def test_the_view_is_closed_before_anything_is_sent_unless_no_copy_can_be_made(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, autojump_clock: object, lacking: str | None
+) -> None:
+    monkeypatch.setattr("metadata.server.snapshots.in_thread", without_a_thread)
+    source, pair, disk, closed_at = filled(), Pair(tmp_path, MemoryEngine()), RealDisk(), []
+    if lacking == "room":
+        monkeypatch.setattr(disk, "free_bytes", lambda _: 8 * MIB)
+    elif lacking:
+        monkeypatch.setattr(disk, "open", mock.Mock(side_effect=FatalDiskError("Too many open files")))
+    pair.cuts = [2, 5]
+    await pair.start(nursery)
+    with closing(SnapshotCopy(disk, f"{tmp_path}/outgoing")) as copy, closing(pair.receiver):
+        assert await pair.stream(source, copy=copy, close_view=lambda: closed_at.append(pair.receiver.received))
+        assert (closed_at, len(copy)) == (([], 0) if lacking else ([0], 7)) and os.listdir(tmp_path) == ["incoming"]
+        pair.target.switch(pair.receiver.take(META))
+    assert content(pair.target) == content(source)
     nursery.cancel_scope.cancel()
 
 
@@ -242,6 +263,36 @@ async def test_a_stream_is_given_up_whose_receiver_answers_and_never_ends_loadin
         await pair.stream(filled(), load_s=5.0)
     assert trio.current_time() - began_s > 12
     nursery.cancel_scope.cancel()
+
+
+async def test_a_leader_reuses_its_pages_while_a_member_is_slow_to_take_its_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    loads, go_on = trio.Event(), trio.Event()
+
+    async def slowly(load: Any, items: Any) -> Any:
+        loads.set()
+        await go_on.wait()
+        return load(items)
+
+    monkeypatch.setattr("metadata.server.snapshots.in_thread", slowly)
+    async with world(tmp_path, 3, trailing=5) as made:
+        session, leader = await Session.open(made), await made.leader()
+        slow, stable = leader % 3 + 1, made.parts(leader).node.stable
+        await made.running[slow].crash()
+        for number in range(20):
+            await session.do(make(b"%d" % number))
+        await made.until(lambda: stable.store.first_index() > 15)
+        await made.start(slow)
+        await made.until(loads.is_set)
+        used = []
+        for number in range(20, 36):
+            await session.do(make(b"%d" % number))
+            stable.commit()
+            used.append(stable.engine.statistics()["used_bytes"])
+        go_on.set()
+        assert len(set(used)) < len(used) * 3 // 4
+        await made.caught_up(slow)
 
 
 async def test_a_snapshot_that_was_overtaken_by_entries_gives_its_room_back(
