@@ -20,7 +20,7 @@ from metadata.raft.log import RaftLog
 from metadata.raft.messages import SnapshotMeta
 from metadata.server.wire import OfferSnapshot, SnapshotPiece, SnapshotPosition
 from metadata.state.tables import SnapshotView
-from metadata.store.disk import Disk
+from metadata.store.disk import Disk, remove_large
 from metadata.store.snapshot import SnapshotCopy, SnapshotName, SnapshotSource, SnapshotSpool
 from node.host.logging import get_logger
 from node.rpc.client import Connection
@@ -242,7 +242,7 @@ class Receiver:
             return False
         self._abandoned_s = math.inf
         self.discard()
-        self._disk.remove(self._path)
+        remove_large(self._disk, self._path)
         return True
 
     def close(self) -> None:

@@ -15,12 +15,14 @@ from __future__ import annotations
 
 import fcntl
 import os
+import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Protocol
 
 from node.host.disk import FULL, is_removed
 from node.wire.errors import Code, FatalDiskError, FsError
+from node.wire.limits import FREED_AT_ONCE_BYTES_MAX
 from node.wire.types import Buffer
 
 
@@ -56,7 +58,7 @@ class File(Protocol):
         ...
 
     def close(self) -> None:
-        """Close, without syncing."""
+        """Close, without syncing. The room of a large file that was removed may come back only a little later."""
         ...
 
 
@@ -176,7 +178,18 @@ class RealFile:
         return os.fstat(self._fd).st_size
 
     def close(self) -> None:
+        # The last close of a removed file frees its blocks: ext4 takes up to a second for each gigabyte
+        with suppress(OSError, RuntimeError):  # the latter: no thread can be started
+            on_loop = threading.current_thread() is threading.main_thread()
+            if on_loop and is_removed(self._fd) and self.size() > FREED_AT_ONCE_BYTES_MAX:
+                threading.Thread(target=_close_removed, args=(self._fd,), name="freeing", daemon=True).start()
+                return
         os.close(self._fd)
+
+
+def _close_removed(fd: int) -> None:
+    with suppress(OSError):  # nothing in it counts any more
+        os.close(fd)
 
 
 class RealDisk:
@@ -311,6 +324,14 @@ def publish_file(disk: Disk, path: str) -> None:
     """Replace a file by what was prepared."""
     disk.rename(f"{path}.new", path)
     disk.sync_directory(path.rpartition("/")[0])
+
+
+def remove_large(disk: Disk, path: str) -> None:
+    """As ``Disk.remove``, but the loop does not wait until the room is back: see ``File.close``."""
+    with ExitStack() as held:
+        with suppress(FsError, FatalDiskError):  # there is none, or no descriptor
+            held.callback(disk.open(path).close)
+        disk.remove(path)
 
 
 def read_file(disk: Disk, path: str) -> bytes:

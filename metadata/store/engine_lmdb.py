@@ -31,7 +31,7 @@ import lmdb
 from xxhash import xxh3_128
 
 from metadata.state.tables import KEY_BYTES_MAX
-from metadata.store.disk import Disk, prepare_file, publish_file, read_file, write_error, write_file
+from metadata.store.disk import Disk, prepare_file, publish_file, read_file, remove_large, write_error, write_file
 from node.host import lmdbrows
 from node.host.disk import PASSING
 from node.host.lmdbfile import allocate_lock, is_cut_off, read_through
@@ -123,7 +123,7 @@ class _Environment:
         self.retired = True
         if not self.views:
             self.lmdb.close()
-            self.disk.remove(self.path)
+            remove_large(self.disk, self.path)
             self.disk.remove(f"{self.path}-lock")
 
 
@@ -461,7 +461,7 @@ class LmdbEngine:
         keep = {_name(self._number), *(environment.path.rpartition("/")[2] for environment in self._retired)}
         for name in self._disk.list(self._path):
             if name.startswith("state-") and name.removesuffix("-lock") not in keep:
-                self._disk.remove(f"{self._path}/{name}")
+                remove_large(self._disk, f"{self._path}/{name}")
 
     def _load(self, number: int, items: Iterable[tuple[bytes, bytes]]) -> tuple[tuple[bytes, int], int]:
         """Write a whole state into a new environment and sync it; return digest and number of keys, and the map."""

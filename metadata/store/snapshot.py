@@ -19,7 +19,7 @@ from xxhash import xxh3_128_digest
 
 from metadata.raft.messages import SnapshotMeta
 from metadata.state.tables import SnapshotView
-from metadata.store.disk import Disk, File
+from metadata.store.disk import Disk, File, remove_large
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import SNAPSHOT_CHUNK_BYTES, STATE_MARGIN_BYTES
 
@@ -172,6 +172,9 @@ class SnapshotSpool:
         self.complete = False
         for chunk, end in self._chunks():
             self._take(chunk, end)
+        if not self._end and self._file.size():
+            self.discard()  # to cut it off would hold up the loop
+            self._file = disk.open(path, create=True)
         self._file.truncate(self._end)
 
     def _take(self, chunk: Chunk, end: int) -> None:
@@ -228,4 +231,4 @@ class SnapshotSpool:
     def discard(self) -> None:
         """Close and remove the file."""
         self._file.close()
-        self._disk.remove(self._path)
+        remove_large(self._disk, self._path)

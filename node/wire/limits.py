@@ -221,6 +221,7 @@ LOG_RESERVE_BYTES = 16 * MIB  # kept free so that unlink works on a full disk
 LOG_TRAILING_ENTRIES = 50_000
 LOG_TRAILING_BYTES = 256 * MIB  # of them, where data travels in the log
 LOG_DROP_SEGMENTS = 4  # removed at a time, on the loop: ext4 takes some 30 ms for each
+FREED_AT_ONCE_BYTES_MAX = 2 * LOG_SEGMENT_BYTES  # a member's larger files give their room back beside its loop
 LOG_CACHE_BYTES = 16 * MIB
 LOG_RECORD_BYTES = 1 * MIB  # soft: one entry is never split
 LOG_BUFFER_BYTES = 1 * MIB  # written to the file, unsynced, when as many wait

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import queue
+import threading
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -21,13 +23,14 @@ from metadata.server.snapshots import Receiver, stream_snapshot, wanted
 from metadata.server.wire import CATALOGUE, OfferSnapshot, SnapshotPiece, SnapshotPosition
 from metadata.state.tables import Engine
 from metadata.store.disk import RealDisk
+from metadata.store.engine_lmdb import LmdbEngine
 from metadata.store.engine_memory import MemoryEngine
-from metadata.store.snapshot import SnapshotCopy, SnapshotName, SnapshotSource
+from metadata.store.snapshot import SnapshotCopy, SnapshotName, SnapshotSource, SnapshotSpool
 from node.rpc.client import Connection
 from node.rpc.memory import MemoryClientLink, MemoryTransport
 from node.rpc.server import Call, Server
 from node.wire.errors import Code, FatalDiskError, FsError
-from node.wire.limits import MIB, SNAPSHOT_LOAD_S
+from node.wire.limits import GIB, MIB, SNAPSHOT_LOAD_S
 from tests.unit.metaserver.world import Session, make, without_a_thread, world
 
 META = SnapshotMeta(100, 3, ConfState((1, 2, 3)))
@@ -212,6 +215,36 @@ async def test_a_snapshot_that_had_arrived_before_a_restart_is_loaded(
     await trio.sleep(1)
     assert sender.offer().loaded
     sender.receiver.close()
+
+
+@pytest.mark.parametrize("what", ["spool", "spool of another", "old state", "loaded state"])
+def test_a_large_file_is_freed_beside_the_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: str) -> None:
+    """Who closes a removed file last, or removes a closed one, waits for a second or so for each gigabyte."""
+    close, freeing = os.close, queue.SimpleQueue[threading.Thread]()
+
+    def closing_noted(fd: int) -> None:
+        found = os.fstat(fd)
+        close(fd)
+        if found.st_size == GIB and not found.st_nlink:
+            freeing.put(threading.current_thread())
+
+    monkeypatch.setattr("os.close", closing_noted)
+    if "spool" in what:
+        large = tmp_path / "incoming"
+        spool = SnapshotSpool(RealDisk(), str(large), SnapshotName(META, b"1"))
+        os.truncate(large, GIB)
+        if what == "spool of another":
+            spool.close()
+            SnapshotSpool(RealDisk(), str(large), SnapshotName(META, b"2")).close()
+        else:
+            spool.discard()
+    else:
+        with closing(LmdbEngine(RealDisk(), f"{tmp_path}/state")) as engine:
+            loaded = engine.load([(b"key", b"value")])
+            os.truncate(tmp_path / f"state/state-{1 if what == 'old state' else 2:08d}.mdb", GIB)
+            engine.switch(loaded) if what == "old state" else engine.unload()
+    assert freeing.get(timeout=10) is not threading.current_thread()
+    assert all(path.stat().st_size < GIB for path in tmp_path.rglob("*"))
 
 
 async def test_who_needs_none_gets_none(tmp_path: Path, nursery: trio.Nursery) -> None:
