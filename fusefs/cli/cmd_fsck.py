@@ -31,7 +31,7 @@ from node.wire.errors import Code, FsError
 from storage.api import CATALOGUE, LIVE, FindBlocks, FindBlocksReply, ListBlocks, ListBlocksReply, StoredBlock, group_of
 
 PAGE_BLOCKS = 4096
-FIND_BLOCKS = 256  # asked of a server at once: each may be a seek in its catalog
+FIND_BLOCKS = 256  # asked for at once: each may be a seek in a server's catalog, or a read on the leader's loop
 CALL_TIMEOUT_S = 30.0
 AWAY_S = 5.0  # enough for a restart, or a lost packet while connecting
 PAUSE_S = 0.2
@@ -170,7 +170,7 @@ async def compare(ask: Ask, reach: Reach) -> Audit:
         after, more = b"", True
         while more:
             listed: ListBlocksReply = await one(ListBlocks(after, PAGE_BLOCKS))
-            page = await ask(FindReferences(tuple(block.block for block in listed.blocks)), CALL_TIMEOUT_S)
+            page = await _known([block.block for block in listed.blocks], ask)
             known = dict(page.blocks)
             unknown = {block.block: block for block in listed.blocks if block.block not in known}
             audit.copies += sum(block.state == LIVE for block in unknown.values())
@@ -188,7 +188,7 @@ async def _look_again(doubtful: list[bytes], ask: Ask, reach: Reach, into: Audit
         del doubtful[:PAGE_BLOCKS]
         cluster: ClusterMap = await ask(GetClusterMap(), CALL_TIMEOUT_S)
         stored = await _stored(blocks, await reach(cluster))
-        page: References = await ask(FindReferences(tuple(blocks)), CALL_TIMEOUT_S)
+        page = await _known(blocks, ask)
         since: ClusterMap = await ask(GetClusterMap(cluster.pg_epoch), CALL_TIMEOUT_S)
         changed = {row.group for row in since.rows}
         moved = {block for block in blocks if cluster.table and group_of(block, len(cluster.table)) in changed}
@@ -208,6 +208,17 @@ def _check_not_only_away(cluster: ClusterMap, lost: Sequence[bytes]) -> None:
     for record in cluster.servers:
         if record.state == "out" and not record.note and any(record.server in row for row in rows):
             raise FsError(Code.UNREACHABLE, f"{record.name} does not answer, and may have the only copies: {AWAY_HINT}")
+
+
+async def _known(blocks: Sequence[bytes], ask: Ask) -> References:
+    """Which of these blocks the volume knows. The epoch is that of the first answer: by it no block is too old."""
+    parts: list[References] = [
+        await ask(FindReferences(tuple(blocks[at : at + FIND_BLOCKS])), CALL_TIMEOUT_S)
+        for at in range(0, len(blocks), FIND_BLOCKS)
+    ]
+    known = tuple([found for part in parts for found in part.blocks])
+    logged = tuple([block for part in parts for block in part.logged])
+    return References(known, False, parts[0].gc_epoch if parts else 0, logged)
 
 
 async def _stored(blocks: Sequence[bytes], servers: dict[int, AskServer]) -> dict[int, dict[bytes, StoredBlock]]:

@@ -13,10 +13,12 @@ import trio
 from fusefs.cli.cmd_fsck import AWAY_S, PAUSE_S, AskServer, Audit, asking, compare
 from metadata.api import ClusterMap, FindReferences, GetClusterMap, ListReferences, References, ServerRecord, TableRow
 from node.wire.errors import Code, FsError
+from node.wire.limits import RAFT_ELECTION_TICKS, RAFT_TICK_S
 from storage.api import FindBlocks, FindBlocksReply, ListBlocks, ListBlocksReply, StoredBlock
 from tests.unit.cli.test_status import record
 
 EPOCH = 10
+COLD_READ_S = 0.0005  # of a page of the state, from an SSD
 
 
 def name(number: int) -> bytes:
@@ -52,6 +54,7 @@ async def audit(
             changed = cluster.table if 0 < request.known_epoch < cluster.pg_epoch else ()
             return msgspec.structs.replace(cluster, rows=tuple(TableRow(*one) for one in enumerate(changed)))
         if isinstance(request, FindReferences):
+            assert len(request.blocks) * COLD_READ_S < RAFT_ELECTION_TICKS * RAFT_TICK_S / 2
             return references([(name(n), known[n]) for n in known if name(n) in request.blocks], False)
         assert isinstance(request, ListReferences)
         found = [(name(n), known[n]) for n in sorted(known) if name(n) > request.after]
@@ -115,6 +118,14 @@ async def test_what_moves_meanwhile_is_not_missing() -> None:
 async def test_what_is_still_in_the_log_need_not_be_stored() -> None:
     found = await audit({1: 1, 2: 1, 3: 1}, {2: (1, 1)}, {}, logged=(1, 2))
     assert found.lost == [name(3)] and not found.short
+
+
+async def test_the_leader_is_not_asked_for_more_than_it_finds_between_two_heartbeats() -> None:
+    """A server lists its blocks in another order than the state has them, so each is a read on the leader's loop."""
+    here = {n: (1, 1) for n in range(1, 1100)}
+    found = await audit({n: 1 for n in range(1, 1200, 2)}, here, page=2000, logged=(1101, 1199))
+    assert found.unreferenced == sorted(name(n) for n in range(2, 1100, 2))
+    assert found.lost == sorted(name(n) for n in range(1103, 1199, 2))
 
 
 async def test_an_empty_volume() -> None:
