@@ -52,9 +52,15 @@ def check_not_running(layout: Layout, names: list[str]) -> None:
 
 def look_at(directory: Path) -> str:
     """Say where the reason is to be found that a cluster does not serve: not in a log that had no room for it."""
-    if shutil.disk_usage(directory).free < ROOM_BYTES:
-        return f"the disk of {directory} is full"
-    return f"see {directory / 'log'}"
+    return _full_disk(directory) or f"see {directory / 'log'}"
+
+
+def _full_disk(directory: Path) -> str:
+    """Say that its disk is full; "" where it is not, or the directory is gone."""
+    with contextlib.suppress(OSError):
+        if shutil.disk_usage(directory).free < ROOM_BYTES:
+            return f"the disk of {directory} is full"
+    return ""
 
 
 def check_ports(config: ClusterConfig, names: list[str]) -> None:
@@ -145,6 +151,8 @@ class Cluster:
         code = await _wait_ended(child)
         said = child.last_words().removeprefix("fusefs-meta: ").removeprefix("fusefs-chunk: ")
         why = f"{child.name}: {said if said and code > 0 else _how_ended(code)} (log: {child.log})"
+        if full := _full_disk(self._layout.directory):  # then its last words may not have reached the log
+            why += f"; {full}"
         whole = len(self.children) + len(self.refused) == len(self._config.processes)
         if code != Exit.INTEGRITY or not whole or not await self._can_do_without(child.name):
             raise Failure(why, code if code > 0 else Exit.FAILED)

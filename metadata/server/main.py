@@ -85,12 +85,16 @@ async def _serve(place: Place, life: Lifecycle, transport: Transport, disk: Disk
             await nursery.start(serve_http, http, metrics, lambda: None, member.unready)
         await nursery.start(describe_when_asked, member.statistics)
         nursery.start_soon(stop_after_mounts)
-        async with trio.open_nursery() as serving:
-            with notify.patience():
-                await serving.start(member.run, stopping)
-            if not life.served:
-                life.ready(f"serving {place.own.address}")
-            log.info("serving", member=place.own.name, address=place.own.address)
+        try:
+            async with trio.open_nursery() as serving:
+                with notify.patience():
+                    await serving.start(member.run, stopping)
+                if not life.served:
+                    life.ready(f"serving {place.own.address}")
+                log.info("serving", member=place.own.name, address=place.own.address)
+        except Exception:
+            life.ending = member.parts is None  # a new member is ready before it has a log: its start has failed
+            raise
         nursery.cancel_scope.cancel()
     return member.is_to_be_alone
 

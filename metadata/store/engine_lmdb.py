@@ -36,6 +36,7 @@ from node.host import lmdbrows
 from node.host.disk import PASSING
 from node.host.lmdbfile import allocate_lock, is_cut_off, read_through
 from node.host.seal import is_as_sealed, seal, seal_path, unseal, write_seal
+from node.host.units import format_size
 from node.wire.errors import Code, FatalDiskError, FsError
 from node.wire.limits import STATE_LOAD_ITEMS, STATE_MAP_BYTES, STATE_MARGIN_BYTES
 
@@ -262,7 +263,8 @@ class LmdbEngine:
             needed = self._commit_bytes() + STATE_MARGIN_BYTES
             room = self._disk.free_bytes(self._path)
             if room < needed:
-                raise FsError(Code.NO_SPACE, f"{self._path}: {room} bytes free, a commit may need {needed}")
+                sizes = f"{format_size(room)} free, a commit may need {format_size(needed)}"
+                raise FsError(Code.NO_SPACE, f"{self._path}: the disk is too full: {sizes}")
             self._transaction.commit()
         except lmdb.Error as error:
             self._fail("commit", error)

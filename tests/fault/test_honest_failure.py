@@ -19,7 +19,7 @@ from fusefs.mount.state import label_of
 from node.wire.limits import SEGMENT_BYTES_MIN
 from storage.segments import segment_name
 from tests.fault.test_healing import FAST
-from tests.harness import FUSEFS, Cluster, cluster, need_fuse, run, wait_for, write_whole_blocks
+from tests.harness import FUSEFS, Cluster, cluster, need_fuse, refused, run, wait_for, write_whole_blocks
 
 MIB = 1 << 20
 
@@ -138,6 +138,14 @@ def test_disk_full(tmpfs: Path, tmp_path: Path) -> None:
         assert max(sizes) <= 2 * SEGMENT_BYTES_MIN < sum(sizes), "a larger one could not be compacted on this disk"
     finally:
         made.clean()
+
+
+@pytest.mark.parametrize("size", ["2m", "32k"])  # the second has no room for a line of a log
+def test_a_first_start_on_a_full_disk(size: str, tmpfs: Path) -> None:
+    run("mount", "-o", f"remount,size={size}", tmpfs)
+    said = refused("up", tmpfs / "data", "--detach", code=1)
+    assert ("is full" in said or "is too full" in said) and "FsError" not in said
+    assert "Traceback" not in (tmpfs / "data" / "log" / "metadata-1.log").read_text()
 
 
 @contextlib.contextmanager
