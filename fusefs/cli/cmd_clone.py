@@ -8,8 +8,8 @@ import signal
 import socket
 import stat
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,6 +33,7 @@ from node.host.units import format_size
 from node.wire.errors import Code, FsError
 
 _AT_EACCESS = 0x200
+_OPENED = (stat.S_IFDIR, stat.S_IFREG)  # through which a mount can be asked
 
 
 class _Source(NamedTuple):
@@ -126,8 +127,12 @@ def _prepare(source: str, target: str) -> tuple[Path, _Source, int, str]:
     if paths[0] != paths[1]:
         raise Failure(f"{source} is on {paths[0]}, {target} on {paths[1]}: a clone stays in one cluster")
     _check(source, parent, target, name)
-    for mount in {mount.path: mount for mount in mounts}.values():
-        _flush(mount.path)
+    near = source if stat.S_IFMT(os.lstat(source).st_mode) in _OPENED else os.path.dirname(source) or "."
+    if mounts[0].device == mounts[1].device:
+        _flush([parent, near, mounts[0].path])
+    else:
+        _flush([near, mounts[0].path])
+        _flush([parent, mounts[1].path])
     return Path(paths[0]), _find(source, mounts[0]), _status(parent, mounts[1]).st_ino, name
 
 
@@ -148,10 +153,14 @@ def _status(path: str, mount: table.Mount, *, follow: bool = True) -> os.stat_re
     return found
 
 
-def _flush(path: str) -> None:
-    """What was written here before belongs to the clone."""
+def _flush(ways: Sequence[str]) -> None:
+    """What was written on a mount before belongs to the clone. It is asked by the first of these paths that this user
+    may read. Its place in the mount table comes last: that may be any bind mount, also a stale or covered one."""
     try:
-        syncing.flush(path)
+        for path in ways[:-1]:
+            with suppress(PermissionError):
+                return syncing.flush(path)
+        syncing.flush(ways[-1])
     except FsError as error:
         if error.code is not Code.NOT_SUPPORTED:  # else the clone has what any other mount would see
             raise

@@ -77,6 +77,15 @@ def test_a_file_that_is_mounted_over_another_is_the_one(volume: Cluster, work: P
     assert (work / "copy").read_text() == "above"
 
 
+def test_a_bind_mount_that_cannot_be_opened_is_not_in_the_way(volume: Cluster, work: Path, tmp_path: Path) -> None:
+    """Here it is covered. It may be closed to this user too, or show what another mount has removed."""
+    (work / "f").write_text("data")
+    (tmp_path / "above" / "bound").mkdir(parents=True)
+    script = 'mount --bind . "$1/bound" && mount -t tmpfs cover "$1" && "$0" clone f copy'
+    run(*contained(work, "env", "-C", work, "sh", "-c", script, FUSEFS, tmp_path / "above"))
+    assert (work / "copy").read_text() == "data"
+
+
 def test_what_cannot_be_cloned(volume: Cluster, work: Path, tmp_path: Path) -> None:
     (work / "d").mkdir()
     (work / "f").write_text("data")

@@ -99,6 +99,25 @@ def test_what_is_removed_meanwhile_is_not_refused(
     assert not victim.exists()
 
 
+@pytest.mark.parametrize("source, mode, flushed", [
+    ("source/sub", 0o777, "target"), ("source/sub", 0o733, "source/sub"), ("source/link", 0o733, "source"),
+])
+def test_a_user_need_not_be_able_to_list_the_mount(
+    place: Path, source: str, mode: int, flushed: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if os.geteuid():
+        (pytest.fail if CI else pytest.skip)("this test needs root, to become another user")
+    place.chmod(0o711)
+    (place / "target").chmod(mode)
+    device, asked = place.stat().st_dev, []
+    ours = Mount(str(place), f"{os.major(device)}:{os.minor(device)}", "fuse.fusefs", "/etc/fusefs/cluster.toml")
+    monkeypatch.setattr("fusefs.cli.cmd_clone.mount_of", lambda *_: ours)
+    monkeypatch.setattr("fcntl.ioctl", lambda fd, _: asked.append(os.fstat(fd).st_ino))
+    with as_nobody():
+        _prepare(str(place / source), str(place / "target" / "copy"))
+    assert asked == [(place / flushed).stat().st_ino]
+
+
 def test_another_users_mount_is_not_believed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     his = Mount(str(tmp_path), "0:57", "fuse.fusefs", "/etc/fusefs/cluster.toml", owner=os.geteuid() + 1)
     monkeypatch.setattr("fusefs.cli.cmd_clone.mount_of", lambda *_: his)
