@@ -33,6 +33,7 @@ from node.host.units import format_size
 from node.wire.errors import Code, FsError
 
 _AT_EACCESS = 0x200
+_UNANSWERED = (Code.TIMEOUT, Code.UNREACHABLE, Code.IO)  # the last: the session has ended
 _OPENED = (stat.S_IFDIR, stat.S_IFREG)  # through which a mount can be asked
 
 
@@ -67,6 +68,7 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     output = output_of(context)
     progress = Progress(f"cloning {source}")
     half_made = False  # the target is known to be there, and is not complete
+    in_doubt = False  # it may have been asked for, and was not refused
 
     def told(cloned: Cloned) -> None:
         nonlocal half_made
@@ -76,17 +78,23 @@ def clone(context: click.Context, source: str, target: str, key: Path | None) ->
     def warn() -> None:
         if half_made:
             output.warning(f"{target} is not complete: remove it before you clone again")
+        elif in_doubt:
+            output.warning(f"if {target} is there, it is not complete: remove it before you clone again")
 
     async def run() -> Cloned:
+        nonlocal in_doubt
         options = ClientOptions(leases=False, host=socket.gethostname(), process=own_identity())
         async with open_volume(cluster_for_client(config), keys=keys, mount="fusefs clone", options=options) as volume:
-            return await volume.clone(await found.met_by(volume), parent_ino, os.fsencode(name), told, _user())
+            ino = await found.met_by(volume)
+            in_doubt = True
+            return await volume.clone(ino, parent_ino, os.fsencode(name), told, _user())
 
     try:
         with _before_a_stop(warn), progress:
             done = trio.run(run)
-        half_made = False
+        half_made = in_doubt = False
     except FsError as error:
+        in_doubt = in_doubt and error.code in _UNANSWERED
         if error.code is Code.EXISTS and not half_made:
             raise Failure(f"{target} exists") from None
         raise

@@ -301,6 +301,8 @@ class Cloner:
             if done:
                 deadline = trio.current_time() + STEP_TIMEOUT_S
             if done < len(results):
+                if done:
+                    self._told(self._cloned)  # the name is there, whatever becomes of the rest
                 failed = expect(results[done], api.Failed)
                 ops = await self._again(ops, failed, deadline)
                 singly |= failed.code == Code.TOO_BIG

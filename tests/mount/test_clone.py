@@ -111,6 +111,8 @@ def test_a_clone_that_is_overtaken_or_interrupted_says_so(volume: Cluster, work:
     (work / "taken").mkdir()
     assert "taken exists" in clone("cmd_clone._check = lambda *_: None", "taken")
     assert "half is not complete" in clone("Cloner._tree = lambda *_: signal.default_int_handler(2, None)", "half")
+    early = "Cloner._let_go = lambda *_: signal.default_int_handler(2, None)"  # before it tells of its first batch
+    assert "early is there, it is not complete" in clone(early, "early") and (work / "early").exists()
     for name in ("SIGTERM", "SIGHUP"):
         hook = f"signal.signal(signal.{name}, signal.SIG_DFL)\n"  # the tests may run under nohup(1)
         hook += f"Cloner._tree = lambda *_: signal.raise_signal(signal.{name})"

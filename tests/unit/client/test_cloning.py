@@ -103,6 +103,16 @@ async def test_a_file_with_more_extents_than_one_entry_takes(monkeypatch: pytest
     world.check()
 
 
+async def test_a_clone_that_fails_in_its_first_batch_has_told_of_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("metadata.state.files.COMMIT_EXTENTS_MAX", 0)
+    told: list[cloning.Cloned] = []
+    async with World().mount() as volume:
+        source = await write(volume, ROOT_INO, b"file", (0, b"data"))
+        with pytest.raises(FsError):
+            await volume.clone(source, ROOT_INO, b"copy", told.append)
+        assert (await volume.lookup(ROOT_INO, b"copy")).size == 0 and told
+
+
 async def test_holes_are_cloned_in_one_step() -> None:
     world = World()
     async with world.mount() as volume:
