@@ -180,6 +180,8 @@ def _check(source: str, parent: str, target: str, name: str) -> None:
         raise Failure(f"{target}: not a new name")
     if os.path.lexists(target):
         raise Failure(f"{target} exists")
+    if not os.path.isdir(parent):
+        raise Failure(f"{parent} is not a directory")
     found = os.lstat(source)
     if stat.S_ISDIR(found.st_mode) and found.st_ino in _above(parent):  # by number: there may be two mounts
         raise Failure(f"{target} is inside {source}: a tree cannot be cloned into itself")

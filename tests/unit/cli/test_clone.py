@@ -118,6 +118,12 @@ def test_a_user_need_not_be_able_to_list_the_mount(
     assert asked == [(place / flushed).stat().st_ino]
 
 
+def test_a_file_is_no_place_for_a_clone(place: Path) -> None:
+    file = place / "source" / "sub" / "file"
+    with pytest.raises(Failure, match="file is not a directory"):
+        _check(str(place / "target"), str(file), f"{file}/copy", "copy")
+
+
 def test_another_users_mount_is_not_believed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     his = Mount(str(tmp_path), "0:57", "fuse.fusefs", "/etc/fusefs/cluster.toml", owner=os.geteuid() + 1)
     monkeypatch.setattr("fusefs.cli.cmd_clone.mount_of", lambda *_: his)
