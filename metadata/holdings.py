@@ -2,13 +2,20 @@
 
 What a session uses the leader cannot see: that is answered without it. But a mount remembers fewer inodes than it may
 have leases on, and says which it has dropped as the least recently used. Only the order depends on that word.
+
+What is kept by inode is kept in parts, each for a range of numbers. A dict grows in one step, in which the leader is
+silent: with the leases of thirty large mounts in it, for long enough to be voted out.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from itertools import chain, filterfalse, islice
+from typing import Optional
+
+from node.wire.limits import LEASES_PART_BITS
 
 FEW = 8  # holders of an inode; more are kept in a sorted list, which is not copied for each that comes or goes
 
@@ -18,7 +25,8 @@ class Holdings:
 
     def __init__(self) -> None:
         self._held: dict[int, dict[int, None]] = {}  # session -> inodes, least recently granted first
-        self._holders: dict[int, tuple[int, ...] | list[int]] = {}  # the inverse; a set would take 216 bytes each
+        # The inverse, in parts; a set would take 216 bytes each
+        self._holders: defaultdict[int, dict[int, tuple[int, ...] | list[int]]] = defaultdict(dict)
         self._unused: dict[int, dict[int, None]] = {}  # session -> of these, what it has dropped, in that order
 
     def __len__(self) -> int:
@@ -30,22 +38,22 @@ class Holdings:
 
     def holders(self, ino: int) -> Sequence[int]:
         """The sessions of an inode, until the next change."""
-        return self._holders.get(ino, ())
+        return self._holders.get(ino >> LEASES_PART_BITS, {}).get(ino, ())
 
     def add(self, session: int, inos: Collection[int]) -> None:
         """These are granted now, or once more."""
         if not inos:
             return
         held, unused = self._held.setdefault(session, {}), self._unused.setdefault(session, {})
-        holders, alone = self._holders, (session,)
+        parts, alone = self._holders, (session,)
         for ino in inos:
             if ino in held:
                 del held[ino]  # to the end
                 unused.pop(ino, None)
-            elif isinstance(others := holders.get(ino, ()), list):
+            elif isinstance(others := (part := parts[ino >> LEASES_PART_BITS]).get(ino, ()), list):
                 insort(others, session)
             else:
-                holders[ino] = others + alone if len(others) < FEW else sorted(others + alone)
+                part[ino] = others + alone if len(others) < FEW else sorted(others + alone)
             held[ino] = None
 
     def discard(self, session: int, ino: int) -> None:
@@ -53,13 +61,16 @@ class Holdings:
         if ino in self.of(session):
             del self._held[session][ino]
             self._unused[session].pop(ino, None)
-            holders = self._holders.pop(ino)
+            part = self._holders[ino >> LEASES_PART_BITS]
+            holders = part.pop(ino)
             if isinstance(holders, list):
                 del holders[bisect_left(holders, session)]
-                self._holders[ino] = holders if len(holders) > FEW else tuple(holders)
+                part[ino] = holders if len(holders) > FEW else tuple(holders)
             elif len(holders) > 1:
                 at = holders.index(session)
-                self._holders[ino] = holders[:at] + holders[at + 1 :]
+                part[ino] = holders[:at] + holders[at + 1 :]
+            elif not part:
+                del self._holders[ino >> LEASES_PART_BITS]
             if not self._held[session]:
                 del self._held[session], self._unused[session]
 
@@ -73,3 +84,56 @@ class Holdings:
         """Its least recently used inodes; beyond those that are known to be unused, the least recently granted."""
         unused = self._unused.get(session, {})
         return tuple(islice(chain(unused, filterfalse(unused.__contains__, self.of(session))), count))
+
+
+class Owners:
+    """Exclusive leases: for an inode the session that may change it by itself, its only holder."""
+
+    def __init__(self) -> None:
+        self._parts: defaultdict[int, dict[int, int]] = defaultdict(dict)
+        self._counts: dict[int, int] = {}  # session -> how many it has, if any
+
+    def __len__(self) -> int:
+        return sum(self._counts.values())
+
+    def __bool__(self) -> bool:
+        return bool(self._counts)
+
+    def get(self, ino: int) -> Optional[int]:
+        """Whose an inode is."""
+        return self._parts.get(ino >> LEASES_PART_BITS, {}).get(ino)
+
+    def of_others(self, inos: Iterable[int], session: int) -> dict[int, list[int]]:
+        """Which other sessions have some of these, and which."""
+        found: dict[int, list[int]] = {}
+        if self.others_than(session):
+            part = self._parts.get
+            for ino in inos:
+                if (owner := part(ino >> LEASES_PART_BITS, {}).get(ino, session)) != session:
+                    found.setdefault(owner, []).append(ino)
+        return found
+
+    def others_than(self, session: int) -> bool:
+        """Whether any inode is another session's."""
+        return len(self._counts) > (session in self._counts)
+
+    def add(self, session: int, inos: Collection[int]) -> None:
+        """These were nobody's, and are the session's now. None is named twice."""
+        parts = self._parts
+        for ino in inos:
+            parts[ino >> LEASES_PART_BITS][ino] = session
+        if inos:
+            self._counts[session] = self._counts.get(session, 0) + len(inos)
+
+    def discard(self, session: int, ino: int) -> bool:
+        """An inode is not the session's any more; return whether it was."""
+        part = self._parts.get(ino >> LEASES_PART_BITS, {})
+        if part.get(ino) != session:
+            return False
+        del part[ino]
+        if not part:
+            del self._parts[ino >> LEASES_PART_BITS]
+        self._counts[session] -= 1
+        if not self._counts[session]:
+            del self._counts[session]
+        return True

@@ -46,7 +46,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from metadata.debts import Debt, Debts, Fire, Recall
 from metadata.delegations import Delegations
-from metadata.holdings import Holdings
+from metadata.holdings import Holdings, Owners
 from metadata.sharing.cooling import Cooling
 from metadata.sharing.precedence import Precedence
 from metadata.sharing.timeslices import TimeSlices
@@ -82,8 +82,7 @@ class LeaseTable:
         self._blank: set[int] = set()  # of these, those of which that session shows no old view
         self._changes: dict[int, deque[tuple[int, tuple[int, ...]]]] = {}  # session -> (sequence, inodes), in order
         self._graced: list[Fire] = []  # wait for the end of grace
-        self._exclusive: dict[int, int] = {}  # inode -> the session that may change it by itself, its only holder
-        self._owned: dict[int, int] = {}  # session -> how many inodes it has exclusively
+        self._exclusive = Owners()
         self.delegations = Delegations()
         self._pending: dict[int, list[int]] = {}  # inode -> sessions with mutations of it that are not applied yet
         self._applying: dict[int, list[Fire]] = {}  # inode -> who waits until nothing is pending
@@ -120,8 +119,7 @@ class LeaseTable:
         self._until_s.clear()
         self.lapsed.clear()
         self.debts.clear()
-        self._exclusive.clear()
-        self._owned.clear()
+        self._exclusive = Owners()
         self.delegations = Delegations()
         self._pending.clear()
         self._applying.clear()
@@ -157,14 +155,17 @@ class LeaseTable:
         """The session has these exclusively without a grant. What it is giving back already it has so until that is
         acknowledged. Another may have claimed the same, who has not heard that giving it back was executed. Whose it is
         cannot be told, so this one is recalled, along with what is ``unanswered``, and both are waited for."""
-        for ino in inos:
-            if self._exclusive.get(ino, session) != session or self.debts.on((ino,), session):
+        vacant, owed = [], self.debts.owed
+        for ino in dict.fromkeys(inos):
+            owner = self._exclusive.get(ino)
+            if owner not in (None, session) or (ino in owed and self.debts.on((ino,), session)):
                 self.recall(session, (ino,))
-            if ino in self.debts.owed:
+            if ino in owed:
                 self.debts.harden(ino)
-            elif ino not in self._exclusive:
-                self.holdings.add(session, (ino,))
-                self._possess(session, ino)
+            elif owner is None:
+                vacant.append(ino)
+        self.holdings.add(session, vacant)
+        self._exclusive.add(session, vacant)
         self.prolong(session, now_s)
 
     @property
@@ -190,11 +191,11 @@ class LeaseTable:
 
     def free(self, session: int, inos: Sequence[int], now_s: float) -> bool:
         """Whether none of these is being recalled, is another's alone, or is leased to nobody."""
-        owed, exclusive = self.debts.owed, self._exclusive
+        owed = self.debts.owed
         if owed and any(ino in owed for ino in inos):
             return False
         others = [ino for ino in inos if not self.slices.entitles(ino, session)] if self.slices else inos
-        return all(exclusive.get(ino, session) == session for ino in inos) and not self._turns.contended(others, now_s)
+        return not self._exclusive.of_others(inos, session) and not self._turns.contended(others, now_s)
 
     def grant(self, session: int, inos: Sequence[int], now_s: float) -> bool:
         """Lease all of ``inos`` to the session, or none: where one is not ``free``."""
@@ -208,8 +209,9 @@ class LeaseTable:
     def own(self, session: int, inos: Iterable[int], now_s: float) -> tuple[int, ...]:
         """Make leases exclusive that were just granted; return those that cannot be."""
         shared, sliced = [], bool(self.slices)
+        owned: dict[int, None] = {}
         for ino in inos:
-            if self._exclusive.get(ino) == session:
+            if ino in owned or self._exclusive.get(ino) == session:
                 continue
             if (
                 len(self.holdings.holders(ino)) > 1
@@ -223,26 +225,14 @@ class LeaseTable:
             ):
                 shared.append(ino)
             else:
-                self._possess(session, ino)
+                owned[ino] = None
                 self.slices.owned(ino, session, now_s)
+        self._exclusive.add(session, owned)
         return tuple(shared)
 
     def delegate(self, session: int, ino: int) -> bool:
         """Let a lease that was just granted cover shared locks. The state has no exclusive one of another session's."""
         return not self.precedence.covers((ino,)) and self.delegations.grant(session, ino)
-
-    def _possess(self, session: int, ino: int) -> None:
-        self._exclusive[ino] = session
-        self._owned[session] = self._owned.get(session, 0) + 1
-
-    def _dispossess(self, session: int, ino: int) -> bool:
-        if self._exclusive.get(ino) != session:
-            return False
-        del self._exclusive[ino]
-        self._owned[session] -= 1
-        if not self._owned[session]:
-            del self._owned[session]
-        return True
 
     def prolong(self, session: int, now_s: float) -> None:
         """A grant or renewal is answered now: all leases of the session last that much longer."""
@@ -299,7 +289,7 @@ class LeaseTable:
         """Recall these from all but one who have leases on them, or may be about to get an old view. ``by`` 0:
         the leader has changed them by itself, as when it removes the rows of a hole."""
         if owners_only:
-            inos = [ino for ino in inos if ino in self._exclusive]
+            inos = [ino for ino in inos if self._exclusive.get(ino) is not None]
         affected = self._others(inos, by)
         for ino in inos:
             last = self._unsettled.get(ino)
@@ -350,7 +340,7 @@ class LeaseTable:
     def sharers(self, inos: Iterable[int], asking: int) -> dict[int, list[int]]:
         """The same, of those that nobody has exclusively. Not who is silent, and so has only a delegation left: he
         would be fenced for a claim or its roll call, and that may be a guess."""
-        others = self._others([ino for ino in dict.fromkeys(inos) if ino not in self._exclusive], asking)
+        others = self._others([ino for ino in dict.fromkeys(inos) if self._exclusive.get(ino) is None], asking)
         return {session: mine for session, mine in others.items() if session not in self._silent}
 
     def claim(self, inos: Sequence[int], asking: int, now_s: float) -> list[Recall]:
@@ -424,7 +414,7 @@ class LeaseTable:
     def _release(self, session: int, ino: int) -> bool:
         """Take a lease from the table; return whether the session may have done something by right of it."""
         self.holdings.discard(session, ino)
-        return self._dispossess(session, ino) | self.delegations.release(session, ino)
+        return self._exclusive.discard(session, ino) | self.delegations.release(session, ino)
 
     def exclude(self, inos: Iterable[int], asking: int) -> list[Recall]:
         """``asking`` wants exclusive locks of these, or to know what is in their way: recall others' delegations."""
@@ -436,11 +426,7 @@ class LeaseTable:
         looks keeps them from it for a shorter while: they wait for the service with each write meanwhile."""
         if not self._exclusive:
             return []
-        affected: dict[int, list[int]] = {}
-        for ino in dict.fromkeys(inos):
-            owner = self._exclusive.get(ino)
-            if owner is not None and owner != asking:
-                affected.setdefault(owner, []).append(ino)
+        affected = self._exclusive.of_others(dict.fromkeys(inos), asking)
         seized = [ino for mine in affected.values() for ino in mine if reading or not self._turns.long(ino, now_s)]
         for_s = self._cool_s * READING_COOLS if reading else self._cool_s
         self.cooling.begin(seized, for_s, now_s, taker=asking, looked=reading)
@@ -449,7 +435,7 @@ class LeaseTable:
 
     def others_own(self, session: int) -> bool:
         """Whether anybody else may change anything by itself, or had to say so and has not."""
-        return bool(self.debts.exclusive) or len(self._owned) > (session in self._owned)
+        return bool(self.debts.exclusive) or self._exclusive.others_than(session)
 
     def unanswered(self, now_s: float) -> list[Recall]:
         """Recalls to be sent once more. Not to a session whose leases have ended, until it is back."""

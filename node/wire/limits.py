@@ -151,6 +151,7 @@ RECALLS_BITS = 32  # of a recall's number; above them is the term
 LEASES_PER_SESSION_MAX = 100_000
 LEASES_USED_MAX = 95_000  # inodes that a mount remembers, whatever memory it has: the rest goes first, as unused
 LEASES_UNUSED_MAX = 1000  # that it names at once
+LEASES_PART_BITS = 16  # the leader keeps leases in parts, by the bits of the inode above these: one grows within 5 ms
 LAPSE_WORK_MAX = 20_000  # soft: leases and recalls gone through in one ``lapse``; the leader is silent meanwhile
 SESSION_EXPIRY_S = 60.0
 ROOM_BYTES_MAX = 1 * GIB  # what a session may acknowledge before it is durable

@@ -92,7 +92,7 @@ def test_it_loses_nothing_because_others_let_go_of_what_it_has_removed(held: boo
         session = first._session
         session.journal.delay_s = 1000.0
         await first.mknod(directory, b"new", 0o100600, 0, 0, 0)
-        assert session.journal and truth.leasing.table._exclusive[attr.ino] == session.id
+        assert session.journal and truth.leasing.table._exclusive.get(attr.ino) == session.id
         ident, truth.links[0].connected = session.id, False
         await trio.sleep(1.5 * SESSION_LEASE_S * late)
         await second.release(theirs)
@@ -124,7 +124,7 @@ async def hole_and_sleep(truth: Truth, first: Volume, *, removed: bool = False) 
         await first.syncfs()
     first._session.journal.delay_s = 1000.0
     await first.mknod(directory, b"new", 0o100600, 0, 0, 0)
-    assert first._session.journal and truth.leasing.table._exclusive[attr.ino] == first._session.id
+    assert first._session.journal and truth.leasing.table._exclusive.get(attr.ino) == first._session.id
     truth.links[0].connected = False
     assert attr.ino in truth.apply(encode_command(CommandKind.RECLAIM, truth.world.clock(), Reclaim(100))).touched
     return attr.ino
@@ -213,7 +213,7 @@ def test_nor_because_it_has_removed_a_name_without_knowing_what_that_meant() -> 
         await second.mknod(directory, b"theirs", 0o100600, 0, 0, 0)
         first._holds.drop_hint(directory, b"other")  # as after many other names
         await first._session.read(api.GetAttr(ino), own=True)
-        assert truth.leasing.table._exclusive[ino] == first._session.id
+        assert truth.leasing.table._exclusive.get(ino) == first._session.id
         await second.syncfs()
         cut_off_at_recall(truth, ino)
         await first.unlink(directory, b"other")
@@ -243,7 +243,7 @@ def test_nor_because_another_has_found_its_file_fragmented_a_minute_ago(written:
         due_s = trio.current_time() + COMPACT_FOUND_S
         if written:
             await append(range(COMPACT_EXTENTS_MIN, COMPACT_EXTENTS_MIN + 3))
-            assert truth.leasing.table._exclusive[handle.ino] == first._session.id
+            assert truth.leasing.table._exclusive.get(handle.ino) == first._session.id
         await trio.sleep_until(due_s - 1.0)
         truth.links[0].connected = False
         await wakes_unharmed(truth, first)

@@ -15,7 +15,7 @@ from metadata.leases import LeaseTable
 from metadata.server import leader
 from metadata.server.node import Node
 from node.wire.errors import FsError
-from node.wire.limits import METADATA_WAITING_MAX, SESSION_LEASE_S
+from node.wire.limits import LEASES_PART_BITS, METADATA_WAITING_MAX, SESSION_LEASE_S
 
 from .world import Session, world
 
@@ -35,6 +35,22 @@ def test_leases_of_many_who_fall_silent_together_end_in_steps() -> None:
         table.lapse(11.0)
         left.append(len(table.holdings))
     assert left == [40_000, 20_000, 0]
+
+
+def _largest_dict(thing: object) -> int:
+    if isinstance(thing, dict):
+        return max([len(thing), *[_largest_dict(value) for value in thing.values() if isinstance(value, dict)]])
+    return max(map(_largest_dict, vars(thing).values()), default=0) if hasattr(thing, "__dict__") else 0
+
+
+def test_no_dict_has_the_leases_of_all_sessions() -> None:
+    """It would grow in one step: a third of a second at 1.4 million inodes, and twice that each time after."""
+    table = _leased(0, range(0))
+    for session in range(1, 6):
+        table.keep(session, range(session << 14, (session + 1) << 14), 0.0)
+    assert table.statistics()["leases"] == table.statistics()["exclusive"] == 5 << 14
+    assert 1 << 14 < _largest_dict(table) <= 1 << LEASES_PART_BITS
+    assert [recall[::2] for recall in table.seize((1, 65535, 65536), 1, 0.0)] == [(3, (65535,)), (4, (65536,))]
 
 
 def test_all_who_ask_again_after_a_recall_are_noted_once_and_wait_for_the_last() -> None:
