@@ -36,7 +36,7 @@ mutations (``in_grace``). That a session holds nothing *now* is not enough: an o
 way to it. So the session has to name the new term, and takes grants of no other from then on. Before it does, it brings
 its journal, or tells which inodes that is about: those it has exclusively then (``reclaim``), as under the leader that
 it changed them under, and nobody has been shown them meanwhile. Those that have not named the term when the longest
-lease has ended are fenced.
+lease has ended are fenced, but not while this leader is still ``taking_over`` from any of them.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from metadata.sharing.cooling import Cooling
 from metadata.sharing.precedence import Precedence
 from metadata.sharing.timeslices import TimeSlices
 from metadata.sharing.turns import Turns
-from node.wire.limits import LAPSE_WORK_MAX, RECALLS_BITS
+from node.wire.limits import GRACE_LONGER_S, LAPSE_WORK_MAX, RECALLS_BITS
 
 SURPLUS_SHARE = 100  # of the leases that a session may hold, one in so many is recalled when they are too many
 
@@ -72,7 +72,7 @@ class LeaseTable:
         self._cool_s = cool_s
         self._contend_s = contend_s
         self.term = 0  # of this leadership, 0: none
-        self._grace_s = 0.0  # grace ends then at the latest
+        self._grace_s = 0.0  # who has not named the term by then is fenced
         self._doubtful: set[int] = set()  # sessions that may hold leases of an earlier leader
         self.holdings = Holdings()
         self._until_s: dict[int, float] = {}  # session -> when its leases have ended for certain
@@ -148,8 +148,15 @@ class LeaseTable:
         if session not in self._doubtful:
             return False
         self.keep(session, inos, now_s)
+        self.taking_over(session, now_s)
         self.counts["reclaimed"] += 1
         return True
+
+    def taking_over(self, session: int, now_s: float) -> None:
+        """The session has brought more of what it must before it names the term. The rest, and that of others, may be
+        waiting for this leader to come to it, so grace goes on. Only for what no session has without end."""
+        if session in self._doubtful:
+            self._grace_s = max(self._grace_s, now_s + GRACE_LONGER_S)
 
     def keep(self, session: int, inos: Iterable[int], now_s: float) -> None:
         """The session has these exclusively without a grant. What it is giving back already it has so until that is

@@ -185,6 +185,8 @@ class Service:
         request: api.Submit = call.request
         reply = outcome.reply
         assert isinstance(reply, api.SubmitReply)
+        if type(first := request.ops[0]) is api.PutLocks and first.delegated and not outcome.repeated:
+            self.leasing.table.taking_over(request.session, self.node.running_s)  # these cannot be kept instead
 
         # Who holds no lease is not told of what others change while his answer waits, so that must not grant any
         told = self.leasing.table.may_hold(request.session)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -15,9 +16,9 @@ from metadata.leases import LeaseTable
 from metadata.server import leader
 from metadata.server.node import Node
 from node.wire.errors import FsError
-from node.wire.limits import LEASES_PART_BITS, METADATA_WAITING_MAX, SESSION_LEASE_S
+from node.wire.limits import GRACE_LONGER_S, LEASES_PART_BITS, METADATA_WAITING_MAX, SESSION_LEASE_S
 
-from .world import Session, world
+from .world import Session, make, world
 
 
 def _leased(sessions: int, inos: range) -> LeaseTable:
@@ -113,5 +114,34 @@ def test_a_leader_that_is_behind_takes_any_request_for_a_renewal(
                 known = made.parts(1).node.machine.session(session)
                 assert (known is not None and not known.fence) == (load != "none")
                 others.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize("brought", ["kept inodes", "delegated locks", "the same locks again", "a journal"])
+def test_a_new_leader_fences_nobody_while_it_is_still_taking_over(brought: str, tmp_path: Path) -> None:
+    """What many mounts bring at once waits for its turn. Only what comes to an end counts, and not for long."""
+
+    async def main() -> None:
+        async with world(tmp_path) as made:
+            absent, *mounts = [await Session.open(made) for _ in range(7)]
+            ino = (await absent.do(make(b"shared")))[0].attr.ino
+            await made.running[1].stop()
+            await made.start(1)
+            await made.leader()
+            table, machine = made.parts(1).leasing.table, made.parts(1).node.machine
+            locks = api.PutLocks(ino, (api.Lock(ino, 1, False, 0, 9, False),), delegated=True)
+            for turn, mount in enumerate(mounts):
+                await trio.sleep(2.5)
+                if brought == "kept inodes":
+                    await made.call(1, api.RenewSession(mount.ident, 0, table.term, (1000 + turn,)))
+                    continue
+                op = api.SetAttr(ino, mode=0o600) if brought == "a journal" else locks
+                sequence = 1 if brought == "the same locks again" else 1 + turn
+                with suppress(FsError):
+                    await made.call(1, api.Submit(mounts[0].ident, sequence, sequence, (op,), journal=True))
+            assert table.counts["fenced"] == (0 if brought in ("kept inodes", "delegated locks") else 7)
+            await trio.sleep(GRACE_LONGER_S + 0.5)
+            assert not table.in_grace and (known := machine.session(absent.ident)) is not None and known.fence
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
