@@ -276,8 +276,11 @@ class Service:
         self._read(call, self._answer_map)
 
     def _read(self, call: Call, then: Callable[[Call], None]) -> None:
-        doubts = self.leasing.doubts
-        if self.node.readable_now and self.machine.formatted:
+        """Call ``then`` when the state is new enough. The only voter's always is; but when it is behind, questions
+        queue here too, where they grow old, and not in its socket. Not on a full disk, which may stop that queue."""
+        doubts, node = self.leasing.doubts, self.node
+        readable = node.readable_now and self.machine.formatted
+        if readable and (node.has_time or type(call.request) is not api.Read or node.full):
             doubts.end(doubts.count)
             then(call)
             return

@@ -15,6 +15,7 @@ from metadata import api
 from metadata.leases import LeaseTable
 from metadata.server import leader
 from metadata.server.node import Node
+from metadata.state.machine import Machine
 from node.wire.errors import FsError
 from node.wire.limits import GRACE_LONGER_S, LEASES_PART_BITS, METADATA_WAITING_MAX, SESSION_LEASE_S
 
@@ -86,6 +87,33 @@ def test_a_leader_goes_on_ticking_while_it_answers_many_long_reads(tmp_path: Pat
                 node.read(listing)
             await made.until(lambda: len(ticks) == 300)
             assert max(Counter(ticks).values()) <= 10 and node.leads(term)
+
+    trio.run(main, clock=clock)
+
+
+def test_the_only_member_does_not_answer_what_was_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A request's time counts from when it is read. Left in the socket it would never be too old."""
+    clock = trio.testing.MockClock(autojump_threshold=0)
+
+    async def main() -> None:
+        async with world(tmp_path) as made:
+            await Session.open(made)
+            query, began_s = Machine.query, trio.current_time()
+
+            def listing(machine: Machine, queries: tuple[api.Query, ...]) -> tuple[api.Result, ...]:
+                clock.jump(0.1)
+                return query(machine, queries)
+
+            async def ask() -> None:
+                with suppress(FsError):
+                    await made.call(1, api.Read(0, (api.GetAttr(1),)), 1.0)
+
+            monkeypatch.setattr(Machine, "query", listing)
+            async with trio.open_nursery() as crowd:
+                for _ in range(100):
+                    crowd.start_soon(ask)
+            await made.call(1, api.Read(0, (api.GetAttr(1),)), 30.0)
+            assert trio.current_time() - began_s < 2.0
 
     trio.run(main, clock=clock)
 
