@@ -9,15 +9,30 @@ silent: with the leases of thirty large mounts in it, for long enough to be vote
 
 from __future__ import annotations
 
+import sys
 from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from itertools import chain, filterfalse, islice
-from typing import Optional
+from typing import Optional, TypeVar
 
 from node.wire.limits import LEASES_PART_BITS
 
 FEW = 8  # holders of an inode; more are kept in a sorted list, which is not copied for each that comes or goes
+_SLOT_BYTES = 256  # more than a dict takes for each entry, also the smallest, and one that has just grown
+
+T = TypeVar("T")
+
+
+def _shrink(parts: dict[int, dict[int, T]], ino: int) -> None:
+    """An inode has left its part. A dict keeps its size until more is put into it, and new inodes go to other parts:
+    a single lease that stays would keep the room of all that were there. It is looked at when half has gone."""
+    number = ino >> LEASES_PART_BITS
+    left = len(part := parts[number])
+    if not left:
+        del parts[number]
+    elif not left & (left - 1) and sys.getsizeof(part) > _SLOT_BYTES * left:
+        parts[number] = dict(part.items())
 
 
 class Holdings:
@@ -69,8 +84,8 @@ class Holdings:
             elif len(holders) > 1:
                 at = holders.index(session)
                 part[ino] = holders[:at] + holders[at + 1 :]
-            elif not part:
-                del self._holders[ino >> LEASES_PART_BITS]
+            else:
+                _shrink(self._holders, ino)
             if not self._held[session]:
                 del self._held[session], self._unused[session]
 
@@ -131,8 +146,7 @@ class Owners:
         if part.get(ino) != session:
             return False
         del part[ino]
-        if not part:
-            del self._parts[ino >> LEASES_PART_BITS]
+        _shrink(self._parts, ino)
         self._counts[session] -= 1
         if not self._counts[session]:
             del self._counts[session]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from contextlib import suppress
 from functools import partial
@@ -53,6 +54,23 @@ def test_no_dict_has_the_leases_of_all_sessions() -> None:
     assert table.statistics()["leases"] == table.statistics()["exclusive"] == 5 << 14
     assert 1 << 14 < _largest_dict(table) <= 1 << LEASES_PART_BITS
     assert [recall[::2] for recall in table.seize((1, 65535, 65536), 1, 0.0)] == [(3, (65535,)), (4, (65536,))]
+
+
+def _dict_bytes(thing: object) -> int:
+    if isinstance(thing, dict):
+        return sys.getsizeof(thing) + sum(map(_dict_bytes, thing.values()))
+    return sum(map(_dict_bytes, vars(thing).values())) if hasattr(thing, "__dict__") else 0
+
+
+def test_a_lease_that_stays_does_not_keep_the_room_of_those_that_were_beside_it() -> None:
+    """As where programs make many files and keep few: the leader would grow with every inode that there ever was."""
+    table, kept = _leased(0, range(0)), [part << LEASES_PART_BITS for part in range(1, 21)]
+    for first in kept:
+        table.keep(1, range(first, first + 1000), 0.0)
+        table.debts.acknowledge(*table.recall(1, tuple(range(first + 1, first + 1000)))[:2])
+    assert _dict_bytes(table) < 400_000
+    assert [tuple(table.holdings.holders(ino)) for ino in kept] == [(1,)] * len(kept)
+    assert [recall[::2] for recall in table.seize(kept, 2, 0.0)] == [(1, tuple(kept))]
 
 
 def test_all_who_ask_again_after_a_recall_are_noted_once_and_wait_for_the_last() -> None:
