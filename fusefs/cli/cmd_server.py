@@ -27,6 +27,7 @@ from node.host.exitcodes import Exit, UsageError
 from node.host.paths import ipc_address
 from node.host.units import format_size
 from node.wire.errors import Code, FsError
+from node.wire.limits import WEIGHT_MAX
 
 KEEP_DISK = "keep its disk until `fusefs fsck` is clean"
 
@@ -58,8 +59,8 @@ def add(
     metadata service; where that does not answer, they know it after a restart with the changed cluster.toml, or when
     this command was given again.
     """
-    if weight is not None and not math.isfinite(weight):
-        raise UsageError(f"--weight {weight}: must be a finite number")
+    if weight is not None and (math.isnan(weight) or weight > WEIGHT_MAX):
+        raise UsageError(f"--weight {weight}: must be a finite number, {WEIGHT_MAX:g} at most")
     path, config, output = open_cluster(context, cluster, alone=True)
     layout = layout_of(path.parent)
     known = any(entry.name == name for entry in config.servers)

@@ -6,7 +6,6 @@ A key that is not known here is an error that names its path, because a misspelt
 
 from __future__ import annotations
 
-import math
 import os
 import tomllib
 import uuid
@@ -302,8 +301,8 @@ def _check_tunables(config: ClusterConfig) -> None:
     if config.metadata.map_bytes > limits.STATE_MAP_BYTES_MAX:
         raise ConfigError(f"metadata.map_bytes: must be {format_size(limits.STATE_MAP_BYTES_MAX)} at most")
     for server in config.servers:
-        if math.isinf(server.weight):
-            raise ConfigError(f"{server.name}: weight must be a finite number")
+        if server.weight > limits.WEIGHT_MAX:
+            raise ConfigError(f"{server.name}: weight must be a finite number, {limits.WEIGHT_MAX:g} at most")
     if config.metadata.silent < (least_s := 2 * limits.SERVER_BEAT_S_MIN):
         raise ConfigError(f"metadata.silent: must be {least_s:g}s at least, or servers would seem dead")
 

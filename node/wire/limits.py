@@ -262,6 +262,7 @@ STATE_MARGIN_BYTES = 4 * MIB  # left free on disk beyond what a commit may need
 
 # Placement
 REPLICAS_MAX = 16
+WEIGHT_MAX = 1e12  # of a chunk server: times its capacity and the number of groups it must stay finite
 PLACEMENT_GROUPS_MIN = 64  # powers of two: a group splits in two when the table doubles
 PLACEMENT_GROUPS_MAX = 1 << 16
 PLACEMENT_GROUPS_PER_SERVER = 8

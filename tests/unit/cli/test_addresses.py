@@ -50,8 +50,8 @@ def test_the_port_for_peers_that_is_chosen_is_no_other_members(cluster: Path, mo
     assert load_cluster(cluster / "cluster.toml").member(2).peer_address == "tcp://localhost:8002"
 
 
-@pytest.mark.parametrize("weight", ["nan", "inf"])
-def test_a_weight_that_is_no_finite_number_is_not_written(weight: str, cluster: Path) -> None:
+@pytest.mark.parametrize("weight", ["nan", "inf", "1e300"])
+def test_a_weight_that_gives_no_finite_share_is_not_written(weight: str, cluster: Path) -> None:
     flags = ["--address=localhost:7101", f"--weight={weight}"]
     assert main(["server", "add", str(cluster), "storage-2", *flags]) == Exit.USAGE
     assert "storage-2" not in (cluster / "cluster.toml").read_text()

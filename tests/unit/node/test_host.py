@@ -163,9 +163,10 @@ def test_what_is_wrong_is_named_by_its_path(tmp_path: Path, changes: dict[str, o
     assert exit_code(caught.value) == Exit.USAGE
 
 
-def test_a_weight_that_the_service_would_refuse_is_refused_here(tmp_path: Path) -> None:
+@pytest.mark.parametrize("weight", ["inf", "1e300"])
+def test_a_weight_that_the_service_cannot_use_is_refused_here(weight: str, tmp_path: Path) -> None:
     path = write(tmp_path, servers=[{"name": "s", "address": "ipc://s", "weight": 2.5}])
-    path.write_text(path.read_text().replace("2.5", "inf"))
+    path.write_text(path.read_text().replace("2.5", weight))
     with pytest.raises(ConfigError, match="s: weight must be a finite number"):
         load_cluster(path)
 
