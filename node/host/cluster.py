@@ -7,6 +7,7 @@ A key that is not known here is an error that names its path, because a misspelt
 from __future__ import annotations
 
 import os
+import stat
 import tomllib
 import uuid
 from pathlib import Path
@@ -182,11 +183,13 @@ def new_cluster_id() -> str:
 def load_cluster(path: Path) -> ClusterConfig:
     """Read a cluster.toml.
 
-    ConfigError where its text is wrong (with the path of the key), FsError NOT_FOUND where there is none,
-    UNAUTHORIZED where it is closed to us, UNSUPPORTED_VERSION where a newer release wrote it. Relative ipc paths become
-    absolute.
+    ConfigError where it is no regular file or its text is wrong (with the path of the key), FsError NOT_FOUND where
+    there is none, UNAUTHORIZED where it is closed to us, UNSUPPORTED_VERSION where a newer release wrote it. Relative
+    ipc paths become absolute.
     """
     try:
+        if stat.S_IFMT(path.stat().st_mode) not in (stat.S_IFREG, stat.S_IFDIR):  # a FIFO or a device may never end
+            raise ConfigError(f"{path}: is not a regular file, name a cluster.toml")
         text = path.read_bytes().decode()
         raw = tomllib.loads(text)
     except FileNotFoundError:

@@ -191,6 +191,13 @@ def test_a_missing_file_and_a_newer_format_have_their_exit_codes(tmp_path: Path)
     assert "format 2" in str(caught.value)
 
 
+@pytest.mark.timeout(5)
+def test_a_fifo_in_place_of_the_file_is_not_waited_for(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "cluster.toml")
+    with pytest.raises(ConfigError, match="is not a regular file"):
+        load_cluster(tmp_path / "cluster.toml")
+
+
 def test_cluster_ids_are_random_and_fit() -> None:
     assert config(cluster_id=new_cluster_id()).cluster_id_bytes != config(cluster_id=new_cluster_id()).cluster_id_bytes
 
