@@ -38,6 +38,9 @@ STEP_TIMEOUT_S = 30.0
 PAUSE_S = 0.05
 _SETID = stat.S_ISUID | stat.S_ISGID
 _PRIVILEGED = (b"trusted.", b"security.")  # attributes that only root may set
+_SOURCE_GONE = "it was removed while it was cloned"
+_PLACE_GONE = "the directory for the clone was removed"
+_CLONE_GONE = "the clone, or a part of it, was removed before it was complete"
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +90,8 @@ class Cloner:
         """Give ``parent`` a new name, which must not exist (EXISTS), for a clone of ``source`` and all below it.
 
         Modes, times (ctime excepted), extended attributes, hard links inside the tree and holes are kept, owners as far
-        as the user may. PERMISSION: only root may clone a device. IO: the session has ended meanwhile.
+        as the user may. PERMISSION: only root may clone a device. IO: the session has ended meanwhile. STALE: the
+        source, ``parent`` or something of the clone was removed meanwhile.
         """
         try:
             return await self._clone(source, parent, name)
@@ -99,11 +103,11 @@ class Cloner:
             self._let_go(len(self._held))
 
     async def _clone(self, source: int, parent: int, name: bytes) -> Cloned:
-        attr = (await self._session.query(api.GetAttr(source), api.AttrResult)).attr
+        attr = await self._attr(source, _SOURCE_GONE)
         (entry,) = await self._details([api.DirEntry(name, source, attr.mode, attr)])
         if entry.gone:
-            raise FsError(Code.STALE, "it was removed while it was cloned")
-        place = (await self._session.query(api.GetAttr(parent), api.AttrResult)).attr
+            raise FsError(Code.STALE, _SOURCE_GONE)
+        place = await self._attr(parent, _PLACE_GONE)
         self._incarnation = self._session.incarnation
         closed = not stat.S_ISLNK(entry.attr.mode)  # a link has no rights
         self._cloned.ino = await self._make(parent, entry, closed=closed)
@@ -116,6 +120,13 @@ class Cloner:
         if closed:
             await self._open(entry, place)
         return self._cloned
+
+    async def _attr(self, ino: int, gone: str) -> api.Attr:
+        """STALE with these words where it was removed: its number says nothing to a person."""
+        (result,) = await self._read([api.GetAttr(ino)])
+        if (attr := _attr_of(result)) is None:
+            raise FsError(Code.STALE, gone)
+        return attr
 
     async def _open(self, top: _Entry, place: api.Attr) -> None:
         """Give the clone, which was made ``closed``, its rights. In one batch."""
@@ -320,6 +331,9 @@ class Cloner:
                 return [*_halves(first), *ops[1:]]
             if failed.code in (Code.STALE, Code.NOT_FOUND):
                 raise FsError(Code.STALE, "a file was removed while it was cloned")
+        if _removed(failed):  # all other operations are about what is made here
+            top = isinstance(first, api.Make) and self._cloned.ino in (0, first.ino)
+            raise FsError(Code.STALE, _PLACE_GONE if top else _CLONE_GONE)
         raise_failed(failed)
 
 

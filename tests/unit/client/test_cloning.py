@@ -206,6 +206,41 @@ async def test_a_directory_that_is_removed_before_its_turn_does_not_end_the_clon
     world.check()
 
 
+@pytest.mark.parametrize("removed", [b"f", b"a", b"b"])
+async def test_what_is_removed_of_a_clone_meanwhile_is_told_in_words(
+    removed: bytes, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """As soon as it is there: a file that is to get its data, a directory its entries, an empty one its times."""
+    monkeypatch.setattr(cloning, "BATCH_OPS_MAX", 1)
+    world = World()
+    async with world.mount(leases=False) as volume, world.mount(leases=False) as other:
+        source = (await other.mkdir(ROOT_INO, b"d", 0o755, 0, 0)).ino
+        await write(other, source, b"f", (0, b"data"))
+        await write(other, (await other.mkdir(source, b"a", 0o755, 0, 0)).ino, b"g")
+        await other.mkdir(source, b"b", 0o755, 0, 0)
+
+        async def meanwhile(request: object) -> None:
+            op = request.ops[0] if isinstance(request, api.Submit) else None
+            if isinstance(op, api.Make) and op.name == removed:
+                world.member.after.clear()
+                await (other.unlink if removed == b"f" else other.rmdir)(op.parent, removed)
+                await trio.sleep(4 * SESSION_RENEW_S)  # until no session may have it open
+
+        world.member.after.append(meanwhile)
+        with pytest.raises(FsError, match="was removed") as caught:
+            await volume.clone(source, ROOT_INO, b"e")
+        assert "inode" not in caught.value.detail
+
+
+async def test_a_source_or_a_place_that_has_just_gone_is_told_in_words() -> None:
+    async with World().mount(leases=False) as volume:
+        source, gone = await write(volume, ROOT_INO, b"f"), 1 << 40
+        with pytest.raises(FsError, match="it was removed while it was cloned"):
+            await volume.clone(gone, ROOT_INO, b"e")
+        with pytest.raises(FsError, match="the directory for the clone was removed"):
+            await volume.clone(source, gone, b"e")
+
+
 async def test_a_clone_inside_its_source_ends() -> None:
     async with World().mount() as volume:
         with pytest.raises(FsError, match="inside its source"):
