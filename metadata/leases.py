@@ -74,6 +74,7 @@ class LeaseTable:
         self.term = 0  # of this leadership, 0: none
         self._grace_s = 0.0  # who has not named the term by then is fenced
         self._doubtful: set[int] = set()  # sessions that may hold leases of an earlier leader
+        self.bringing_locks: list[int] = []  # a session for each proposal of delegated locks: grace waits for those
         self.holdings = Holdings()
         self._until_s: dict[int, float] = {}  # session -> when its leases have ended for certain
         self.lapsed: dict[int, int] = {}  # session -> RenewSessionReply.lapsed
@@ -510,7 +511,7 @@ class LeaseTable:
         Where many have ended at once some are left for the next time: later is always safe."""
         self._turns.forget(now_s, self._contend_s)
         self.precedence.lapse(now_s)
-        if self._doubtful and now_s >= self._grace_s:
+        if self._doubtful and now_s >= self._grace_s and self._doubtful.isdisjoint(self.bringing_locks):
             self._late = True
         broken, work = [], 0
         for session in list(self._until_s):

@@ -133,12 +133,31 @@ class Service:
         self.leader.heard_session(request.session)
         if request.journal:
             then = self.leasing.given(call, self._submitted)
+            if type(first := request.ops[0]) is api.PutLocks and first.delegated:
+                then = self._taking_locks(request.session, then)
             try:
                 self._propose(call, CommandKind.SUBMIT, then)
             except FsError as error:
                 then(call, None, error)
         else:
             self._submit(call, new=True)
+
+    def _taking_locks(self, session: int, then: Then) -> Then:
+        """Delegated locks cannot be kept as a journal can: their mount names no new term before it is answered. So
+        grace lasts while they wait here or are refused, and a little longer. Returns what is to be called instead of
+        ``then``."""
+        table, came_s = self.leasing.table, self.node.running_s
+        table.bringing_locks.append(session)
+
+        def became(call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
+            table.bringing_locks.remove(session)
+            now_s = self.node.running_s
+            new = outcome is None or (isinstance(outcome.reply, api.SubmitReply) and not outcome.repeated)
+            if new or now_s - came_s > BEHIND_S:  # repetitions need not end, but a slow leader is what causes them
+                table.taking_over(session, now_s)
+            then(call, outcome, error)
+
+        return became
 
     def _submit(self, call: Call, *, new: bool = False, told: bool = False, yielded: bool = False) -> None:
         """Propose a mutation when nobody can have changed by himself what it is about. ``told``: what others had taken
@@ -185,8 +204,6 @@ class Service:
         request: api.Submit = call.request
         reply = outcome.reply
         assert isinstance(reply, api.SubmitReply)
-        if type(first := request.ops[0]) is api.PutLocks and first.delegated and not outcome.repeated:
-            self.leasing.table.taking_over(request.session, self.node.running_s)  # these cannot be kept instead
 
         # Who holds no lease is not told of what others change while his answer waits, so that must not grant any
         told = self.leasing.table.may_hold(request.session)

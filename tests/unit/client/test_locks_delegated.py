@@ -640,3 +640,34 @@ def test_nor_one_that_was_told_before_the_lease_ended(end: str, quick_line: None
             await byte(first, one, 5, True)
 
     scene(play)
+
+
+@pytest.mark.parametrize("leader", ["behind", "slow", "full"])
+def test_locks_are_not_lost_while_a_new_leader_keeps_them_waiting(leader: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its term cannot be named before they are in its log. A slow one answers the first try too late, and takes as long
+    again for the second."""
+
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, _ = await readers(truth, first, second)
+        await byte(first, one, 5, False)
+        truth.nursery.start_soon(look_after, truth)
+        apply_one, propose, until_s = truth.node.apply_one, truth.node.propose, trio.current_time() + 20.0
+
+        async def late(term: int) -> None:
+            await (trio.sleep(15.0) if leader == "slow" else trio.sleep_until(until_s))
+            await apply_one(term)
+
+        def refusing(data: bytes, done: Any) -> None:
+            if trio.current_time() < until_s:
+                raise FsError(Code.MEMBER_FULL)
+            propose(data, done)
+
+        monkeypatch.setattr(truth.node, *(("propose", refusing) if leader == "full" else ("apply_one", late)))
+        if leader == "full":
+            truth.leasing.fences(lambda session: truth.fence(session) if trio.current_time() >= until_s else None)
+        truth.elect()
+        await trio.sleep(45.0)
+        table = truth.leasing.table
+        assert not table.counts["fenced"] and not table.in_grace and first._session.holds_locks()
+
+    scene(play)
