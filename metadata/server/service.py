@@ -282,6 +282,7 @@ class Service:
         if self.node.role is Role.LEADER:
             if request.fence is not None:
                 self._check_fence(request.session, request.fence)
+            self.leader.heard_session(request.session)  # the answer waits for all that is committed to be applied
             if request.keeps:
                 self.leasing.reclaimed(request.session, request.lease_term, request.keeps)
             self._hear(call)

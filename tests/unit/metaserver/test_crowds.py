@@ -16,6 +16,7 @@ from metadata import api
 from metadata.leases import LeaseTable
 from metadata.server import leader
 from metadata.server.node import Node
+from metadata.state.command import CommandKind, SetTime, encode_command
 from metadata.state.machine import Machine
 from node.wire.errors import FsError
 from node.wire.limits import GRACE_LONGER_S, LEASES_PART_BITS, METADATA_WAITING_MAX, SESSION_LEASE_S
@@ -191,3 +192,23 @@ def test_a_new_leader_fences_nobody_while_it_is_still_taking_over(brought: str, 
             assert not table.in_grace and (known := machine.session(absent.ident)) is not None and known.fence
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_session_does_not_expire_while_its_renewals_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They are answered when all is applied that was committed before. Short entries leave time for the ticks."""
+    monkeypatch.setattr(leader, "SESSION_EXPIRY_S", 2.0)
+    clock = trio.testing.MockClock(autojump_threshold=0)
+
+    async def main() -> None:
+        async with world(tmp_path, 3) as made:
+            session = (await Session.open(made)).ident
+            node = made.parts(await made.leader()).node
+            for _ in range(400):
+                node.propose(encode_command(CommandKind.SET_TIME, made.wall_ns, SetTime()), lambda *_: clock.jump(0.01))
+            await made.until(lambda: node.core.log.committed == node.core.log.last)
+            while node.stable.applied < node.core.log.committed:
+                with suppress(FsError):
+                    await made.call(node.member, api.RenewSession(session, 0, node.core.term), 0.5)
+            await made.ask(api.RenewSession(session, 0, node.core.term))
+
+    trio.run(main, clock=clock)
