@@ -8,8 +8,8 @@ the kernel has forgotten what an earlier one granted.
 What was changed here of inodes that were leased exclusively is then brought, and only after that the service is told.
 That may take as long as chunk servers are away. Meanwhile this mount shows that it lives and answers what it can, so
 that it is waited for: what programs were told is done would be lost otherwise. After ``SURRENDER_S_MAX``, or later
-while data move over a slow line, it asks for nothing more, so that its leases end and others come first. Who changes
-something waits for all of it (``quiet``).
+while data move over a slow line or a slow leader takes what is brought, it asks for nothing more, so that its leases
+end and others come first. Who changes something waits for all of it (``quiet``).
 """
 
 from __future__ import annotations
@@ -236,6 +236,14 @@ class Recalls:
         for task in list(self._running.values()):
             if not task.inos:
                 await _happens(task.forgotten, deadline)
+
+    def kept_waiting(self, waited_s: float) -> None:
+        """The service has taken so long to execute something that was brought. That does not count against what is
+        recalled: a full journal is dozens of batches, one after the other."""
+        now_s = trio.current_time()
+        for task in self._running.values():
+            if now_s < task.patience:
+                task.patience = min(task.patience + waited_s, task.patience_max)
 
     def _holds_up(self, only: Optional[int], crosses: Callable[[int, _Task], bool]) -> Optional[trio.Event]:
         now_s = trio.current_time()

@@ -404,6 +404,7 @@ class Session(Questions):
                     self._lost(mutation.session)
                 raise
         self.journal.taken()
+        self.recalls.kept_waiting(self.now_s() - ticket.sent_s)
         reply, mutation.over = answer.body, True
         results = whole(reply.results, len(mutation.ops))
         granted = term != 0 and self.leases.granted(ticket, reply.lease_term, self.now_s())

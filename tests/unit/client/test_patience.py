@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from fusefs.client import recalls
+from fusefs.client import batching, journal, leader, recalls
 from fusefs.client.volume import Volume
 from node.wire.errors import Code, FsError
 from node.wire.limits import LEASE_MARGIN_S, MIB, RECLAIM_AFTER_S, REQUEST_TIMEOUT_S, SESSION_LEASE_S, SURRENDER_S_MAX
@@ -155,6 +155,36 @@ def test_it_is_waited_for_longer_while_its_data_move(in_time: bool, monkeypatch:
                 attr = await second.lookup(ROOT_INO, b"f")
                 break
         assert (attr.size == len(data), truth.leasing.table.counts["fenced"] == 0) == (in_time, in_time)
+
+    with_two_mounts(scene)
+
+
+def test_it_is_waited_for_longer_while_a_slow_leader_takes_its_journal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A full one is 64 batches, one after the other. Here it has a few small ones, and the limit is shorter."""
+    monkeypatch.setattr(recalls, "SURRENDER_S_MAX", 30.0)
+    monkeypatch.setattr(journal, "UNIT_OPS", 1)
+    monkeypatch.setattr(batching, "BATCH_OPS", 1)
+    monkeypatch.setattr(leader, "TRY_TIMEOUT_S", leader.BUSY_TIMEOUT_S)  # as where renewals wait too
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await change_here(first, b"before")
+        truth.nursery.start_soon(look_after, truth)
+        apply_one, names = truth.node.apply_one, [b"f%d" % number for number in range(4)]
+
+        async def late(term: int) -> None:
+            await trio.sleep(15.0)
+            await apply_one(term)
+
+        for name in names:
+            with pytest.raises(FsError):
+                await first.lookup(ROOT_INO, name)
+            await first.mknod(ROOT_INO, name, 0o100644, 0, 0, 0)
+        monkeypatch.setattr(truth.node, "apply_one", late)
+        while True:
+            with suppress(FsError):
+                await second.getattr(ROOT_INO)
+                break
+        assert truth.leasing.table.counts["fenced"] == 0 and truth.names_now().keys() >= set(names)
 
     with_two_mounts(scene)
 
