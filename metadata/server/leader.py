@@ -234,7 +234,7 @@ class Leader:
     # --- chunk servers ---------------------------------------------------------------------------------------
 
     def heartbeat(self, call: Call) -> None:
-        """A chunk server reports: note it, or register it first where it is new or changed."""
+        """A chunk server reports: note it, or register it first where it is new or has changed in more than size."""
         if not self._node.settled:
             raise self._node.not_leader()
         if not self._machine.formatted:
@@ -260,6 +260,9 @@ class Leader:
             self._check_vacant(status)
         wanted = self._registration(status, record)
         if record is not None and _same(record, wanted):
+            if abs(record.capacity_bytes - wanted.capacity_bytes) > record.capacity_bytes // CAPACITY_GRAIN:
+                # It is heard meanwhile: what has taken its room may have filled this member's disk, too
+                self._propose(("register", status.uuid), CommandKind.REGISTER_SERVER, wanted)
             self._note(call, record.server, request)
         elif ("register", status.uuid) in self._pending:
             raise FsError(Code.RETRY, "the registration is on its way")
@@ -494,6 +497,7 @@ def _place(server: ServerRecord | RegisterServer) -> tuple[str, str]:
 
 
 def _same(record: ServerRecord, wanted: RegisterServer) -> bool:
+    """But for its capacity."""
     return (
         record.address == wanted.address
         and record.name == wanted.name
@@ -501,5 +505,4 @@ def _same(record: ServerRecord, wanted: RegisterServer) -> bool:
         and record.rack == wanted.rack
         and record.weight == wanted.weight
         and (record.public_key == wanted.public_key or not wanted.public_key)
-        and abs(record.capacity_bytes - wanted.capacity_bytes) <= record.capacity_bytes // CAPACITY_GRAIN
     )

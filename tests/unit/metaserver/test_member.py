@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from itertools import pairwise
+from contextlib import suppress
 from pathlib import Path
 from unittest import mock
 
@@ -479,6 +480,29 @@ async def test_a_full_disk_waits_and_goes_on(tmp_path: Path) -> None:
         await made.until(lambda: not node.full)
         await session.do(make(b"after"))
         assert isinstance(await session.look(b"before"), api.AttrResult)
+
+
+async def test_a_chunk_server_is_heard_while_its_new_capacity_waits_for_room(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    """What fills the disk of the only member takes the room of a chunk server beside it, too."""
+    disk, smaller = FaultyDisk(), Heartbeat(msgspec.structs.replace(beat(1).status, capacity_bytes=1 << 20))
+    async with world(tmp_path, start=False) as made:
+        made.disks[1] = disk
+        await made.start(1)
+        server, parts = (await made.ask(beat(1))).server, made.parts(1)
+        await made.until(lambda: parts.node.machine.table)
+        disk.full = True
+        for _ in range(6):
+            with suppress(FsError):
+                await made.call(1, smaller)
+            await trio.sleep(2)
+        alive = parts.leader.fleet.alive(server)
+        disk.full = False
+        assert alive and parts.node.machine.servers()[0].capacity_bytes == 1 << 30
+        await made.until(lambda: not parts.node.full)
+        await made.ask(smaller)
+        await made.until(lambda: parts.node.machine.servers()[0].capacity_bytes == 1 << 20)
 
 
 async def test_what_waited_for_room_is_not_answered_before_it_is_synced(tmp_path: Path) -> None:
