@@ -134,6 +134,11 @@ def _code_of(error: Exception) -> Code:
     return Code.OVERLOADED if number in PASSING else Code.IO
 
 
+def _tree_bytes(stat: Any) -> int:
+    """What the rows take of a file, by LMDB's statistics: the rest is free pages."""
+    return int(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]) * int(stat["psize"])
+
+
 def _name(number: int) -> str:
     return f"state-{number:08d}.mdb"
 
@@ -400,17 +405,18 @@ class LmdbEngine:
     def _commit_bytes(self) -> int:
         """At most how much a commit writes: no more than the whole tree and a list of all pages as free, however many
         changes there were. Else removing files from a full disk would raise this faster than it makes room."""
-        tree, page_bytes = self._transaction.stat(), self._environment.page_bytes
-        pages = tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"]
-        whole_bytes: int = pages * page_bytes + self._environment.used_bytes() // page_bytes * _FREED_PAGE_BYTES
+        tree_bytes, page_bytes = _tree_bytes(self._transaction.stat()), self._environment.page_bytes
+        whole_bytes = tree_bytes + self._environment.used_bytes() // page_bytes * _FREED_PAGE_BYTES
         return min(whole_bytes, self._dirty_bytes + self.dirty * _PAGES_PER_CHANGE * page_bytes)
 
     def _end_costly_views(self, spare_bytes: int) -> None:
         """End all views where the map must grow, or they have taken more of the disk than it has to spare. What ended
-        views have taken counts for the next ones: else each of those would take half of the rest."""
+        views have taken counts for the next ones, else each of those would take half of the rest; but only until the
+        state itself has grown into it."""
         environment = self._environment
         used_bytes = environment.used_bytes()
-        if used_bytes * 4 > self._map_bytes * 3 or used_bytes - environment.unviewed_bytes > spare_bytes:
+        taken_bytes = used_bytes - max(environment.unviewed_bytes, _tree_bytes(environment.lmdb.stat()))
+        if used_bytes * 4 > self._map_bytes * 3 or taken_bytes > spare_bytes:
             while environment.lent:
                 environment.end(environment.lent[0])
 

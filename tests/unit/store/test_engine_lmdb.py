@@ -164,6 +164,22 @@ def test_one_view_after_the_other_does_not_fill_the_disk(tmp_path: Path) -> None
         assert engine.statistics()["used_bytes"] < 6 * MIB
 
 
+def test_what_the_state_has_gained_since_a_view_was_ended_is_not_held_against_the_next(tmp_path: Path) -> None:
+    with closing(LmdbEngine(disk := SmallDisk(), f"{tmp_path}/state")) as engine:
+        disk.room = 5 * MIB
+        with pytest.raises(FsError, match="was ended"), engine.snapshot() as view:
+            rewrite(engine, 8)
+            view.get(b"key")
+        disk.room = 1 << 40
+        rewrite(engine, 2)
+        fill(engine, 0, 5000)
+        engine.commit()
+        disk.room = 8 * MIB
+        with engine.snapshot() as view:
+            rewrite(engine, 2)
+            assert view.get(b"%08d" % 4999)
+
+
 def test_a_full_map_ends_the_process_and_loses_nothing_committed(tmp_path: Path) -> None:
     engine = LmdbEngine(RealDisk(), f"{tmp_path}/state", map_bytes=1 * MIB)
     fill(engine, 0, 100)
