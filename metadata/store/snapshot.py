@@ -13,15 +13,16 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from contextlib import suppress
 
 import msgspec
 from xxhash import xxh3_128_digest
 
 from metadata.raft.messages import SnapshotMeta
 from metadata.state.tables import SnapshotView
-from metadata.store.disk import Disk, File, remove_large
+from metadata.store.disk import Disk, File, FileGone, remove_large
 from node.wire.errors import Code, FatalDiskError, FsError
-from node.wire.limits import SNAPSHOT_CHUNK_BYTES, STATE_MARGIN_BYTES
+from node.wire.limits import SNAPSHOT_CHUNK_BYTES, SNAPSHOT_SYNC_CHUNKS, STATE_MARGIN_BYTES
 
 FORMAT_VERSION = 1
 _LENGTH = struct.Struct("<I")
@@ -137,6 +138,10 @@ class SnapshotCopy:
                 self._file = self._disk.open(self._path, create=True)
                 self._disk.remove(self._path)
             self._file.pwrite(data, self._offsets[-1])
+            if len(self._offsets) % SNAPSHOT_SYNC_CHUNKS == 0:
+                # Else the kernel writes gigabytes at once, and a sync of the log waits until another leader is elected
+                with suppress(FileGone):  # it has no name
+                    self._file.datasync()
         except (FatalDiskError, OSError) as error:  # as for want of a descriptor; nothing durable depends on it
             raise FsError(Code.IO, str(error)) from error
         self._offsets.append(end)

@@ -123,6 +123,20 @@ async def test_the_view_is_closed_before_anything_is_sent_unless_no_copy_can_be_
     nursery.cancel_scope.cancel()
 
 
+def test_little_of_a_copy_waits_to_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel would write it all at once, and the leader's log would wait behind it."""
+    synced_bytes = [0]
+    monkeypatch.setattr("os.fdatasync", lambda fd: synced_bytes.append(os.fstat(fd).st_size))
+    with closing(SnapshotCopy(RealDisk(), f"{tmp_path}/outgoing")) as copy:
+        for number in range(1, 20):
+            copy.add(bytes(MIB))
+            assert number * MIB - synced_bytes[-1] < 8 * MIB
+        monkeypatch.setattr("os.fdatasync", mock.Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+        with pytest.raises(FsError, match="Input/output error"):  # then the view is used, and the member goes on
+            for _ in range(8):
+                copy.add(bytes(MIB))
+
+
 async def test_a_stream_goes_on_while_chunks_arrive_late(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
 ) -> None:
