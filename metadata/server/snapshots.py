@@ -1,7 +1,7 @@
 """Snapshots between members: one view of the state, in chunks that are checked, resumed and kept to a rate.
 
 The sender walks a read transaction of its engine, so it goes on serving. That keeps the engine from reusing pages, so
-it is walked into a file, at the sender's own pace, and closed; only where that fails is it kept until the end. A broken
+it is closed when all is sent; for a slow receiver it is walked into a file before, at the sender's own pace. A broken
 connection is resumed at the chunk where it broke. The receiver spools (``metadata.store.snapshot``) and answers a chunk
 with the number of the next one that it wants. When it has all it builds the new state beside the old one, in a thread,
 while it goes on following. Only then is the Raft message stepped that lets the core install the snapshot, which is a
@@ -27,7 +27,7 @@ from node.rpc.client import Connection
 from node.rpc.server import Call
 from node.threads import in_thread
 from node.wire.errors import Code, FsError, ProtocolError
-from node.wire.limits import SNAPSHOT_BYTES_PER_S, SNAPSHOT_LOAD_S, SNAPSHOT_STALL_S
+from node.wire.limits import SNAPSHOT_BYTES_PER_S, SNAPSHOT_LOAD_S, SNAPSHOT_STALL_S, SNAPSHOT_WAIT_S
 
 log = get_logger(__name__)
 
@@ -84,37 +84,43 @@ async def stream_snapshot(
     longer than ``load_s`` and a second for each chunk, or as soon as ``current`` says that it is nobody's business any
     more: streams of an earlier and of the present leader would take the receiver's one place from each other for ever.
 
-    Once the peer wants the view it is put into ``copy``, and ``close_view`` is called where that has succeeded.
+    A peer that proves slow is served from ``copy``, where that can be made. ``close_view`` is called, maybe more than
+    once, as soon as the view is not needed; ``copy`` is closed when the peer has all.
     """
     source = SnapshotSource(view, SnapshotName(meta, os.urandom(16)))
     offer = OfferSnapshot(member, incarnation, target_incarnation, source.name)
     moved_s = answered_s = trio.current_time()
     delivered, furthest = False, 0
-    chunk_of, last_sent = source.chunk, False
+    chunk_of, last_sent, copy_due_s = source.chunk, False, moved_s + SNAPSHOT_WAIT_S
     while True:
         _require(current)
         try:
             position: SnapshotPosition = (await connection.call(offer, timeout_s=_TIMEOUT_S)).body
             if not position.wanted:
                 return False
-            if copy is not None:
-                if await _copy_out(source, copy, current):
-                    chunk_of = copy.chunk
-                    close_view()
-                copy, moved_s = None, trio.current_time()
             if position.following > furthest:  # a chunk has arrived whose answer came too late
                 moved_s, furthest = trio.current_time(), position.following
-            if delivered and position.following == 0:
+            if delivered and position.following != source.chunks:
                 raise FsError(Code.IO, "the receiver could not load it")
             while source.chunks is None or position.following < source.chunks:
                 _require(current)
+                if copy is not None and trio.current_time() > copy_due_s:
+                    if await _copy_out(source, copy, current):
+                        chunk_of = copy.chunk
+                        close_view()
+                    copy_due_s, moved_s = math.inf, trio.current_time()
                 began_s = trio.current_time()
                 chunk = chunk_of(position.following)
+                copy_due_s += 2 * (trio.current_time() - began_s)  # into a copy it would have taken so long
                 last_sent |= position.following + 1 == source.chunks
                 piece = SnapshotPiece(source.name.nonce)
                 position = (await connection.call(piece, [chunk], timeout_s=_TIMEOUT_S)).body
                 moved_s = trio.current_time()
-                await trio.sleep_until(began_s + len(chunk) / bytes_per_s)
+                if position.following != source.chunks:
+                    await trio.sleep_until(began_s + len(chunk) / bytes_per_s)
+            close_view()
+            if copy is not None:
+                copy.close()
             if position.loaded:
                 return True
             delivered, answered_s = True, trio.current_time()

@@ -232,6 +232,7 @@ LOG_UNREAD_PAGES_MAX = 1024  # that a start reads around: Linux may fail 2 MiB o
 LOG_OPEN_FILES_MAX = 16
 SNAPSHOT_CHUNK_BYTES = 1 * MIB
 SNAPSHOT_BYTES_PER_S = 64 * MIB  # leaves the others their share of the network and the disk
+SNAPSHOT_WAIT_S = 5.0  # a leader copies its state once it has waited so much longer for a member than it has read
 SNAPSHOT_SYNC_CHUNKS = 4  # a leader syncs its copy of the state after so many, on its loop
 SNAPSHOT_LOAD_S = 600.0  # the receiver builds its state of it meanwhile
 SNAPSHOT_STALL_S = 30.0  # a stream in which nothing moves for this long is given up

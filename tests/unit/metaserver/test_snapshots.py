@@ -30,7 +30,7 @@ from node.rpc.client import Connection
 from node.rpc.memory import MemoryClientLink, MemoryTransport
 from node.rpc.server import Call, Server
 from node.wire.errors import Code, FatalDiskError, FsError
-from node.wire.limits import GIB, MIB, SNAPSHOT_LOAD_S
+from node.wire.limits import GIB, MIB, SNAPSHOT_LOAD_S, SNAPSHOT_WAIT_S
 from tests.unit.metaserver.world import Session, make, without_a_thread, world
 
 META = SnapshotMeta(100, 3, ConfState((1, 2, 3)))
@@ -67,11 +67,11 @@ class Pair:
         for part in (self.server.run, self.connection.run, self.receiver.run):
             await nursery.start(part)
 
-    async def stream(self, source: Engine, **options: Any) -> bool:
+    async def stream(self, source: Engine, *, bytes_per_s: float = 1e12, **options: Any) -> bool:
         with source.snapshot() as view:
             return await stream_snapshot(
                 self.connection, view, META, member=1, incarnation=b"1", target_incarnation=b"2",
-                bytes_per_s=1e12, **options,
+                bytes_per_s=bytes_per_s, **options,
             )
 
 
@@ -104,7 +104,7 @@ async def test_a_broken_stream_goes_on_where_it_broke(tmp_path: Path, nursery: t
 
 
 @pytest.mark.parametrize("lacking", [None, "room", "descriptor"])
-async def test_the_view_is_closed_before_anything_is_sent_unless_no_copy_can_be_made(
+async def test_the_view_is_closed_early_for_a_slow_receiver_unless_no_copy_can_be_made(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, autojump_clock: object, lacking: str | None
 ) -> None:
     monkeypatch.setattr("metadata.server.snapshots.in_thread", without_a_thread)
@@ -116,11 +116,43 @@ async def test_the_view_is_closed_before_anything_is_sent_unless_no_copy_can_be_
     pair.cuts = [2, 5]
     await pair.start(nursery)
     with closing(SnapshotCopy(disk, f"{tmp_path}/outgoing")) as copy, closing(pair.receiver):
-        assert await pair.stream(source, copy=copy, close_view=lambda: closed_at.append(pair.receiver.received))
-        assert (closed_at, len(copy)) == (([], 0) if lacking else ([0], 7)) and os.listdir(tmp_path) == ["incoming"]
+        assert await pair.stream(
+            source, bytes_per_s=MIB / (2 * SNAPSHOT_WAIT_S), copy=copy,
+            close_view=lambda: closed_at.append((pair.receiver.received, len(copy))),
+        )
+        assert closed_at[0] == ((7, 0) if lacking else (1, 7)) and os.listdir(tmp_path) == ["incoming"]
+        assert not len(copy)  # its room was back while the receiver loaded
         pair.target.switch(pair.receiver.take(META))
     assert content(pair.target) == content(source)
     nursery.cancel_scope.cancel()
+
+
+async def test_no_copy_is_made_for_a_receiver_that_keeps_up(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
+) -> None:
+    """However long the sender takes to read its state: with a copy the stream takes three times as long."""
+    monkeypatch.setattr("metadata.server.snapshots.in_thread", without_a_thread)
+    cut = SnapshotSource.chunk
+
+    def slowly(source: SnapshotSource, number: int) -> bytes:
+        autojump_clock.jump(SNAPSHOT_WAIT_S / 4)
+        return cut(source, number)
+
+    monkeypatch.setattr(SnapshotSource, "chunk", slowly)
+    pair, close_view = Pair(tmp_path, MemoryEngine()), mock.Mock()
+    await pair.start(nursery)
+    with closing(pair.receiver), closing(SnapshotCopy(disk := mock.Mock(wraps=RealDisk()), f"{tmp_path}/out")) as copy:
+        assert await pair.stream(filled(), copy=copy, close_view=close_view)
+    assert close_view.called and not disk.open.called
+    nursery.cancel_scope.cancel()
+
+
+async def test_a_receiver_that_loses_what_it_had_is_not_served_from_a_closed_view(autojump_clock: object) -> None:
+    """Its spool is not synced, so a loss of power leaves a part."""
+    answers = [mock.Mock(body=SnapshotPosition(following)) for following in (*range(8), 3)]
+    with pytest.raises(FsError, match="could not load"), filled().snapshot() as view:
+        connection = mock.Mock(call=mock.AsyncMock(side_effect=answers))
+        await stream_snapshot(connection, view, META, member=1, incarnation=b"1", target_incarnation=b"2")
 
 
 def test_little_of_a_copy_waits_to_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
