@@ -75,6 +75,7 @@ class LeaseTable:
         self._grace_s = 0.0  # who has not named the term by then is fenced
         self._doubtful: set[int] = set()  # sessions that may hold leases of an earlier leader
         self.bringing_locks: list[int] = []  # a session for each proposal of delegated locks: grace waits for those
+        self.new_locks_s: dict[int, float] = {}  # session that grace waits for -> since when it only repeats those
         self.holdings = Holdings()
         self._until_s: dict[int, float] = {}  # session -> when its leases have ended for certain
         self.lapsed: dict[int, int] = {}  # session -> RenewSessionReply.lapsed
@@ -136,6 +137,7 @@ class LeaseTable:
         self._blank.clear()
         self._changes.clear()
         self._doubtful.clear()
+        self.new_locks_s.clear()
         self._graced.clear()
 
     def clear(self, session: int) -> None:

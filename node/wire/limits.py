@@ -148,6 +148,7 @@ SURRENDER_S_MAX = 300.0  # to bring what was changed under exclusive leases and 
 SURRENDER_MOVING_S_MAX = 1800.0  # while its data move: three copies of DIRTY_BYTES_MAX take 9 minutes at 3 Mbit/s
 RECLAIM_AFTER_S = 2.0  # to bring it to a new leader, who is told of it instead when that takes longer
 GRACE_LONGER_S = 2 * RECLAIM_AFTER_S  # a new leader fences nobody for so long after it has taken something over
+GRACE_REPEATED_S = 60.0  # a mount that only brings the same locks again for so long is as good as out of reach
 RECALLS_BITS = 32  # of a recall's number; above them is the term
 LEASES_PER_SESSION_MAX = 100_000
 LEASES_USED_MAX = 95_000  # inodes that a mount remembers, whatever memory it has: the rest goes first, as unused

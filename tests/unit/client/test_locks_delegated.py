@@ -6,6 +6,7 @@ import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import product
 from typing import Any
@@ -669,5 +670,28 @@ def test_locks_are_not_lost_while_a_new_leader_keeps_them_waiting(leader: str, m
         await trio.sleep(45.0)
         table = truth.leasing.table
         assert not table.counts["fenced"] and not table.in_grace and first._session.holds_locks()
+
+    scene(play)
+
+
+def test_grace_ends_though_a_mount_never_waits_for_the_answer_to_its_locks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its timeout is shorter than the leader's disk takes, so it brings them again and again."""
+    monkeypatch.setattr(service, "GRACE_REPEATED_S", 10.0)
+
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, _ = await readers(truth, first, second)
+        await byte(first, one, 5, False)
+        truth.nursery.start_soon(look_after, truth)
+        apply_one = truth.node.apply_one
+
+        async def late(term: int) -> None:
+            await trio.sleep(2.5)
+            await apply_one(term)
+
+        monkeypatch.setattr(truth.node, "apply_one", late)
+        first._session._options = replace(first._session._options, request_timeout_s=2.0)
+        truth.elect()
+        await trio.sleep(30.0)
+        assert not truth.leasing.table.in_grace and truth.leasing.table.counts["fenced"] == 1
 
     scene(play)
