@@ -42,7 +42,7 @@ from node.host.tasks import Tasks
 from node.rpc.client import Connection
 from node.rpc.server import Call, Server
 from node.wire.errors import REFUSALS, Code, FsError, ProtocolError
-from node.wire.limits import PEER_GREET_RETRY_S, RAFT_ENVELOPE_BYTES_MAX
+from node.wire.limits import PEER_GREET_RETRY_S, RAFT_ENVELOPE_BYTES_MAX, SNAPSHOT_PAUSE_S_MAX, SNAPSHOT_PAUSE_TIMES_MAX
 
 log = get_logger(__name__)
 
@@ -83,7 +83,16 @@ class Peer:
     lost: bool = True  # reported as not connected
     again: trio.Event = field(default_factory=trio.Event)  # its connection is new, or a member: greet it again
     streaming: bool = False
+    failures: int = 0  # of snapshots for it, in a row
+    snapshot_due_s: float = 0.0  # none is begun before
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)  # of all that is done for it
+
+    def pause_snapshots(self, took_s: float) -> float:
+        """One has failed after ``took_s``; return how long the next one waits. Each costs the leader a walk of its
+        state, and a lack of room lasts; a single failure may be an accident."""
+        pause_s = min(min(self.failures, SNAPSHOT_PAUSE_TIMES_MAX) * max(took_s, 1.0), SNAPSHOT_PAUSE_S_MAX)
+        self.failures, self.snapshot_due_s = self.failures + 1, trio.current_time() + pause_s
+        return pause_s
 
 
 def _ignore(sender: int, index: int, digest: bytes) -> None:
@@ -392,6 +401,7 @@ class Peers:
                 node.peer_lost(peer.member.id)
             elif connected and peer.lost:
                 peer.again.set()  # it may have started with a configuration that does not name this member yet
+                peer.failures, peer.snapshot_due_s = 0, 0.0  # or with a larger disk
             peer.lost = not connected
 
     # --- snapshots -------------------------------------------------------------------------------------------
@@ -399,7 +409,8 @@ class Peers:
     def _send_snapshot(self, message: Message) -> None:
         peer, node = self.peers.get(message.to), self._node
         assert node is not None
-        if peer is None or not self.pins.get(message.to) or not self._tasks.hosted:
+        due = peer is not None and trio.current_time() >= peer.snapshot_due_s
+        if peer is None or not due or not self.pins.get(message.to) or not self._tasks.hosted:
             node.snapshot_sent(message.to, False)
         elif not peer.streaming:
             peer.streaming = True
@@ -415,7 +426,7 @@ class Peers:
     async def _stream(self, peer: Peer, message: Message, kept: ExitStack) -> bool:
         node, source, new_copy = self._node, self._source, self._new_copy
         assert node is not None and source is not None and new_copy is not None
-        sent = False
+        sent, began_s = False, trio.current_time()
         try:
             async with trio.open_nursery() as nursery:
                 connection = self._connect(peer.member)
@@ -439,8 +450,11 @@ class Peers:
             install = msgspec.structs.replace(message, snapshot=meta)
             sent = not wanted or self._send_lane(peer, False, [install])
             log.info("snapshot sent", peer=peer.member.name, index=meta.index, wanted=wanted)
+            peer.failures = 0
         except* FsError as errors:
-            log.warning("snapshot not sent", peer=peer.member.name, reason=str(errors.exceptions[0]))
+            pause_s = peer.pause_snapshots(trio.current_time() - began_s) if node.leads(message.term) else 0.0
+            reason = str(errors.exceptions[0])
+            log.warning("snapshot not sent", peer=peer.member.name, reason=reason, pause_s=round(pause_s))
         finally:
             peer.streaming = False
             node.snapshot_sent(peer.member.id, sent)

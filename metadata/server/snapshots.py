@@ -165,6 +165,7 @@ class Receiver:
         self._complete = trio.Event()
         self._loading = False
         self._loaded: int | None = None  # what the engine wants to be told at the switch
+        self._unloadable: tuple[SnapshotName, str] | None = None  # the last such one, and why
         self._asked = True  # by a sender, since the last look for what is abandoned; an earlier life may have been
         self._abandoned_s = math.inf
         self.received = 0
@@ -184,13 +185,16 @@ class Receiver:
                 self._loaded = await in_thread(self._load, spool.items())
             except FsError as error:
                 log.error("a received snapshot could not be loaded", reason=error.detail)
+                self._unloadable = spool.name, str(error)
                 self.discard()
             finally:
                 self._loading = False
 
     def offer(self, call: Call) -> None:
-        """Begin or continue a snapshot; tell where to go on."""
+        """Begin or continue a snapshot; tell where to go on. IO, with the reason, for one that could not be loaded."""
         request: OfferSnapshot = call.request
+        if self._unloadable is not None and self._unloadable[0] == request.name:
+            raise FsError(Code.IO, f"the receiver could not load it: {self._unloadable[1]}")
         if self._spool is None or self._spool.name != request.name:
             if not self._wants(request.name.meta):
                 call.reply(SnapshotPosition(0, wanted=False))
@@ -204,14 +208,19 @@ class Receiver:
         call.reply(self._position())
 
     def piece(self, call: Call) -> None:
-        """Keep a chunk. RETRY for one of another snapshot: the sender offers again."""
+        """Keep a chunk. RETRY for one of another snapshot: the sender offers again. NO_SPACE ends the snapshot."""
         request: SnapshotPiece = call.request
         if len(call.data) != 1:
             raise ProtocolError("a snapshot piece has one payload frame")
         if self._spool is None or request.nonce != self._spool.name.nonce:
             raise FsError(Code.RETRY, "another snapshot is on its way")
         self.received, self._asked = self.received + 1, True
-        self._spool.add(bytes(call.data[0]))
+        try:
+            self._spool.add(bytes(call.data[0]))
+        except FsError as error:
+            if error.code is Code.NO_SPACE:  # no sender goes on after that, and the disk would stay full
+                self.discard()
+            raise
         self._notice()
         call.reply(self._position())
 

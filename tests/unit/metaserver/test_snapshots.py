@@ -420,3 +420,35 @@ async def test_a_member_without_a_descriptor_to_spare_outlives_its_tidying(
             short.setattr("os.listdir", no_descriptor)
             await trio.sleep(21)
         await Session.open(made)
+
+
+@pytest.mark.parametrize("fails", ["spool", "load"])
+async def test_a_member_without_room_is_not_sent_one_snapshot_after_the_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object, fails: str
+) -> None:
+    """Each costs the leader a walk of its state. The log says why, and a restart of the member ends the pause."""
+    full, said = mock.Mock(side_effect=FsError(Code.NO_SPACE, "No space left on device")), mock.Mock()
+    monkeypatch.setattr("metadata.server.snapshots.in_thread", without_a_thread)
+    monkeypatch.setattr("metadata.server.peers.log", said)
+    async with world(tmp_path, 3, trailing=5) as made:
+        session, leader = await Session.open(made), await made.leader()
+        poor = leader % 3 + 1
+        await made.running[poor].crash()
+        for number in range(20):
+            await session.do(make(b"%d" % number))
+        await made.until(lambda: made.parts(leader).node.stable.store.first_index() > 15)
+        with monkeypatch.context() as short:
+            short.setattr(*((SnapshotSpool, "add") if fails == "spool" else (LmdbEngine, "_load")), full)
+            await made.start(poor)
+            await trio.sleep(5.5)
+            assert 3 <= full.call_count <= 4  # after pauses of 0, 1 and 2 s
+            assert "No space left" in said.warning.call_args.kwargs["reason"]
+            assert not (tmp_path / f"metadata-{poor}/incoming").exists()
+            attempts = full.call_count
+            await made.until(lambda: full.call_count > attempts)
+            await trio.sleep(0.5)
+            await made.running[poor].crash()
+        await trio.sleep(0.2)
+        with trio.fail_after(2.5):
+            await made.start(poor)
+            await made.caught_up(poor)
