@@ -24,7 +24,7 @@ from node.host.identity import is_ending
 from node.wire.errors import FsError
 from node.wire.limits import REQUEST_TIMEOUT_S, STOP_FLUSH_S, STOP_MOVING_S_MAX
 
-# The process gives up by itself before, unless its data move: its last attempt may wait for names, then for bytes.
+# The process gives up by itself before, unless it gets on: its last attempt may wait for names, then for bytes.
 WAIT_S = STOP_FLUSH_S + 2 * REQUEST_TIMEOUT_S + 10.0
 
 
@@ -236,7 +236,7 @@ def detach(mount: LocalMount) -> None:
 
 
 def _ends(process: Ending, receipt: Receipt | None) -> bool:
-    """Wait for the process, again and again while it says that its data move: its servers may be stopped next."""
+    """Wait for the process, again and again while it says that it gets on: its servers may be stopped next."""
     end_s = time.monotonic() + STOP_MOVING_S_MAX
     while True:
         before_ns = receipt.touched_ns if receipt else 0

@@ -29,7 +29,8 @@ async def volume_stat(session: Session) -> VolumeStat:
             files, stored_bytes = told.files + growth.files, told.bytes + growth.stored_bytes
             return VolumeStat(told.total_bytes, free_bytes, files, stored_bytes)
     try:
-        deadline = max(deadline, await session.behind_journal(min(deadline, journal.stuck_at(STATFS_WAIT_S))))
+        stuck_at = min(deadline, journal.stuck_at(STATFS_WAIT_S))
+        deadline = max(deadline, await session.behind_journal(stuck_at, needed=False))
     except FsError as error:
         if error.code not in (Code.MEMBER_FULL, Code.TIMEOUT):
             raise

@@ -2,12 +2,29 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from metadata import api
 
 if TYPE_CHECKING:
     from fusefs.client.session import Session
+
+
+class Channel(Protocol):
+    """The session, as far as a journal needs it."""
+
+    async def bring(
+        self, ops: tuple[api.Op, ...], times_ns: tuple[int, ...], bases: tuple[tuple[int, int], ...],
+        gives: tuple[int, ...],
+    ) -> tuple[api.Result, ...]:
+        """Have a batch executed, whatever it takes; raises when it never will be. Leases on ``gives`` end with it."""
+        ...
+
+    async def more_inos(self, count: int) -> api.InoRange: ...
+
+    def changed_here(self) -> None: ...
+
+    def deadline(self) -> float: ...
 
 
 class SessionChannel:

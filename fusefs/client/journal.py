@@ -25,13 +25,14 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Optional, Protocol
+from typing import TYPE_CHECKING, Any, Optional
 
 import trio
 
 from fusefs.client import purges
 from fusefs.client.askers import killable
 from fusefs.client.batching import BATCH_OPS, SAME, UNNAMING, Data, Entry, Growth, Unit, gather, make_vital
+from fusefs.client.channel import Channel
 from fusefs.client.ledger import PASSING
 from metadata import api
 from node.wire.errors import NO_ROOM, Code, FsError
@@ -54,23 +55,6 @@ RETRY_S = 0.2
 FULL_S = 3.0  # by then another member leads, whose disk may have room
 INOS = min(4096, INO_RANGE_MAX)
 INOS_LOW = 1024
-
-
-class Channel(Protocol):
-    """The session, as far as a journal needs it."""
-
-    async def bring(
-        self, ops: tuple[api.Op, ...], times_ns: tuple[int, ...], bases: tuple[tuple[int, int], ...],
-        gives: tuple[int, ...],
-    ) -> tuple[api.Result, ...]:
-        """Have a batch executed, whatever it takes; raises when it never will be. Leases on ``gives`` end with it."""
-        ...
-
-    async def more_inos(self, count: int) -> api.InoRange: ...
-
-    def changed_here(self) -> None: ...
-
-    def deadline(self) -> float: ...
 
 
 class Journal:
@@ -99,6 +83,8 @@ class Journal:
         self._ending = False  # a unit is being ended
         self._tight = False  # the one that is being made must not be cut
         self._advanced_s = -math.inf  # when something was answered last
+        self.served_s = 0.0  # the time that the service has taken, in all, to execute what was first in here
+        self.gets_on_until_s = -math.inf  # so long after a slow answer the next is believed to be on its way
         self._answered = trio.lowlevel.ParkingLot()
         self._work = trio.Event()
         self._hurry = trio.Event()
@@ -282,17 +268,20 @@ class Journal:
 
     # --- who waits ----------------------------------------------------------------------------------------------
 
-    async def drain(self, deadline: float, ino: int = 0, *, patient: bool = True, while_moving: bool = False) -> None:
+    async def drain(
+        self, deadline: float, ino: int = 0, *, patient: bool = True, while_moving: bool = False, needed: bool = True
+    ) -> None:
         """Return when the service has answered all that is in here now. TIMEOUT at the deadline; with ``while_moving``
-        not before data that are on their way have got no further for the time of a request. Who is not ``patient`` is
-        told as soon as it is clear that the service has no room: MEMBER_FULL, and nothing is lost by it.
+        not before data that are on their way have got no further for the time of a request, and where it is ``needed``
+        the time in which it is ``served`` does not count. Who is not ``patient`` is told as soon as it is clear that
+        the service has no room: MEMBER_FULL, and nothing is lost by it.
 
         With ``ino``, of something that is no directory: all up to the last change of it, its names or what they are
         below. That is what fsync has to wait for. Who syncs many files one after the other and renames each (dpkg
         does) would wait for the renaming before it each time.
         """
         last = max(self._concerned.get(ino, 0), self._moved) if ino else self._number
-        latest = deadline
+        latest, served_s = deadline, self.served_s
         self._waiting += 1
         try:
             while self._done < last:
@@ -301,7 +290,10 @@ class Journal:
                 self._hurry.set()
                 with killable(), trio.move_on_at(deadline) as scope:
                     await self._answered.park()
-                if scope.cancelled_caught:
+                more_s, served_s = min(self.served_s - served_s, self._channel.deadline() - latest), self.served_s
+                if while_moving and needed and more_s > 0:
+                    deadline, latest = deadline + more_s, latest + more_s
+                elif scope.cancelled_caught:
                     if while_moving and self.moves():
                         latest = self._channel.deadline()  # their commit follows, and may meet an election
                     if self._refused or trio.current_time() >= latest:
@@ -342,6 +334,14 @@ class Journal:
             self._full_since_s = trio.current_time()
         if self._full:
             self._answered.unpark_all()
+
+    def served(self, op: api.Op, took_s: float) -> None:
+        """The service has executed a request that begins with ``op``. Only what is first in here counts: other things
+        may go on for ever while that is stuck."""
+        first = self._entries[0] if self._entries else None
+        if first and (op is first.op or (first.file and type(op) is api.Commit and op.ino == first.file.ino)):
+            self.served_s += took_s
+            self.gets_on_until_s = trio.current_time() + min(took_s, LONGER_S)
 
     def taken(self) -> None:
         """What was ``refused`` is so no more."""

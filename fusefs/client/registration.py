@@ -19,10 +19,11 @@ import trio
 from fusefs.client.askers import killable
 from fusefs.client.brought import Brought
 from fusefs.client.caller import Answer, Caller
+from fusefs.client.channel import Channel
 from fusefs.client.dead import end_dead_sessions
 from fusefs.client.exclusive import Exclusive
 from fusefs.client.handing import Handing
-from fusefs.client.journal import LONGER_S, Channel, Journal
+from fusefs.client.journal import LONGER_S, Journal
 from fusefs.client.leader import PAUSE_S_MAX, PAUSE_S_MIN, Leader
 from fusefs.client.leases import BARRED_MAX, Leases, Ticket
 from fusefs.client.marks import Marks
@@ -321,11 +322,11 @@ class Registration(ABC):
         """Whether there is time left."""
         return trio.current_time() < self.put_off(deadline)
 
-    async def behind_journal(self, deadline: float) -> float:
+    async def behind_journal(self, deadline: float, *, needed: bool = True) -> float:
         """Return when all that is in the journal has arrived, however long its data take while they move; and the
-        deadline for what has waited for that, which leaves it a moment. Raises as ``Journal.drain``."""
+        deadline for what has waited for that, which leaves it a moment. ``needed`` and errors: ``Journal.drain``."""
         long_s = trio.current_time() + self._options.request_timeout_s / 2
-        await self.journal.drain(deadline, patient=False, while_moving=True)
+        await self.journal.drain(deadline, patient=False, while_moving=True, needed=needed)
         if trio.current_time() >= long_s:
             _anew.set(self.deadline())
         return max(self.put_off(deadline), min(trio.current_time() + LONGER_S, self.deadline()))

@@ -15,8 +15,8 @@ from typing import Optional, TypeVar, cast
 import trio
 
 from fusefs.client.askers import killable, see_through
-from fusefs.client.channel import SessionChannel
-from fusefs.client.journal import FULL_S, Channel
+from fusefs.client.channel import Channel, SessionChannel
+from fusefs.client.journal import FULL_S
 from fusefs.client.leader import PAUSE_S_MAX
 from fusefs.client.learning import Lesson, locking, only_names_and_attributes, touched
 from fusefs.client.leases import Ticket
@@ -404,9 +404,12 @@ class Session(Questions):
                     self._lost(mutation.session)
                 raise
         self.journal.taken()
-        self.recalls.kept_waiting(self.now_s() - ticket.sent_s)
+        took_s = self.now_s() - ticket.sent_s
+        self.recalls.kept_waiting(took_s)
         reply, mutation.over = answer.body, True
         results = whole(reply.results, len(mutation.ops))
+        if not isinstance(results[0], api.Failed):
+            self.journal.served(mutation.ops[0], took_s)
         granted = term != 0 and self.leases.granted(ticket, reply.lease_term, self.now_s())
         shown = dict.fromkeys(api.shown(results))
         self.leases.confirmed(ticket, shown, reply.shared if granted else None)

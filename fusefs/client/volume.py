@@ -523,8 +523,8 @@ class Volume:
         await self._writeback.flush_all(left)
 
     def moves(self) -> bool:
-        """Whether data are on their way to chunk servers, and get further."""
-        return self._writer.moves()
+        """Whether data are on their way to chunk servers, and get further; or a slow leader takes the journal."""
+        return self._writer.moves() or trio.current_time() < self._session.journal.gets_on_until_s
 
     def has_room(self) -> bool:
         """Whether dirty data is below its bound; above it writes wait, and mapped pages may be refused."""

@@ -3,7 +3,7 @@
 How it ends: umount(8) ends the kernel's connection and with it the serving loop; SIGTERM unmounts first, lazily when
 somebody still uses the mount, and does not wait for other places where it is mounted. Either way all that was written
 is flushed before the session is closed and the process ends; where that fails, the last word lies beside the lock and
-the exit code is not 0. The flush is not cut short while data move, and servers of this host that stop with it wait for
+the exit code is not 0. The flush is not cut short while it gets on, and servers of this host that stop with it wait for
 it (``node.host.leaving``). SIGUSR1 has it log what it is doing, while it is mounted.
 """
 
@@ -224,7 +224,7 @@ async def _serve_volume(
 
 
 async def prolong(life: Lifecycle, volume: Volume, receipt: Receipt) -> None:
-    """While data move, have everybody wait who would end the flush: on a slow line it takes minutes."""
+    """While it gets on, have everybody wait who would end the flush: with a slow line or leader it takes minutes."""
     with trio.move_on_after(STOP_MOVING_S_MAX):
         while True:
             await trio.sleep(FLUSH_PAUSE_S)

@@ -379,7 +379,7 @@ OPEN_HANDLES_MAX = 1 << 20
 STOP_FLUSH_S = 60.0
 STOP_TOGETHER_S = 0.5  # a mount that begins its end so long after a server of its host was told to stop is waited for
 STOP_AFTER_MOUNTS_S = STOP_FLUSH_S - 15.0  # and for so long: the rest is left for the server's own stop
-STOP_MOVING_S_MAX = SURRENDER_MOVING_S_MAX  # for a mount whose data are still on their way over a slow line
+STOP_MOVING_S_MAX = SURRENDER_MOVING_S_MAX  # for a mount whose data are still on their way: a slow line or leader
 SOCKET_PATH_BYTES_MAX = 107
 REASON_BYTES_MAX = 4 * KIB  # shown of the file in which a member has left why it ended
 

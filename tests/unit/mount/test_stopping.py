@@ -15,6 +15,7 @@ import trio
 from fusefs.cli import unmounting
 from fusefs.cli.output import Failure
 from fusefs.client import codec
+from fusefs.client.volume import Volume
 from fusefs.mount import run
 from fusefs.mount.plan import STOP_S
 from fusefs.mount.state import Receipt, claim
@@ -22,6 +23,8 @@ from node.host import daemon, notify
 from node.wire.errors import Code, FsError
 from node.wire.limits import MIB, REQUEST_TIMEOUT_S, STOP_FLUSH_S
 from storage.api import Put
+from tests.unit.client.test_leases import Truth, with_two_mounts
+from tests.unit.client.test_slow_leader import fall_behind
 from tests.unit.client.test_slow_line import Line, write
 from tests.unit.client.world import World, always
 
@@ -57,6 +60,25 @@ async def test_a_flush_is_not_cut_short_while_data_move(
         assert took_s > STOP_S if moves else took_s == pytest.approx(STOP_S)
         assert (volume.statistics()["write_back"]["dirty_bytes"] == 0) == moves
         assert bool(receipt.touched_ns) == any(one.startswith("EXTEND_TIMEOUT") for one in told) == moves
+
+
+def test_nor_while_a_slow_leader_takes_the_journal(receipt: Receipt, monkeypatch: pytest.MonkeyPatch) -> None:
+    told: list[str] = []
+    monkeypatch.setattr(notify, "_send", told.append)
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await fall_behind(truth, first, 30, monkeypatch)
+        life = daemon.Lifecycle()
+        life.request_stop("SIGTERM")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(daemon._limit, life, nursery.cancel_scope, STOP_S)
+            nursery.start_soon(run.prolong, life, first, receipt)
+            await run.flush(first)
+            nursery.cancel_scope.cancel()
+        assert b"f" in truth.names_now()
+        assert receipt.touched_ns and any(one.startswith("EXTEND_TIMEOUT") for one in told)
+
+    with_two_mounts(scene)
 
 
 @pytest.mark.parametrize("moves", [True, False])

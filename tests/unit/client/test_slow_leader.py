@@ -1,0 +1,111 @@
+"""A full journal is 64 batches, one after the other: who waits for it does so while a slow leader takes them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable
+
+import pytest
+import trio
+
+from fusefs.client import batching, journal
+from fusefs.client.handles import Handle
+from fusefs.client.volume import Volume
+from node.wire.errors import Code, FsError
+from node.wire.limits import MIB, REQUEST_TIMEOUT_S, STATFS_WAIT_S
+from node.wire.types import ROOT_INO
+
+from .test_leases import Truth, change_here, with_two_mounts
+
+BATCH_S = 4.0
+
+
+async def fall_behind(truth: Truth, volume: Volume, batches: int, monkeypatch: pytest.MonkeyPatch) -> Handle:
+    """Fill the journal with batches of one name each, for a leader that is slow from now on. The last makes ``f``."""
+    monkeypatch.setattr(journal, "UNIT_OPS", 1)
+    monkeypatch.setattr(batching, "BATCH_OPS", 1)
+    await change_here(volume, b"before")
+    names = [b"n%d" % number for number in range(batches - 2)]
+    for name in [*names, b"f"]:
+        with pytest.raises(FsError):
+            await volume.lookup(ROOT_INO, name)  # as the kernel does first
+    for name in names:
+        await volume.mknod(ROOT_INO, name, 0o100644, 0, 0, 0)
+    handle, _ = await volume.create(ROOT_INO, b"f", 0o600, os.O_RDWR, 0, 0)
+    assert volume.statistics()["journal"]["entries"] == batches
+    apply_one = truth.node.apply_one
+
+    async def late(term: int) -> None:
+        await trio.sleep(BATCH_S)
+        await apply_one(term)
+
+    monkeypatch.setattr(truth.node, "apply_one", late)
+    return handle
+
+
+async def write_and_close(volume: Volume, handle: Handle) -> None:
+    await volume.write(handle, 0, b"data")
+    await volume.flush(handle)
+
+
+CALLS: dict[str, Callable[[Volume, Handle], Awaitable[object]]] = {
+    "fsync": lambda volume, handle: volume.fsync(handle),
+    "fsyncdir": lambda volume, _: volume.fsyncdir(volume.opendir(ROOT_INO)),
+    "syncfs": lambda volume, _: volume.flush_all(),
+    "close": write_and_close,
+    "change": lambda volume, _: volume.mkdir(ROOT_INO, b"d", 0o755, 0, 0),
+}
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_who_has_to_follow_a_full_journal_does_not_time_out(call: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle = await fall_behind(truth, first, 10, monkeypatch)
+        monkeypatch.setattr(journal, "ENTRIES_MAX", 10)
+        await CALLS[call](first, handle)
+        assert b"f" in truth.names_now()
+
+    with_two_mounts(scene)
+
+
+def test_nor_does_a_sync_of_a_file_that_takes_many_commits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fusefs.client.pipeline.WINDOW_GROUPS", 1)
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle = await fall_behind(truth, first, 2, monkeypatch)
+        for number in range(8):
+            await first.write(handle, number * 4 * MIB, bytes(4 * MIB))
+        began_s = trio.current_time()
+        await first.fsync(handle)
+        assert trio.current_time() - began_s > REQUEST_TIMEOUT_S + 2 * BATCH_S
+
+    with_two_mounts(scene)
+
+
+def test_a_sync_times_out_as_ever_once_the_leader_takes_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle = await fall_behind(truth, first, 10, monkeypatch)
+
+        async def hang() -> None:
+            await trio.sleep(4.5 * BATCH_S)
+            monkeypatch.setattr(truth.node, "apply_one", lambda _: trio.sleep_forever())
+
+        truth.nursery.start_soon(hang)
+        with trio.fail_after(5 * BATCH_S + REQUEST_TIMEOUT_S), pytest.raises(FsError) as raised:
+            await first.fsync(handle)
+        assert raised.value.code is Code.TIMEOUT
+
+    with_two_mounts(scene)
+
+
+def test_statfs_does_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{__name__}.BATCH_S", STATFS_WAIT_S / 2)
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        await fall_behind(truth, first, 10, monkeypatch)
+        first._session.journal.hurry()
+        await trio.sleep(0.1)
+        with trio.fail_after(2 * STATFS_WAIT_S):
+            await first.statfs()
+
+    with_two_mounts(scene)
