@@ -143,6 +143,20 @@ class Closing:
             while self.ahead(file):
                 await self._journal.advanced()
 
+    def served(self) -> Callable[[], float]:
+        """The result tells how long the service has taken for the journal since it was last asked; 0 once all had left
+        by then that is in there now, for programs may add to it for ever."""
+        last, seen_s = self._journal.newest, self._journal.served_s
+        behind = self._journal.holds(last)
+
+        def since() -> float:
+            nonlocal seen_s, behind
+            more_s = self._journal.served_s - seen_s if behind else 0.0
+            seen_s, behind = self._journal.served_s, self._journal.holds(last)
+            return more_s
+
+        return since
+
     @property
     def servers_have_room(self) -> bool:
         """Whether chunk servers had room for all that is unwritten, when they were last heard of."""

@@ -125,6 +125,10 @@ class Journal:
         """The number of the newest entry."""
         return self._number
 
+    def holds(self, number: int) -> bool:
+        """Whether the entry of this number has not left yet."""
+        return self._done < number
+
     def take_ino(self) -> int:
         """A number for a new inode; 0: there is none now, and some are being fetched."""
         if self._inos_left < INOS_LOW:

@@ -350,15 +350,18 @@ class WriteBack:
     # --- room ---------------------------------------------------------------------------------------------------
 
     async def _wait_for_room(self, handle: Handle, paged: Optional[bool]) -> None:
-        """Wait below the bound, having others flushed; a full disk is told at once, silence at the deadline.
+        """Wait below the bound, having others flushed; a full disk is told at once, silence at the deadline. The time
+        does not count in which a slow leader takes what the journal has before the bytes that would make room.
 
         Mapped pages get the reserve instead of that error, by which they would be lost. Not sooner: who stores on and
         on would keep the buffer above the bound, and other writers out. Nor may they wait longer: who waits for such a
         page in the kernel cannot be killed."""
         self._waits += 1
         began_s, deadline = trio.current_time(), self._flushing.deadline()
+        served: Optional[Callable[[], float]] = None
         while self._unwritten.full:
             failed = self._press()
+            served = served or self._closing.served()  # now those bytes are in the journal
             if failed is not None:
                 if paged and self._fits_reserve(handle.file):
                     return
@@ -366,7 +369,9 @@ class WriteBack:
                 raise failed.anew()
             in_time = await self._unwritten.wait(deadline, began_s)
             self.check(handle, paged)
-            if not in_time:
+            if not (in_time or paged) and (more_s := served()):
+                deadline = min(trio.current_time() + more_s, self._flushing.deadline())
+            elif not in_time:
                 if paged and self._fits_reserve(handle.file):
                     return
                 raise FsError(Code.TIMEOUT, "too much unwritten data, and no room in time")

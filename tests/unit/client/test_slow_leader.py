@@ -109,3 +109,36 @@ def test_statfs_does_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
             await first.statfs()
 
     with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("paged", [False, True])
+def test_a_writer_waits_for_room_that_is_behind_it(paged: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Mapped pages do not: who waits for them cannot be killed, and they have the reserve."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle = await fall_behind(truth, first, 20, monkeypatch)
+        first._unwritten._bytes_max = MIB
+        await first.write(handle, 0, bytes(MIB))
+        await first.write(handle, MIB, b"more", paged=paged)
+        assert (b"f" in truth.names_now()) != paged
+
+    with_two_mounts(scene)
+
+
+def test_but_not_for_what_has_come_into_the_journal_since(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other programs may go on for ever, while what takes the room is stuck elsewhere."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle = await fall_behind(truth, first, 2, monkeypatch)
+        first._unwritten._bytes_max = 0
+
+        async def go_on() -> None:
+            while True:
+                await first.setattr(handle.ino, mode=0o600)
+                await first.fsync(handle)
+
+        truth.nursery.start_soon(go_on)
+        with trio.fail_after(3 * REQUEST_TIMEOUT_S), pytest.raises(FsError, match="no room in time"):
+            await first.write(handle, 0, b"data")
+
+    with_two_mounts(scene)
