@@ -145,7 +145,8 @@ class Closing:
 
     def served(self) -> Callable[[], float]:
         """The result tells how long the service has taken for the journal since it was last asked; 0 once all had left
-        by then that is in there now, for programs may add to it for ever."""
+        by then that is in there now, for programs may add to it for ever. No more than is left of a request's time
+        since the last answer."""
         last, seen_s = self._journal.newest, self._journal.served_s
         behind = self._journal.holds(last)
 
@@ -153,7 +154,7 @@ class Closing:
             nonlocal seen_s, behind
             more_s = self._journal.served_s - seen_s if behind else 0.0
             seen_s, behind = self._journal.served_s, self._journal.holds(last)
-            return more_s
+            return max(0.0, min(more_s, self._journal.served_until_s - trio.current_time()))
 
         return since
 

@@ -84,6 +84,7 @@ class Journal:
         self._tight = False  # the one that is being made must not be cut
         self._advanced_s = -math.inf  # when something was answered last
         self.served_s = 0.0  # the time that the service has taken, in all, to execute what was first in here
+        self.served_until_s = -math.inf  # and how far that puts anybody off: a request's time from the last answer
         self.gets_on_until_s = -math.inf  # so long after a slow answer the next is believed to be on its way
         self._answered = trio.lowlevel.ParkingLot()
         self._work = trio.Event()
@@ -294,7 +295,7 @@ class Journal:
                 self._hurry.set()
                 with killable(), trio.move_on_at(deadline) as scope:
                     await self._answered.park()
-                more_s, served_s = min(self.served_s - served_s, self._channel.deadline() - latest), self.served_s
+                more_s, served_s = min(self.served_s - served_s, self.served_until_s - latest), self.served_s
                 if while_moving and needed and more_s > 0:
                     deadline, latest = deadline + more_s, latest + more_s
                 elif scope.cancelled_caught:
@@ -344,7 +345,7 @@ class Journal:
         may go on for ever while that is stuck."""
         first = self._entries[0] if self._entries else None
         if first and (op is first.op or (first.file and type(op) is api.Commit and op.ino == first.file.ino)):
-            self.served_s += took_s
+            self.served_s, self.served_until_s = self.served_s + took_s, self._channel.deadline()
             self.gets_on_until_s = trio.current_time() + min(took_s, LONGER_S)
 
     def taken(self) -> None:

@@ -370,7 +370,7 @@ class WriteBack:
             in_time = await self._unwritten.wait(deadline, began_s)
             self.check(handle, paged)
             if not (in_time or paged) and (more_s := served()):
-                deadline = min(trio.current_time() + more_s, self._flushing.deadline())
+                deadline = trio.current_time() + more_s
             elif not in_time:
                 if paged and self._fits_reserve(handle.file):
                     return

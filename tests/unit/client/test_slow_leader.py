@@ -142,3 +142,32 @@ def test_but_not_for_what_has_come_into_the_journal_since(monkeypatch: pytest.Mo
             await first.write(handle, 0, b"data")
 
     with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("call", ["write", "fsync"])
+def test_a_leader_that_is_back_for_one_answer_costs_one_timeout(call: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Not its first absence as well, which was nearly over when the call began. The write is behind names, the sync
+    behind a file of several commits: neither is woken by that answer."""
+    monkeypatch.setattr("fusefs.client.pipeline.WINDOW_GROUPS", 1)
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        apply_one, back_s = truth.node.apply_one, trio.current_time() + 20.0
+        handle = await fall_behind(truth, first, 10 if call == "write" else 2, monkeypatch)
+
+        async def flap(term: int) -> None:
+            if call == "write" or b"f" in truth.names_now():
+                await trio.sleep_until(back_s)
+            if first._session.journal.served_s > BATCH_S:
+                await trio.sleep_forever()
+            await apply_one(term)
+
+        await first.write(handle, 0, bytes(12 * MIB))
+        monkeypatch.setattr(truth.node, "apply_one", flap)
+        first._unwritten._bytes_max = MIB
+        first._writeback._press()
+        await trio.sleep_until(back_s - 1.0)
+        with trio.fail_at(back_s + REQUEST_TIMEOUT_S), pytest.raises(FsError) as raised:
+            await (first.write(handle, 0, b"more") if call == "write" else first.fsync(handle))
+        assert raised.value.code is Code.TIMEOUT and first._session.journal.served_s > BATCH_S
+
+    with_two_mounts(scene)
