@@ -346,7 +346,7 @@ class Journal:
         first = self._entries[0] if self._entries else None
         if first and (op is first.op or (first.file and type(op) is api.Commit and op.ino == first.file.ino)):
             self.served_s, self.served_until_s = self.served_s + took_s, self._channel.deadline()
-            self.gets_on_until_s = trio.current_time() + min(took_s, LONGER_S)
+            self.gets_on_until_s = max(self.gets_on_until_s, trio.current_time() + min(took_s, LONGER_S))
 
     def taken(self) -> None:
         """What was ``refused`` is so no more."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 from contextlib import nullcontext, suppress
@@ -62,12 +63,20 @@ async def test_a_flush_is_not_cut_short_while_data_move(
         assert bool(receipt.touched_ns) == any(one.startswith("EXTEND_TIMEOUT") for one in told) == moves
 
 
-def test_nor_while_a_slow_leader_takes_the_journal(receipt: Receipt, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("in_fits", [False, True])
+def test_nor_while_a_slow_leader_takes_the_journal(
+    in_fits: bool, receipt: Receipt, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """``in_fits``: it stalls again and again, and is quick in between."""
     told: list[str] = []
     monkeypatch.setattr(notify, "_send", told.append)
 
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
-        await fall_behind(truth, first, 30, monkeypatch)
+        quick = truth.node.apply_one
+        await fall_behind(truth, first, 50 if in_fits else 30, monkeypatch)
+        if in_fits:
+            turns = itertools.cycle([truth.node.apply_one, quick])
+            monkeypatch.setattr(truth.node, "apply_one", lambda term: next(turns)(term))
         life = daemon.Lifecycle()
         life.request_stop("SIGTERM")
         async with trio.open_nursery() as nursery:
