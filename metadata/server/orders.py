@@ -57,6 +57,13 @@ class Task:
         """Whether it is stuck, or none of its sources answers. Either may last for good."""
         return self.stuck or (bool(self.failed) and self.failed == self.asked and not self.done)
 
+    def anew(self, order: int) -> Task:
+        """The same work as another order, with all sources. It keeps its place, and what those before it have shown."""
+        return Task(
+            order, self.epoch, self.sources, given=self.given, before=self.before, repeated=self.repeated,
+            turn=self.turn, in_vain=self.in_vain, patience=self.patience,
+        )
+
 
 Key = tuple[int, int]  # server, group
 
@@ -98,11 +105,9 @@ class OrderBook:
             elif task.failed and not task.done:
                 without = task.without | task.failed if task.asked - task.failed else frozenset()
                 if without != task.without:
-                    task = Task(
-                        self._number(), epoch, sources, given=task.given, without=without, before=task.before,
-                        repeated=task.repeated, turn=task.turn, in_vain=task.in_vain, patience=task.patience,
-                        failed=frozenset() if without else sources,  # all have, one after the other
-                    )
+                    task = task.anew(self._number())
+                    task.without = without
+                    task.failed = frozenset() if without else sources  # all have, one after the other
             tasks[server, group] = task
             task.given = task.given and (task.on_trial or not task.held_up)
             if task.given and not task.done:
@@ -161,10 +166,8 @@ class OrderBook:
             elif task.without and task.pulled:
                 task.narrow += 1
                 if task.narrow >= task.patience:
-                    self.tasks[key] = Task(
-                        self._number(), task.epoch, task.sources, given=task.given, before=task.before,
-                        repeated=task.repeated, turn=task.turn, in_vain=task.in_vain, patience=2 * task.patience,
-                    )
+                    task.patience *= 2
+                    self.tasks[key] = task.anew(self._number())
 
     def drop(self, wanted: Mapping[Key, int], groups: int, pg_epoch: int) -> None:
         """Set what servers are to give up by the table of ``pg_epoch``: (server, group) -> the group's epoch."""
