@@ -45,6 +45,7 @@ from .test_giving_back import hold, lose, never
 from .test_locks_alone import Locks, Program, byte, flock, one_file, scene
 from .test_patience import DATA, chunk_servers
 from .test_recalls import look_after
+from .test_slow_leader import slow_down
 from .world import Gate, submits
 
 SCHEDULES = 600 if LONG else 6
@@ -682,13 +683,7 @@ def test_grace_ends_though_a_mount_never_waits_for_the_answer_to_its_locks(monke
         one, _ = await readers(truth, first, second)
         await byte(first, one, 5, False)
         truth.nursery.start_soon(look_after, truth)
-        apply_one = truth.node.apply_one
-
-        async def late(term: int) -> None:
-            await trio.sleep(2.5)
-            await apply_one(term)
-
-        monkeypatch.setattr(truth.node, "apply_one", late)
+        slow_down(truth, 2.5, monkeypatch)
         first._session._options = replace(first._session._options, request_timeout_s=2.0)
         truth.elect()
         await trio.sleep(30.0)

@@ -19,6 +19,7 @@ from storage import api as storage
 
 from .test_leases import Truth, change_here, with_two_mounts
 from .test_recalls import Slow, look_after
+from .test_slow_leader import slow_down
 from .test_slow_line import Line
 from .world import always
 
@@ -169,17 +170,12 @@ def test_it_is_waited_for_longer_while_a_slow_leader_takes_its_journal(monkeypat
     async def scene(truth: Truth, first: Volume, second: Volume) -> None:
         await change_here(first, b"before")
         truth.nursery.start_soon(look_after, truth)
-        apply_one, names = truth.node.apply_one, [b"f%d" % number for number in range(4)]
-
-        async def late(term: int) -> None:
-            await trio.sleep(15.0)
-            await apply_one(term)
-
+        names = [b"f%d" % number for number in range(4)]
         for name in names:
             with pytest.raises(FsError):
                 await first.lookup(ROOT_INO, name)
             await first.mknod(ROOT_INO, name, 0o100644, 0, 0, 0)
-        monkeypatch.setattr(truth.node, "apply_one", late)
+        slow_down(truth, 15.0, monkeypatch)
         while True:
             with suppress(FsError):
                 await second.getattr(ROOT_INO)

@@ -20,6 +20,17 @@ from .test_leases import Truth, change_here, with_two_mounts
 BATCH_S = 4.0
 
 
+def slow_down(truth: Truth, entry_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    """From now on the leader takes so long for each entry."""
+    apply_one = truth.node.apply_one
+
+    async def late(term: int) -> None:
+        await trio.sleep(entry_s)
+        await apply_one(term)
+
+    monkeypatch.setattr(truth.node, "apply_one", late)
+
+
 async def fall_behind(truth: Truth, volume: Volume, batches: int, monkeypatch: pytest.MonkeyPatch) -> Handle:
     """Fill the journal with batches of one name each, for a leader that is slow from now on. The last makes ``f``."""
     monkeypatch.setattr(journal, "UNIT_OPS", 1)
@@ -33,13 +44,7 @@ async def fall_behind(truth: Truth, volume: Volume, batches: int, monkeypatch: p
         await volume.mknod(ROOT_INO, name, 0o100644, 0, 0, 0)
     handle, _ = await volume.create(ROOT_INO, b"f", 0o600, os.O_RDWR, 0, 0)
     assert volume.statistics()["journal"]["entries"] == batches
-    apply_one = truth.node.apply_one
-
-    async def late(term: int) -> None:
-        await trio.sleep(BATCH_S)
-        await apply_one(term)
-
-    monkeypatch.setattr(truth.node, "apply_one", late)
+    slow_down(truth, BATCH_S, monkeypatch)
     return handle
 
 
