@@ -30,13 +30,9 @@ An inode that two want to change is given to nobody exclusively for a while. And
 which several change names in turns (``contend``). Neither holds where their turns are long, or are made so
 (``metadata.sharing``). A shared lease with a delegation of locks ends as an exclusive one (``metadata.delegations``).
 
-Leases are this leader's memory. One that begins does not know what its predecessors granted, so until every session
-has said that it holds nothing of theirs, or the longest of their leases has ended, it answers neither reads nor
-mutations (``in_grace``). That a session holds nothing *now* is not enough: an old leader's grant may still be on its
-way to it. So the session has to name the new term, and takes grants of no other from then on. Before it does, it brings
-its journal, or tells which inodes that is about: those it has exclusively then (``reclaim``), as under the leader that
-it changed them under, and nobody has been shown them meanwhile. Those that have not named the term when the longest
-lease has ended are fenced, but not while this leader is still ``taking_over`` from any of them.
+A new leader answers nobody until each session has named its term, or is fenced (``in_grace``, ``metadata.grace``).
+Before a session does, it brings its journal, or tells which inodes that is about: those it has exclusively then
+(``reclaim``), as under the leader that it changed them under, and nobody has been shown them meanwhile.
 """
 
 from __future__ import annotations
@@ -46,12 +42,13 @@ from collections.abc import Collection, Iterable, Sequence
 
 from metadata.debts import Debt, Debts, Fire, Recall
 from metadata.delegations import Delegations
+from metadata.grace import Grace
 from metadata.holdings import Holdings, Owners
 from metadata.sharing.cooling import Cooling
 from metadata.sharing.precedence import Precedence
 from metadata.sharing.timeslices import TimeSlices
 from metadata.sharing.turns import Turns
-from node.wire.limits import GRACE_LONGER_S, LAPSE_WORK_MAX, RECALLS_BITS
+from node.wire.limits import LAPSE_WORK_MAX, RECALLS_BITS
 
 SURPLUS_SHARE = 100  # of the leases that a session may hold, one in so many is recalled when they are too many
 
@@ -72,10 +69,7 @@ class LeaseTable:
         self._cool_s = cool_s
         self._contend_s = contend_s
         self.term = 0  # of this leadership, 0: none
-        self._grace_s = 0.0  # who has not named the term by then is fenced
-        self._doubtful: set[int] = set()  # sessions that may hold leases of an earlier leader
-        self.bringing_locks: list[int] = []  # a session for each proposal of delegated locks: grace waits for those
-        self.new_locks_s: dict[int, float] = {}  # session that grace waits for -> since when it only repeats those
+        self.grace = Grace()
         self.holdings = Holdings()
         self._until_s: dict[int, float] = {}  # session -> when its leases have ended for certain
         self.lapsed: dict[int, int] = {}  # session -> RenewSessionReply.lapsed
@@ -83,7 +77,6 @@ class LeaseTable:
         self._unsettled: dict[int, tuple[int, int]] = {}  # inode -> (session, sequence) of its last change
         self._blank: set[int] = set()  # of these, those of which that session shows no old view
         self._changes: dict[int, deque[tuple[int, tuple[int, ...]]]] = {}  # session -> (sequence, inodes), in order
-        self._graced: list[Fire] = []  # wait for the end of grace
         self._exclusive = Owners()
         self.delegations = Delegations()
         self._pending: dict[int, list[int]] = {}  # inode -> sessions with mutations of it that are not applied yet
@@ -96,7 +89,6 @@ class LeaseTable:
         self.precedence = Precedence()
         self._silent: set[int] = set()  # their time is over, their exclusive leases stand
         self._condemned: set[int] = set()  # a fence is on its way to them: whatever they are granted would end with it
-        self._late = False  # grace is over, and not all have named the term
         self._number = 0
         self.counts = {
             "grants": 0, "recalls": 0, "recalled_again": 0, "broken": 0, "seized": 0, "fenced": 0, "reclaimed": 0,
@@ -110,9 +102,7 @@ class LeaseTable:
         assert not self.term
         self.term = term
         self._number = term << RECALLS_BITS
-        self._doubtful = set(sessions)
-        self._grace_s = now_s + self._lease_s + self._margin_s
-        self._late = False
+        self.grace.begin(sessions, now_s + self._lease_s + self._margin_s)
 
     def end(self) -> None:
         """The leadership is over; those who wait are answered by whoever failed them."""
@@ -136,30 +126,16 @@ class LeaseTable:
         self._unsettled.clear()
         self._blank.clear()
         self._changes.clear()
-        self._doubtful.clear()
-        self.new_locks_s.clear()
-        self._graced.clear()
-
-    def clear(self, session: int) -> None:
-        """The session holds no lease of an earlier leader and will take none: it named this term, or it has ended."""
-        self._doubtful.discard(session)
-        self._end_grace()
+        self.grace.end()
 
     def reclaim(self, session: int, inos: Iterable[int], now_s: float) -> bool:
         """The session changed these inodes under exclusive leases of an earlier leader. Whether it has them so again:
         while it has not named this term nothing is granted to anybody, so nobody else has been given them."""
-        if session not in self._doubtful:
+        if not self.grace.taking_over(session, now_s):
             return False
         self.keep(session, inos, now_s)
-        self.taking_over(session, now_s)
         self.counts["reclaimed"] += 1
         return True
-
-    def taking_over(self, session: int, now_s: float) -> None:
-        """The session has brought more of what it must before it names the term. The rest, and that of others, may be
-        waiting for this leader to come to it, so grace goes on. Only for what no session has without end."""
-        if session in self._doubtful:
-            self._grace_s = max(self._grace_s, now_s + GRACE_LONGER_S)
 
     def keep(self, session: int, inos: Iterable[int], now_s: float) -> None:
         """The session has these exclusively without a grant. What it is giving back already it has so until that is
@@ -181,21 +157,7 @@ class LeaseTable:
     @property
     def in_grace(self) -> bool:
         """Whether an earlier leader's lease may still be in force."""
-        return bool(self._doubtful)
-
-    def awaits(self, session: int) -> bool:
-        """Whether grace lasts for this session's sake."""
-        return session in self._doubtful
-
-    def wait_grace(self, fire: Fire) -> None:
-        """Call ``fire`` when grace has ended."""
-        self._graced.append(fire)
-
-    def _end_grace(self) -> None:
-        if not self._doubtful and self._graced:
-            waiting, self._graced = self._graced, []
-            for fire in waiting:
-                fire()
+        return bool(self.grace)
 
     # --- grants -----------------------------------------------------------------------------------------------
 
@@ -209,7 +171,7 @@ class LeaseTable:
 
     def grant(self, session: int, inos: Sequence[int], now_s: float) -> bool:
         """Lease all of ``inos`` to the session, or none: where one is not ``free``."""
-        if self._doubtful or not self.term or session in self._condemned or not self.free(session, inos, now_s):
+        if self.grace or not self.term or session in self._condemned or not self.free(session, inos, now_s):
             return False
         self.holdings.add(session, inos)
         self.counts["grants"] += len(inos)
@@ -513,8 +475,7 @@ class LeaseTable:
         Where many have ended at once some are left for the next time: later is always safe."""
         self._turns.forget(now_s, self._contend_s)
         self.precedence.lapse(now_s)
-        if self._doubtful and now_s >= self._grace_s and self._doubtful.isdisjoint(self.bringing_locks):
-            self._late = True
+        self.grace.lapse(now_s)
         broken, work = [], 0
         for session in list(self._until_s):
             # Looked up each time: dropping one session answers others, and a grant in that answer counts.
@@ -545,7 +506,7 @@ class LeaseTable:
     def unfenced(self) -> list[int]:
         """Sessions that must be fenced in the log, and then be reported by ``fenced`` or ``ended``, before others can
         go on. Who comes back before that is granted nothing."""
-        self._condemned |= self._silent & self.debts.pressed() | (self._doubtful if self._late else set())
+        self._condemned.update(self._silent & self.debts.pressed(), self.grace.overdue())
         return sorted(self._condemned)
 
     def fenced(self, session: int) -> None:
@@ -558,7 +519,7 @@ class LeaseTable:
         self._condemned.discard(session)
         self.lapsed.pop(session, None)
         self.drop(session)
-        self.clear(session)
+        self.grace.clear(session)
 
     def drop(self, session: int) -> None:
         """The session's leases are over: they ended by time, or it said so by ending."""
@@ -583,7 +544,7 @@ class LeaseTable:
             "delegated": len(self.delegations),
             "owed": len(self.debts.recalls),
             "released": self.debts.released,
-            "doubtful": len(self._doubtful),
+            "doubtful": len(self.grace),
             "time_slices": self.slices.count,
             "time_slice_stretch": self.slices.stretch,
             "precedences": self.precedence.count,

@@ -129,9 +129,9 @@ class Leasing:
         self._heard(session)
         if lease_term != term:
             raise FsError(Code.LEASES_GONE, f"leases of term {lease_term} ended with it, this is {term}", hint=term)
-        if self.table.awaits(session):
+        if self.table.grace.awaits(session):
             self.doubts.add((ALL,))  # it says that it has brought all, but not to whom
-        self.table.clear(session)
+        self.table.grace.clear(session)
 
     def _heard(self, session: int) -> None:
         if session in self._peers:
@@ -354,7 +354,7 @@ class Leasing:
         """
         table = self.table
         if table.in_grace:
-            table.wait_grace(self._park(call, then))
+            table.grace.wait(self._park(call, then))
             return True
         if not yielded and table.precedence and table.precedence.covers(concerned.inos):
             table.precedence.wait(concerned.inos, self._park(call, partial(then, yielded=True)))
@@ -431,7 +431,7 @@ class Leasing:
         if not table.term:
             return False
         if table.in_grace:
-            table.wait_grace(self._park(call, then))
+            table.grace.wait(self._park(call, then))
             return True
         self._followed.shown(inos, session, self._node.running_s)
         self._recall_for(session, inos)

@@ -26,7 +26,6 @@ from metadata.state.machine import Machine, Outcome
 from node.rpc.server import Call
 from node.wire.errors import Code, FsError
 from node.wire.limits import (
-    GRACE_REPEATED_S,
     INVENTORY_PLACE_BYTES_MAX,
     INVENTORY_ROWS_MAX,
     METADATA_WAITING_MAX,
@@ -144,23 +143,15 @@ class Service:
             self._submit(call, new=True)
 
     def _taking_locks(self, session: int, then: Then) -> Then:
-        """Delegated locks cannot be kept as a journal can: their mount names no new term before it is answered. So
-        grace lasts while they wait here or are refused, and a little longer. But not for ever for repetitions: a mount
-        whose timeout is shorter than this leader takes gets no answer at all. Returns what is to be called instead of
-        ``then``."""
-        table, came_s = self.leasing.table, self.node.running_s
-        if table.awaits(session) and came_s - table.new_locks_s.setdefault(session, came_s) > GRACE_REPEATED_S:
+        """What to call instead of ``then``, so that grace lasts while a session's delegated locks are on their way."""
+        grace, came_s = self.leasing.table.grace, self.node.running_s
+        if not grace.locks_came(session, came_s):
             return then
-        table.bringing_locks.append(session)
 
         def became(call: Call, outcome: Optional[Outcome], error: Optional[FsError]) -> None:
-            table.bringing_locks.remove(session)
             now_s = self.node.running_s
             new = outcome is None or (isinstance(outcome.reply, api.SubmitReply) and not outcome.repeated)
-            if new and table.awaits(session):
-                table.new_locks_s[session] = now_s
-            if new or now_s - came_s > BEHIND_S:  # a slow leader is what causes such repetitions
-                table.taking_over(session, now_s)
+            grace.locks_answered(session, now_s, new=new, slowly=now_s - came_s > BEHIND_S)
             then(call, outcome, error)
 
         return became

@@ -15,6 +15,7 @@ from fusefs.client.session import Session
 from fusefs.client.volume import Volume
 from metadata import api
 from metadata.cover import Doubts
+from metadata.grace import Grace
 from metadata.leases import LeaseTable
 from metadata.server.service import Service
 from metadata.state.records import Session as SessionRecord
@@ -256,7 +257,7 @@ ISOLATED = {
     "no prolonging without one": (isolated, Leases, "unconfirmed", lambda self, ticket: ticket),
     "a quorum after who has gone on": (brought_elsewhere, Doubts, "add", lambda self, inos: None),
     "no leases after another has answered": (strayed, Leader, "_heard", lambda self, member: None),
-    "a quorum after grace": (deposed_in_grace, LeaseTable, "awaits", lambda self, session: False),
+    "a quorum after grace": (deposed_in_grace, Grace, "awaits", lambda self, session: False),
     "a round that is new enough": (confirmed_late, Doubts, "end", lambda self, count: self._inos.clear()),
 }
 

@@ -31,7 +31,7 @@ def check(volume: Volume, table: LeaseTable, machine: Machine) -> None:
     """Raises Violation where a mount believes something without a right to."""
     session, leases = volume._session, volume._session.leases
     me, known = session.id, machine.session(session.id)
-    if not table.term or not session.standing or me in table._doubtful:
+    if not table.term or not session.standing or table.grace.awaits(me):
         return  # it believes nothing, or nobody is answered
     held = trio.current_time() < leases.until_s
     records = {ino: record for ino, record in leases.facts._records.items() if held and ino > 0}
@@ -159,7 +159,7 @@ class _Watch(trio.abc.Instrument):
         table, machine = self._truth.leasing.table, self._truth.world.machine
         volumes = [link.volume for link in self._truth.links if link.volume]
         mounts = [(one._count, one.until_s, one.facts.bytes) for one in (each._session.leases for each in volumes)]
-        state = machine.applied, len(table.debts.recalls), len(table._doubtful), len(table._until_s), mounts
+        state = machine.applied, len(table.debts.recalls), len(table.grace), len(table._until_s), mounts
         if state != self._last:  # most steps change nothing of this
             self._last = state
             try:

@@ -98,7 +98,7 @@ class Leader:
         self.table.begin(term, [s.number for s in world.sessions] if term > 1 else [], world.now_s)
         if world.without == "no grace":
             for number in (1, 2, 3):
-                self.table.clear(number)
+                self.table.grace.clear(number)
 
     def tell(self, session: Session, what: Callable[[], None]) -> None:
         """What one leader sends to one session arrives in order: it is one connection."""
@@ -135,9 +135,9 @@ class Leader:
     def hear(self, session: Session, term: int) -> None:
         """An unknown or earlier term is answered with this one; the right one is a promise."""
         if term == self.table.term:
-            self.table.clear(session.number)
+            self.table.grace.clear(session.number)
         elif self.world.without == "any word clears":
-            self.table.clear(session.number)
+            self.table.grace.clear(session.number)
             self.tell(session, partial(session.adopt, self.table.term))
         else:
             self.tell(session, partial(session.adopt, self.table.term))
@@ -155,7 +155,7 @@ class Leader:
             return self.refuse(session)
         if self.world.without != "shown early":
             if self.table.in_grace:
-                return self.table.wait_grace(partial(self.answer, session, ino, fence, reply))
+                return self.table.grace.wait(partial(self.answer, session, ino, fence, reply))
             if not self.full:
                 self.send(self.table.seize([ino], session.number, self.world.now_s, reading=True))
             if self.world.without != "maker forgotten":
@@ -192,7 +192,7 @@ class Leader:
             return
         if self.world.without != "answer before acknowledgement":
             if self.table.in_grace:
-                return self.table.wait_grace(partial(self.settle, session, ino, value, reply))
+                return self.table.grace.wait(partial(self.settle, session, ino, value, reply))
             if debts := self.table.debts.on([ino], session.number):
                 return self.table.debts.wait(debts, partial(self.settle, session, ino, value, reply))
         self.tell(session, partial(reply, value))

@@ -92,7 +92,7 @@ def _time_sliced() -> Iterator[None]:
 def check_made(table: LeaseTable, request: api.Submit, results: Sequence[api.Result]) -> None:
     """A mount may have bytes and locks of what it has made. Programs seldom meet that, for its next batch mends it."""
     session = request.session
-    if not table.term or session in table._doubtful:
+    if not table.term or table.grace.awaits(session):
         return  # nobody is answered before it has brought all
     for ino in [one.attr.ino for one in results if type(one) is api.Made]:
         recalled = table._exclusive.get(ino) == session or ino in table.debts.exclusive

@@ -26,7 +26,7 @@ from fusefs.client.locking import END, Locking
 from fusefs.client.lockowners import RANGES_MAX, Owner
 from fusefs.client.locktables import LockTables
 from fusefs.client.volume import Volume
-from metadata import api
+from metadata import api, grace
 from metadata.leases import LeaseTable
 from metadata.lockset import Held, covers
 from metadata.server import service
@@ -677,7 +677,7 @@ def test_locks_are_not_lost_while_a_new_leader_keeps_them_waiting(leader: str, m
 
 def test_grace_ends_though_a_mount_never_waits_for_the_answer_to_its_locks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its timeout is shorter than the leader's disk takes, so it brings them again and again."""
-    monkeypatch.setattr(service, "GRACE_REPEATED_S", 10.0)
+    monkeypatch.setattr(grace, "GRACE_REPEATED_S", 10.0)
 
     async def play(truth: Locks, first: Volume, second: Volume) -> None:
         one, _ = await readers(truth, first, second)

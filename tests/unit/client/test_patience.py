@@ -124,7 +124,7 @@ def test_what_it_keeps_is_told_to_no_leader_before_the_kernel_has_forgotten(quic
         truth.elect()
         truth.nursery.start_soon(session.renew)
         await trio.sleep(0.4 * RECLAIM_AFTER_S)
-        assert kernel.at_work and truth.leasing.table.awaits(session.id)
+        assert kernel.at_work and truth.leasing.table.grace.awaits(session.id)
         await trio.sleep(2 * RECLAIM_AFTER_S)
         assert not truth.leasing.table.in_grace
         chunk_servers(truth, away=False)

@@ -238,8 +238,8 @@ def test_grace_ends_with_a_fence_for_who_did_not_come(table: LeaseTable) -> None
     table.end()
     table.begin(2, [A, B], 100.0)
     fired: list[int] = []
-    table.wait_grace(lambda: fired.append(1))
-    table.clear(B)
+    table.grace.wait(lambda: fired.append(1))
+    table.grace.clear(B)
     table.lapse(110.0)
     assert table.in_grace and table.unfenced() == [] and not fired
     assert not table.grant(B, [INO], 110.0), "A may still have it"
@@ -383,7 +383,7 @@ def test_what_is_kept_is_told_to_this_leader_and_before_its_term_is_named() -> N
     leasing = leading(A)
     leasing.reclaimed(A, 1, [INO])
     assert not leasing.table.holds(A, INO)
-    leasing.table.clear(A)
+    leasing.table.grace.clear(A)
     assert leasing.table.grant(B, [INO], 0.0)
     leasing.reclaimed(A, 2, [INO])
     assert not leasing.table.holds(A, INO)
