@@ -60,7 +60,7 @@ class FileIO:
             self._session.believe(under)
             exclusive = bool(flags & os.O_EXCL)
             watched = self._session.leases.watched(parent, self._session.now_s())  # before they are asked back
-            with self._holds.creating():
+            with self._holds.taking():
                 made = await self._namespace.make(parent, name, mode, uid, gid, exclusive=exclusive, umask=umask)
                 if made.existed and allows is not None and not await allows(made.attr):
                     raise FsError(Code.STALE, f"{name!r} was made meanwhile")

@@ -4,6 +4,10 @@ The service keeps an inode whose last name went for every session that may have 
 this mount does *not* hold, and what it was left with is released: at the last close, or at once. The other mounts'
 removals arrive as the orphan list of a renewal.
 
+Of a program that works in a directory, or has opened a pipe, nothing is told here. Where the service removes such an
+inode for us it is held until the kernel forgets it, which that does at once unless somebody uses it. Not so what others
+remove: the kernel keeps the name that it had, and the inode with it, for as long as memory is free.
+
 A mount that vouches for an inode must not open it while the removal is under way: ``enter`` waits for the outcome.
 """
 
@@ -13,7 +17,7 @@ import logging
 import stat
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, NamedTuple, Optional
 
 import msgspec
@@ -51,14 +55,16 @@ class Holds:
         self._nursery = nursery
         self._hints: OrderedDict[tuple[int, bytes], int] = OrderedDict()  # names as last seen; may be wrong
         self._removing: dict[int, trio.Event] = {}
-        self._creating: dict[trio.Event, None] = {}  # in an order that a seed repeats
+        self._taking: dict[trio.Event, None] = {}  # in an order that a seed repeats
         self._doubted: OrderedDict[int, None] = OrderedDict()  # vouched for in removals that were not answered
         self._released: OrderedDict[int, None] = OrderedDict()  # gone for this mount
         # How those were that it has removed itself. Apart, or what other mounts remove would push them out
         self._last: OrderedDict[int, Last] = OrderedDict()
+        self._kept: set[int] = set()  # removed by this mount, and held for the kernel
         self._queue: dict[int, None] = {}
         self._sending = False
         self.on_unlinked: Callable[[int, bool, int], None] = lambda ino, over, left: None  # Volume.on_unlinked
+        self.may_be_used: Callable[[int], bool] = lambda ino: False  # the same
 
     # --- names --------------------------------------------------------------------------------------------------
 
@@ -91,12 +97,14 @@ class Holds:
     @contextmanager
     def removing(self, ino: int) -> Iterator[tuple[int, ...]]:
         """While a removal of ``ino`` (0: unknown) is under way; yields what to vouch for with ``not_held``."""
-        vouches = bool(ino) and not self._files.opened(ino) and ino not in self._removing
+        may_keep = not ino or self.may_be_used(ino)
+        vouches = not may_keep and not self._files.opened(ino) and ino not in self._removing
         if vouches:
             self._removing[ino] = trio.Event()
         self.on_unlinked(ino, False, 0)
         try:
-            yield (ino,) if vouches else ()
+            with self.taking() if may_keep else nullcontext():
+                yield (ino,) if vouches else ()
         except BaseException as error:
             if vouches and (not isinstance(error, FsError) or error.code in UNDECIDED):
                 keep_newest(self._doubted, ino, None, RELEASED_MAX)
@@ -117,7 +125,12 @@ class Holds:
         other mount ever knew it."""
         if nlink:
             self.on_unlinked(ino, True, nlink)
-            return
+        elif held and self.may_be_used(ino):
+            self._kept.add(ino)
+        else:
+            self._nameless(ino, held, last, unseen=unseen)
+
+    def _nameless(self, ino: int, held: bool, last: Optional[Last] = None, *, unseen: bool = False) -> None:
         file = self._files.get(ino)
         if file is not None and unseen:
             file.needless = True
@@ -145,34 +158,35 @@ class Holds:
 
     def orphans(self, inos: Sequence[int]) -> None:
         """The service says that this session may still hold these removed inodes. One may be what a creation is about
-        to open, whose answer is late; so those that are under way go first."""
-        if self._creating:
-            self._nursery.start_soon(self._orphans_after, list(self._creating), inos)
+        to open, or a removal to keep, whose answer is late; so those that are under way go first."""
+        if self._taking:
+            self._nursery.start_soon(self._orphans_after, list(self._taking), inos)
         else:
             self._orphaned(inos)
 
-    async def _orphans_after(self, creations: Sequence[trio.Event], inos: Sequence[int]) -> None:
+    async def _orphans_after(self, changes: Sequence[trio.Event], inos: Sequence[int]) -> None:
         session = self._session.standing
-        for over in creations:
+        for over in changes:
             await over.wait()
         if session == self._session.standing:
             self._orphaned(inos)
 
     def _orphaned(self, inos: Sequence[int]) -> None:
         for ino in inos:
-            self.removed(ino, 0, True)
+            if ino not in self._kept:
+                self._nameless(ino, True)
 
     # --- opens --------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def creating(self) -> Iterator[None]:
-        """While a file is made and entered."""
+    def taking(self) -> Iterator[None]:
+        """While a file is made and entered, or something is removed that may be kept."""
         over = trio.Event()
-        self._creating[over] = None
+        self._taking[over] = None
         try:
             yield
         finally:
-            del self._creating[over]
+            del self._taking[over]
             over.set()
 
     async def enter(self, ino: int) -> File:
@@ -223,6 +237,9 @@ class Holds:
 
     def forgotten(self, ino: int) -> None:
         """The kernel does not know this inode any more, so it cannot ask for it; or it was not removed after all."""
+        if ino in self._kept:
+            self._kept.remove(ino)
+            self._nameless(ino, True)
         self._released.pop(ino, None)
         self._last.pop(ino, None)
 
@@ -236,6 +253,7 @@ class Holds:
         """The session has ended: what it had removed and not brought is there again."""
         self._released.clear()
         self._last.clear()
+        self._kept.clear()
         self._doubted.clear()
         self._queue.clear()
 

@@ -545,9 +545,10 @@ class Volume:
         """Have ``tell`` called with the inodes whose attributes were just changed here under an exclusive lease."""
         self._session.leases.on_changed = tell
 
-    def on_unlinked(self, tell: Callable[[int, bool, int], None]) -> None:
-        """Have ``tell(ino, over, left)`` called as the removal of a name begins and ends; ``left``: links, if known."""
-        self._holds.on_unlinked = tell
+    def on_unlinked(self, tell: Callable[[int, bool, int], None], may_be_used: Callable[[int], bool]) -> None:
+        """Have ``tell(ino, over, left)`` called as the removal of a name begins and ends; ``left``: links, if known.
+        What ``may_be_used`` without a handle can still be asked about after its removal here, until ``forgotten``."""
+        self._holds.on_unlinked, self._holds.may_be_used = tell, may_be_used
 
     def on_data_lost(self, tell: Callable[[int], None]) -> None:
         """Have ``tell`` called with each inode whose dirty bytes were discarded, for example because the disks are

@@ -17,6 +17,7 @@ from node.wire.types import ROOT_INO
 
 MARGIN_S = 0.5  # between the end of what the kernel believes and the end of our leases
 KEPT_READS = 16  # after a write; who reads more often is better off when the kernel need not ask each time
+_UNTOLD = (stat.S_IFDIR, stat.S_IFIFO)
 
 
 class _Known(Sizes):
@@ -25,7 +26,7 @@ class _Known(Sizes):
     are gone; each finding has its number. ``opened``: it may have pages. ``since``: the time of ours alone in which
     readers were told the truth, 0: none. ``kept``: how many have been spared it since the last write.
     ``unlinked_s``: when it lost one of several names here; 0: not lately. ``listed``: the version of the
-    attributes that were told with a name, to be believed until ``listed_s``."""
+    attributes that were told with a name, to be believed until ``listed_s``. ``untold``: see ``may_use``."""
 
     count: int = 0
     version: int = 0  # data version that the kernel was told last
@@ -45,6 +46,7 @@ class _Known(Sizes):
     unlinked_s: float = 0.0
     listed: int = 0
     listed_s: float = 0.0
+    untold: bool = False
 
 
 def _access(attr: Attr) -> int:
@@ -65,6 +67,7 @@ def _first(attr: Attr) -> _Known:
     known = _Known(attr.size, attr.size, attr.size)  # keywords would take twice the time
     known.count, known.version, known.mtime_ns = 1, attr.data_version, attr.mtime_ns
     known.access, known.acls, known.links = _access(attr), _acls(attr), attr.nlink
+    known.untold = stat.S_IFMT(attr.mode) in _UNTOLD
     return known
 
 
@@ -426,6 +429,11 @@ class KernelView:
     def knows(self, ino: int) -> bool:
         """Whether the kernel holds a reference to this inode; the root always."""
         return ino in self._inodes or ino == ROOT_INO
+
+    def may_use(self, ino: int) -> bool:
+        """Whether it knows this as a directory or a pipe: it does not tell us who works in one, or opens the other."""
+        known = self._inodes.get(ino)
+        return known is not None and known.untold
 
     def forget(self, counts: Iterable[tuple[int, int]]) -> list[int]:
         """Take references away; return the inodes that the kernel no longer knows."""

@@ -266,7 +266,7 @@ class _Kernel:
         volume.losses.on_unheard, gaps.on_told = gaps.lost, volume.losses.told
         volume.on_ended(self._operations.kernel.forget_versions)
         volume.on_data_lost(self._dropper.drop)
-        volume.on_unlinked(self._operations.kernel.unlinked)
+        volume.on_unlinked(self._operations.kernel.unlinked, self._operations.kernel.may_use)
         self._notifier: Notifier | None = None
         self._pruner: Pruner | None = None
         self._device = self._number = ""  # as the mount table shows them
