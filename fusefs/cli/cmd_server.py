@@ -27,7 +27,7 @@ from node.host.exitcodes import Exit, UsageError
 from node.host.paths import ipc_address
 from node.host.units import format_size
 from node.wire.errors import Code, FsError
-from node.wire.limits import WEIGHT_MAX
+from node.wire.limits import SESSION_TEXT_BYTES_MAX, WEIGHT_MAX
 
 KEEP_DISK = "keep its disk until `fusefs fsck` is clean"
 
@@ -61,6 +61,9 @@ def add(
     """
     if weight is not None and (math.isnan(weight) or weight > WEIGHT_MAX):
         raise UsageError(f"--weight {weight}: must be a finite number, {WEIGHT_MAX:g} at most")
+    for flag, domain in (("--host", host), ("--rack", rack)):
+        if domain and len(domain) > SESSION_TEXT_BYTES_MAX:
+            raise UsageError(f"{flag}: {SESSION_TEXT_BYTES_MAX} characters at most, not {len(domain)}")
     path, config, output = open_cluster(context, cluster, alone=True)
     layout = layout_of(path.parent)
     known = any(entry.name == name for entry in config.servers)

@@ -27,13 +27,14 @@ FORMAT = 1
 Size = Annotated[int, msgspec.Meta(ge=0, extra={"unit": "size"})]
 Seconds = Annotated[float, msgspec.Meta(gt=0, extra={"unit": "time"})]
 Positive = Annotated[int, msgspec.Meta(ge=1)]
+Text = Annotated[str, msgspec.Meta(max_length=limits.SESSION_TEXT_BYTES_MAX)]  # the service takes no longer one
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
     """A member of the metadata group. Clients use ``address``, members among themselves ``peer_address``."""
 
-    id: Positive
-    name: str
+    id: Annotated[int, msgspec.Meta(ge=1, le=limits.MEMBER_ID_MAX)]
+    name: Text
     address: str
     peer_address: str
     public_key: str = ""
@@ -43,12 +44,12 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 class ChunkServer(msgspec.Struct, frozen=True, kw_only=True):
     """A chunk server. ``capacity_bytes`` 0: what the disk has, less a reserve. No ``host``: that of its address."""
 
-    name: str
+    name: Text
     address: str
     capacity_bytes: Size = 0
     public_key: str = ""
-    host: str = ""
-    rack: str = ""
+    host: Text = ""
+    rack: Text = ""
     weight: Annotated[float, msgspec.Meta(gt=0)] = 1.0
     http: str = ""  # instead of ``storage.http``
 
@@ -159,6 +160,8 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 def split_address(address: str) -> tuple[str, int]:
     """Cut HOST:PORT; the host may be [IPV6], but not ``*``, because others connect to it. Raises ValueError."""
+    if len(address) > limits.ADDRESS_LENGTH_MAX:
+        raise ValueError(f"HOST:PORT has {limits.ADDRESS_LENGTH_MAX} characters at most, not {len(address)}")
     host, _, port = address.rpartition(":")
     if not host or host == "*" or not host.isprintable() or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ValueError(f"{address!r} is not HOST:PORT")
@@ -291,7 +294,7 @@ def _check(config: ClusterConfig) -> None:
         if config.transport == "tcp" and not entry.public_key:
             raise ConfigError(f"{entry.name}: tcp needs a public_key")
     for key in (*(entry.public_key for entry in config.processes), *config.clients):
-        if len(key) not in (0, 40):
+        if len(key) not in (0, 40) or not key.isascii():
             raise ConfigError(f"{key!r} is not a public key: 40 characters of z85 text")
 
 

@@ -164,7 +164,7 @@ SESSIONS_MAX = 4096
 INO_RANGE_MAX = 65_536
 INO_UNUSED_MAX = 4 * INO_RANGE_MAX  # inode numbers that a session was given and has not used
 SESSION_RESULT_BYTES_MAX = 64 * MIB  # of the results kept for a session
-SESSION_TEXT_BYTES_MAX = 4096  # host, mount, version; name, address of a chunk server
+SESSION_TEXT_BYTES_MAX = 4096  # host, mount, version; name, address, host, rack of a chunk server
 RELEASE_INOS_MAX = 4096
 NOT_HELD_MAX = 4096
 ORPHANS_PAGE_MAX = 4096
@@ -329,6 +329,7 @@ AUDIT_ROWS_MAX = 16_384
 SESSIONS_SKIPPED = 1_000_000  # where a member goes on alone: numbers that lost entries may have given to living mounts
 TERMS_SKIPPED = 1_000_000
 MEMBERS_SKIPPED = 100
+MEMBER_ID_MAX = (1 << 63) - 1  # in cluster.toml; messages have 64 bits, and later members get higher ones
 INODES_SKIPPED = 1_000_000_000
 VOTERS_BEHIND_S = 10.0  # of most of those that a removal or a promotion would leave as voters
 PROMOTE_LAG_MAX = 1000  # entries that a learner may lack and still become a voter
@@ -381,6 +382,7 @@ STOP_TOGETHER_S = 0.5  # a mount that begins its end so long after a server of i
 STOP_AFTER_MOUNTS_S = STOP_FLUSH_S - 15.0  # and for so long: the rest is left for the server's own stop
 STOP_MOVING_S_MAX = SURRENDER_MOVING_S_MAX  # for a mount whose data are still on their way: a slow line or leader
 SOCKET_PATH_BYTES_MAX = 107
+ADDRESS_LENGTH_MAX = 255 + len(":65535")  # of HOST:PORT; no host has a longer name
 REASON_BYTES_MAX = 4 * KIB  # shown of the file in which a member has left why it ended
 
 assert BLOCK_BYTES_MAX % PIECE_BYTES == 0 and PIECE_BYTES % SUMMED_PAGE_BYTES == 0

@@ -13,6 +13,7 @@ from fusefs.cli.main import main
 from fusefs.cli.starting import check_ports
 from node.host.cluster import load_cluster
 from node.host.exitcodes import Exit
+from node.wire.limits import SESSION_TEXT_BYTES_MAX
 from tests.harness import free_port
 
 
@@ -42,6 +43,17 @@ def test_where_it_could_not_start_nothing_is_made(
     assert main([kind, "add", str(cluster), name, *flags]) == code
     assert line in capsys.readouterr().err
     assert name not in (cluster / "cluster.toml").read_text() and not list(cluster.glob(f"keys/{name}*"))
+
+
+@pytest.mark.parametrize("flag", ["--host", "--rack", "--address"])
+def test_nor_where_the_service_would_refuse_it_as_too_long(
+    flag: str, cluster: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    flags = {"--address": "localhost:7101", flag: "x" * SESSION_TEXT_BYTES_MAX + ":1"}
+    assert main(["server", "add", str(cluster), "storage-2", *map("=".join, flags.items())]) == Exit.USAGE
+    (line,) = capsys.readouterr().err.splitlines()
+    assert flag in line and "characters at most" in line and len(line) < 120
+    assert "storage-2" not in (cluster / "cluster.toml").read_text() and not list(cluster.glob("keys/storage-2*"))
 
 
 def test_the_port_for_peers_that_is_chosen_is_no_other_members(cluster: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -151,7 +151,14 @@ TCP_MEMBER = {**MEMBER, "address": "tcp://a:1", "peer_address": "tcp://a:2"}
         ({"members": [MEMBER, MEMBER]}, "the name 'm' is given twice"),
         ({"members": [MEMBER, {**MEMBER, "name": "n"}]}, "the id 1 is given twice"),
         ({"members": [{**MEMBER, "address": "tcp://a:1"}]}, "m: address 'tcp://a:1' does not begin with ipc://"),
+        ({"members": [{**MEMBER, "id": 1 << 64}]}, "members[0].id: Expected int <="),
+        ({"members": [{**MEMBER, "name": "m" * 4097}]}, "members[0].name: Expected str of length <= 4096"),
+        *[
+            ({"servers": [{"name": "s", "address": "ipc://s", key: "x" * 4097}]}, f"servers[0].{key}: Expected str of")
+            for key in ("name", "host", "rack")
+        ],
         ({"clients": ["short"]}, "'short' is not a public key"),
+        ({"clients": ["é" * 40]}, "is not a public key"),
         ({"transport": "tcp", "members": [TCP_MEMBER], "servers": []}, "m: tcp needs a public_key"),
     ],
 )
