@@ -93,7 +93,7 @@ async def _serve(place: Place, life: Lifecycle, transport: Transport, disk: Disk
                     life.ready(f"serving {place.own.address}")
                 log.info("serving", member=place.own.name, address=place.own.address)
         except Exception:
-            life.ending = member.parts is None  # a new member is ready before it has a log: its start has failed
+            life.ending = member.parts is None  # one that waits for others is ready without a log: its start has failed
             raise
         nursery.cancel_scope.cancel()
     return member.is_to_be_alone

@@ -127,7 +127,6 @@ class MetadataMember:
         self._random = random
         self._trailing = trailing
         self._data = str(place.data)
-        self._formable = trio.Event()
         self._alone = alone
         self._serving = trio.CancelScope()
         pins = FilePins(disk, f"{self._data}/{PEERS}")
@@ -189,8 +188,8 @@ class MetadataMember:
     async def run(
         self, stopping: trio.Event, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Serve until ``stopping``, or until it ``is_to_be_alone``. ``started()`` when the log is recovered and the
-        sockets are bound."""
+        """Serve until ``stopping``, or until it ``is_to_be_alone``. ``started()`` when the log is recovered or begun
+        and the sockets are bound; without a log only where it has to wait for others, who may take hours."""
         with self._fit_to_serve(), ExitStack() as opened:
             if layout.exists(self._disk, self._data):
                 opened.enter_context(self._opened())
@@ -200,11 +199,13 @@ class MetadataMember:
                 for server in (self.peer_server, self.server):
                     await nursery.start(server.run)
                 await nursery.start(self.peers.run)
-                if (parts := self.parts) is None:
+                if waits := self.parts is None and await self._has_to_wait():
+                    task_status.started()
                     nursery.start_soon(self._attend_forming, stopping, nursery.cancel_scope)
-                    await self._form(task_status.started)
+                if (parts := self.parts) is None:
+                    await self._form()
                     parts = opened.enter_context(self._opened())
-                else:
+                if not waits:
                     task_status.started()
                 await nursery.start(parts.receiver.run)
                 await nursery.start(parts.node.run)
@@ -263,15 +264,17 @@ class MetadataMember:
         log.critical("the state differs", reason=error.detail)
         write_file(self._disk, path, f"{error.detail}\n".encode())
 
-    async def _form(self, started: Callable[[], None]) -> None:
-        """Begin this member's log, once it is known that it may and with what membership."""
-        members = tuple(member.id for member in self.place.config.members)
+    async def _has_to_wait(self) -> bool:
+        """Whether those who are there are too few for this member to begin its log."""
         with trio.move_on_after(1.0):  # refused at once by whoever is there: then the start has failed
             await self.peers.admitted()
-        started()
-        self._formable.set()
         if self.peers.awaited:
             log.info("waiting for the other members before the first log is begun", members=self.peers.awaited)
+        return bool(self.peers.awaited)
+
+    async def _form(self) -> None:
+        """Begin this member's log, once it is known that it may and with what membership."""
+        members = tuple(member.id for member in self.place.config.members)
         await self.peers.admitted()
         layout.create(
             self._disk,
@@ -284,7 +287,6 @@ class MetadataMember:
 
     async def _attend_forming(self, stopping: trio.Event, scope: trio.CancelScope) -> None:
         """Until there is a Ready loop: tick in its place, as the others may take hours, and stop when asked to."""
-        await self._formable.wait()
         while self.parts is None:
             if stopping.is_set():
                 scope.cancel()

@@ -145,7 +145,9 @@ def test_a_first_start_on_a_full_disk(size: str, tmpfs: Path) -> None:
     run("mount", "-o", f"remount,size={size}", tmpfs)
     said = refused("up", tmpfs / "data", "--detach", code=1)
     assert ("is full" in said or "is too full" in said) and "FsError" not in said
-    assert "Traceback" not in (tmpfs / "data" / "log" / "metadata-1.log").read_text()
+    logged = (tmpfs / "data" / "log" / "metadata-1.log").read_text()
+    assert "Traceback" not in logged
+    assert "serving" not in logged  # `up --only` and a service manager would take that for a start that went well
 
 
 @contextlib.contextmanager
