@@ -2,7 +2,8 @@
 
 Every HEAL_DUTY_S it puts due changes of servers and rows into the log, one at a time, and has the order book say what
 every chunk server is told with its next heartbeat. Every HEAL_ASK_S it asks the chunk servers what they hold. One that
-does not answer holds up that round only: it is left out of the next ones, and tried beside them until it does.
+does not answer holds up that round only: it is left out of the next ones, and tried beside them until it does. So is
+the question what is damaged, where only that is not answered in time.
 """
 
 from __future__ import annotations
@@ -68,6 +69,7 @@ class Healer:
         self._reports = 0
         self._earlier: dict[str, float] = {}  # the totals when this leadership began
         self._damaged: dict[int, tuple[list[GroupDigest], list[bytes]]] = {}  # by server: of groups; blocks
+        self._tardy: set[int] = set()  # servers that have not said in time what is damaged
         self._tasks = Tasks()
         self._operator = trio.Lock()  # what one command has proposed is applied before the next is checked
         self.healing = Healing(0, 0.0, noout_s=noout_s)
@@ -163,20 +165,31 @@ class Healer:
             for record in self._machine.servers():
                 if record.server in unreached:
                     nursery.start_soon(try_one, record)
+                elif record.server in self._tardy and fleet.alive(record.server):
+                    nursery.start_soon(self._list_damaged, record)
 
     async def _damaged_on(self, record: ServerRecord, digests: list[GroupDigest]) -> list[bytes]:
         """Damaged copies of a server, as far as it names them. A large store has to look for long, so it is asked only
         when their groups have changed."""
         known, blocks = self._damaged.pop(record.server, ([], []))
         if digests and digests != known:
-            try:
-                listed: ListBlocksReply = await self._call(record, ListDamaged(HEAL_DAMAGED_MAX), timeout_s=HEAL_CALL_S)
-            except FsError as error:
-                log.info("a chunk server does not say what is damaged", server=record.server, reason=str(error))
+            if record.server in self._tardy or (listed := await self._list_damaged(record)) is None:
                 return []
             blocks = [found.block for found in listed.blocks]
         self._damaged[record.server] = digests, blocks if digests else []
         return self._damaged[record.server][1]
+
+    async def _list_damaged(self, record: ServerRecord) -> ListBlocksReply | None:
+        """None where the server does not say it."""
+        try:
+            listed: ListBlocksReply = await self._call(record, ListDamaged(HEAL_DAMAGED_MAX), timeout_s=HEAL_CALL_S)
+        except FsError as error:
+            log.info("a chunk server does not say what is damaged", server=record.server, reason=str(error))
+            if error.code is Code.TIMEOUT:
+                self._tardy.add(record.server)
+            return None
+        self._tardy.discard(record.server)
+        return listed
 
     def _needless(self, blocks: Sequence[bytes], count: int) -> Counter[int]:
         """How many of these no file depends on, by group."""

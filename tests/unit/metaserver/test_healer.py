@@ -54,7 +54,17 @@ async def test_damage_that_is_not_named_counts_as_needed() -> None:
     asked.failing = {ListDamaged}
     assert await asked.damaged() == 1
     asked.failing = set()
+    await asked.healer.try_unreached()
     assert await asked.damaged() == 0
+
+
+async def test_a_list_of_damage_that_does_not_come_holds_up_one_round() -> None:
+    asked = Asked()
+    asked.failing = {ListDamaged}
+    assert [await asked.damaged() for _ in range(3)] == [1, 1, 1] and asked.waited == 1
+    await asked.healer.try_unreached()
+    assert await asked.damaged() == 1 and asked.waited == 2
+    assert asked.healer.healing.census.current(1) and not asked.fleet.unreached()
 
 
 async def test_damage_is_listed_again_only_when_its_group_has_changed() -> None:
