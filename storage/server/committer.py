@@ -166,7 +166,8 @@ class Committer:
             del self._overdue_s[_CLEANER]
 
     async def _keep_catalog(self) -> None:
-        """Commit the catalog when much has collected, and at leisure when little has."""
+        """Commit the catalog when much has collected, and at leisure when little has. That is not ``watched``: it may
+        be a seek for each of CATALOG_PENDING_MAX entries, minutes of a sound disk, and no request waits for it."""
         while True:
             with trio.move_on_after(CATALOG_COMMIT_S):
                 await self._checkpoint.wait()
