@@ -118,12 +118,20 @@ class Cluster:
             # Closed before they are waited for: a server blocks while the socket is full, which a dozen words make it
             with contextlib.closing(Notifications()) as notifications, Progress("starting") as progress:
                 for name in names:
-                    child = start(self._layout, name, notifications.address)
-                    self.children[child.process.pid] = child
+                    self._begin(name, notifications.address)
                 await self._until_ready(notifications, progress)
         except BaseException:
             self.stop_started()
             raise
+
+    def _begin(self, name: str, notify_address: str) -> None:
+        try:
+            child = start(self._layout, name, notify_address)
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            raise Failure(f"{name} cannot be started: the disk of {self._layout.directory} is full") from None
+        self.children[child.process.pid] = child
 
     async def _until_ready(self, notifications: Notifications, progress: Progress) -> None:
         patience = _Patience()

@@ -150,6 +150,16 @@ def test_a_first_start_on_a_full_disk(size: str, tmpfs: Path) -> None:
     assert "serving" not in logged  # `up --only` and a service manager would take that for a start that went well
 
 
+def test_a_start_without_room_to_note_a_process(tmpfs: Path) -> None:
+    """Above it is a race whether a server or the command is the first to find the disk full."""
+    run("mount", "-o", "remount,size=32k", tmpfs)
+    refused("up", tmpfs / "data", "--detach", code=1)
+    with pytest.raises(OSError, match="No space"):
+        (tmpfs / "rest").write_bytes(bytes(MIB))
+    said = refused("up", tmpfs / "data", "--detach", code=1)
+    assert f"cannot be started: the disk of {tmpfs / 'data'} is full" in said
+
+
 @contextlib.contextmanager
 def losing(made: Cluster, mount: Path, elsewhere: Path) -> Iterator[None]:
     """What is written on a mount meanwhile is lost with its session, and it has noticed that at the end. ``elsewhere``:
