@@ -8,6 +8,8 @@ At SIGUSR2 a program writes what each of its trio tasks waits for into the file 
 
 While the file exists that FUSEFS_TEST_BAD_DISK names, pread(2) ends with EIO; where it holds a number, only beyond
 that offset.
+
+FUSEFS_TEST_LIMITS holds words like NAME=NUMBER: these of ``node.wire.limits`` are set before anybody imports them.
 """
 
 from __future__ import annotations
@@ -52,6 +54,14 @@ def _spoil_reads(path: str) -> None:
     os.pread = pread
 
 
+def _narrow(words: str) -> None:
+    from node.wire import limits
+
+    for word in words.split():
+        name, number = word.split("=")
+        setattr(limits, name, type(getattr(limits, name))(number))
+
+
 def _frames(coroutine: Any) -> list[str]:
     found = []
     while coroutine is not None:
@@ -82,6 +92,8 @@ def _tasks(path: str) -> None:
     os.rename(path, path + ".tasks")
 
 
+if "FUSEFS_TEST_LIMITS" in os.environ:
+    _narrow(os.environ["FUSEFS_TEST_LIMITS"])
 if "FUSEFS_TEST_BAD_DISK" in os.environ:
     _spoil_reads(os.environ["FUSEFS_TEST_BAD_DISK"])
 if "FUSEFS_TEST_CLOCK" in os.environ:
