@@ -246,13 +246,13 @@ class Committer:
             for group in groups:  # other mounts have added extents, and our bounds are wrong
                 group.crowded = _partly(group)
         while file.append_base is not None:
-            tidy = await self._rewrite_end(file, deadline)
+            await self._rewrite_end(file, deadline)
             try:
                 return await self._commit(file, groups, ops, deadline)
             except FsError as error:
-                if tidy or error.code is not Code.TOO_BIG:
+                if error.code is not Code.TOO_BIG:
                     raise
-            _in_time(Code.TOO_BIG, deadline)  # who was faster has written elsewhere, and left the end as it was
+            _in_time(Code.TOO_BIG, deadline)  # who was faster has left the end as it was, or has filled it again
         for group in groups[:-1]:
             await self._rewrite(file, group, (), deadline)
         return await self._rewrite(file, groups[-1], ops, deadline)
@@ -506,22 +506,21 @@ class Committer:
             return ()
         return results
 
-    async def _rewrite_end(self, file: File, deadline: float) -> bool:
-        """Make one block of the chunk that the true end of the file is in, before bytes are appended to it. False: that
-        was refused, as where somebody else has written meanwhile; the append need not wait for our tidiness."""
+    async def _rewrite_end(self, file: File, deadline: float) -> None:
+        """Make one block of the chunk that the true end of the file is in, before bytes are appended to it. That may
+        be refused, as where somebody else has written meanwhile; the append need not wait for our tidiness."""
         attr = (await self._session.query(GetAttr(file.ino), AttrResult, deadline, journal=True)).attr
         if not attr.size % BLOCK_BYTES_MAX:
-            return True
+            return
         commit = await self.as_one_block(file, chunking.chunk_of(attr.size), deadline)
         if commit is None:
-            return True
+            return
         first = (await self.execute(file, (commit,), deadline))[0]
         if isinstance(first, Failed):
             if first.code not in (Code.VERSION_MISMATCH, Code.STALE_EPOCH):
                 raise_failed(first)
             await self.put_again((), Code(first.code), deadline)  # learns the epochs
         file.extents.clear()
-        return not isinstance(first, Failed)
 
     async def as_one_block(self, file: File, chunk: int, deadline: float) -> Optional[Commit]:
         """Put all that the service has of a chunk as one block; return the commit of that, which is refused where the

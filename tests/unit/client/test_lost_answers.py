@@ -503,3 +503,21 @@ async def test_a_stream_of_appends_goes_on_where_they_have_landed(
         await volume.fsync(handle)
         same = await contents(other, handle.ino) == b"".join(pieces)
         assert same
+
+
+async def test_an_append_outlasts_who_fills_the_last_chunk_again(autojump_clock: object) -> None:
+    """It was put together for this append, which is slow to follow."""
+
+    async def fill(request: Any) -> None:
+        if submits(api.Commit)(request) and request.ops[0].append and next(turns) < 3:
+            for number in range(1, CHUNK_EXTENTS_MAX):
+                await other.allocate(theirs, PUNCH_HOLE | KEEP_SIZE, 2 * number, 1)
+
+    world, turns = World(), itertools.count()
+    async with world.mount(write_through=True) as volume, world.mount(write_through=True) as other:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, APPENDING, 0, 0)
+        theirs = await other.open(handle.ino, os.O_RDWR)
+        await volume.write(handle, 0, b"x" * 1000)
+        world.member.before.append(fill)
+        await volume.write(handle, 1000, b"line")
+        assert (await contents(other, handle.ino))[999:] == b"xline"
