@@ -955,3 +955,21 @@ async def test_a_file_that_is_gone_does_not_deny_its_extended_attributes(replace
             with pytest.raises(FsError) as raised:
                 await ask()
             assert raised.value.code is Code.STALE
+
+
+async def test_a_sticky_directory_protects_also_what_is_decided_here(autojump_clock: object) -> None:
+    async with World(alone=True).mount() as volume:
+        sticky = (await volume.mkdir(await own_directory(volume), b"tmp", 0o1777, 0, 0)).ino
+        for name, uid in ((b"mine", 5), (b"theirs", 6)):
+            await volume.mknod(sticky, name, 0o100644, 0, uid, 0)
+        for change in (
+            lambda: volume.unlink(sticky, b"theirs", owners=(5,)),
+            lambda: volume.rename(sticky, b"theirs", sticky, b"new", owners=(5,)),
+            lambda: volume.rename(sticky, b"mine", sticky, b"theirs", owners=(5,)),
+        ):
+            with pytest.raises(FsError) as refused:
+                await change()
+            assert refused.value.code is Code.PERMISSION
+        done = volume._local.done
+        await volume.unlink(sticky, b"mine", owners=(5,))
+        assert volume._local.done == done + 1

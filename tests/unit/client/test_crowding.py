@@ -15,11 +15,11 @@ from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code
-from node.wire.limits import MIB
+from node.wire.limits import CHUNK_EXTENTS_MAX, MIB
 from storage import api as storage
 from tests.harness import LONG
 
-from .world import Gate, World, contents, once, own_directory
+from .world import Gate, World, contents, once, own_directory, submits
 
 CALL_S = 0.0003  # of a program
 
@@ -307,3 +307,35 @@ async def test_chunks_that_are_rewritten_together_are_based_on_the_first_that_wa
         world.member.before.append(between)
         await committer.commit(handle.file, [group], (), deadline)
         assert bytes(await other.read(theirs, 100, 6)) == b"theirs"
+
+
+@pytest.mark.parametrize("filled", [False, True])
+async def test_chunks_that_were_rewritten_are_not_committed_again(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch, filled: bool
+) -> None:
+    """Another mount writes over what has come with the first commit; and has ``filled`` the chunk of the second."""
+
+    async def between(request: object) -> None:
+        world.member.before.clear()
+        await other.write(theirs, 0, b"them")
+        for number in range(1, CHUNK_EXTENTS_MAX if filled else 0):
+            await other.allocate(theirs, PUNCH_HOLE | KEEP_SIZE, MIB + 100 + 2 * number, 1)
+
+    def committed(request: object) -> None:
+        if submits(api.Commit)(request):
+            world.member.after.clear()
+            world.member.before.append(between)
+
+    monkeypatch.setattr("fusefs.client.commit.REWRITTEN_CHUNKS_MAX", 1)
+    world = World()
+    async with world.mount() as volume, world.mount(write_through=True) as other:
+        handle, attr = await volume.create(await own_directory(volume), b"f", 0o644, os.O_RDWR, 0, 0)
+        theirs = await other.open(attr.ino, os.O_RDWR)
+        await other.write(theirs, MIB, b"-" * 1000)
+        group = Group([Run(at, at + 4, [b"ours"]) for at in (0, MIB + 1)], 1)
+        group.crowded = {0}
+        committer, deadline = volume._writeback._committer, volume._session.deadline()
+        await committer.put_together([group], deadline)
+        world.member.after.append(committed)
+        await committer.commit(handle.file, [group], (), deadline)
+        assert [bytes(await other.read(theirs, at, 4)) for at in (0, MIB + 1)] == [b"them", b"ours"]

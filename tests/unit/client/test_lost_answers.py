@@ -521,3 +521,19 @@ async def test_an_append_outlasts_who_fills_the_last_chunk_again(autojump_clock:
         world.member.before.append(fill)
         await volume.write(handle, 1000, b"line")
         assert (await contents(other, handle.ino))[999:] == b"xline"
+
+
+async def test_bytes_under_an_unanswered_cut_are_not_streamed_over_it(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"a" * MIB)
+        world.member.after.append(losing(submits(api.SetAttr)))
+        await fails(partial(volume.setattr, handle.ino, size=0))
+        world.member.after.clear()
+        await trio.sleep_until(handle.file.retry_at)
+        handle = await volume.open(handle.ino, os.O_RDWR)  # the first has yet to be told of that error
+        await volume.write(handle, MIB, b"b" * (6 * MIB))
+        await trio.sleep(1)
+        await volume.fsync(handle)
+        assert bytes(await volume.read(handle, MIB - 1, 2)) == b"\0b"
