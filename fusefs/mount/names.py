@@ -12,6 +12,7 @@ DIRECTORY_BYTES = 240  # and for a directory that has any
 COOL_S_MIN = 2.0
 COOL_S_MAX = 60.0
 COOL_MAX = 1024
+ARRIVING_MIN = 256  # replies that are remembered before old ones are looked for
 IN_HAND_S = 0.5  # from when a call has used a name until its next request is read, at most
 
 Place = tuple[int, bytes]
@@ -287,6 +288,7 @@ class Arriving:
         self._rests = rests
         self._sent: dict[int, tuple[int, float]] = {}  # thread -> (directory, when)
         self._nameless = 0
+        self._most = ARRIVING_MIN
 
     def sent(self, thread: int, parent: int, now_s: float) -> None:
         """A reply leaves now. ``thread`` 0: one that cannot be told from others."""
@@ -294,8 +296,9 @@ class Arriving:
             self._nameless -= 1
             thread = self._nameless
         self._sent[thread] = parent, now_s
-        if len(self._sent) > 256:
+        if len(self._sent) > self._most:
             self._sent = {key: sent for key, sent in self._sent.items() if now_s < sent[1] + self._within_s}
+            self._most = ARRIVING_MIN + 2 * len(self._sent)  # or each reply would go through all that are young
 
     def proven(self, thread: int) -> None:
         """This thread asks for something else."""

@@ -112,3 +112,14 @@ def test_a_reply_has_arrived_when_its_thread_goes_on() -> None:
     arriving.sent(0, 1, 1.0)
     arriving.proven(0)
     assert arriving.left_s([1], 1.0) > 0, "a thread without a number proves nothing"
+
+
+def test_a_stream_of_replies_to_threads_without_numbers_is_seldom_gone_through() -> None:
+    """As from another pid namespace: 20,000 a second."""
+    arriving, passes = Arriving(0.05), 0
+    for number in range(5000):
+        before = arriving._sent
+        arriving.sent(0, number, number / 20_000)
+        passes += arriving._sent is not before
+    assert passes < 20 and len(arriving._sent) < 3000
+    assert arriving.left_s([4010], 0.25) > 0, "none is forgotten early"
