@@ -764,3 +764,19 @@ async def test_without_pages_all_is_opened_for_direct_io() -> None:
     operations.cache_pages = False
     assert (await operations.open(5, os.O_RDONLY, CTX)).direct_io
     assert (await operations.create(1, b"f", 0o644, os.O_RDWR, CTX))[0].direct_io
+
+
+@pytest.mark.parametrize("maps_direct", [True, False], ids=["Linux 6.6", "older"])
+async def test_mapped_pages_are_brought_before_who_appends_passes_them(maps_direct: bool) -> None:
+    """An older kernel would write the last one back later, with zeros over what was appended."""
+    mapper, appender = handle_of(os.O_RDWR), handle_of(os.O_RDWR | os.O_APPEND)
+    appender.append = appender.direct = True
+    dropper = FakeDropper()
+    volume = FakeVolume(read=lambda *_: bytes(len(dropper.now)), write=lambda *_: len(dropper.now))
+    volume.ends = lambda handle, offset: True
+    operations = Operations(volume, dropper)
+    operations.maps_direct = lambda: maps_direct
+    operations.mappable.opened(mapper, CTX.pid)
+    number = operations.files.add(appender)
+    assert await operations.write(number, 0, b"x") == (0 if maps_direct else 1)
+    assert len(await operations.read(number, 0, 2)) == (0 if maps_direct else 2)
