@@ -6,7 +6,8 @@ removals arrive as the orphan list of a renewal.
 
 Of a program that works in a directory, or has opened a pipe, nothing is told here. Where the service removes such an
 inode for us it is held until the kernel forgets it, which that does at once unless somebody uses it. Not so what others
-remove: the kernel keeps the name that it had, and the inode with it, for as long as memory is free.
+remove: the kernel keeps the name that it had, and the inode with it, for as long as memory is free. For so long a pipe
+is held of which others have taken one name and we the last, unless that one is looked up or its directory removed.
 
 A mount that vouches for an inode must not open it while the removal is under way: ``enter`` waits for the outcome.
 """

@@ -36,3 +36,23 @@ async def test_it_is_held_until_the_kernel_forgets_it(hinted: bool, autojump_clo
         await trio.sleep(0.5)
         with pytest.raises(FsError, match="STALE"):
             await volume.getattr(pipe.ino)
+
+
+async def test_it_is_not_held_where_the_kernel_forgets_it_before_the_answer(autojump_clock: object) -> None:
+    """As it may where the name meant another inode to it. It would not say so again."""
+    world = World()
+    async with world.mount(leases=False) as volume:
+        pipe = await volume.mknod(ROOT_INO, b"pipe", stat.S_IFIFO | 0o640, 0, 7, 8)
+        known = {pipe.ino}
+        volume.on_unlinked(lambda ino, over, left: None, known.__contains__)
+        gate = Gate(submits(api.Remove))
+        world.member.after.append(gate)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(volume.unlink, ROOT_INO, b"pipe")
+            await gate.reached.wait()
+            known.clear()
+            volume.forgotten(pipe.ino)
+            gate.opened.set()
+        await trio.sleep(0.5)
+        with pytest.raises(FsError, match="STALE"):
+            await volume.getattr(pipe.ino)
