@@ -84,13 +84,13 @@ def is_cut_off(path: Path) -> bool:
         if meta is None or length >= (meta.last_page + 1) * meta.page_bytes:
             return False
         there = length // meta.page_bytes
-        missing = set(range(there, meta.last_page + 1))
+        missing = range(there, meta.last_page + 1)  # of any length, where that number is damaged
         try:
-            for pages in _free(file.fileno(), meta, meta.free_root, there):
-                missing.difference_update(pages)
-        except _CutOff:
+            lists = _free(file.fileno(), meta, meta.free_root, there)
+            free = {page for pages in lists for page in pages if page in missing}
+        except (_CutOff, struct.error):  # the latter: a row of the list lies beyond its page
             return True
-        return bool(missing)
+        return len(free) < missing.stop - missing.start
 
 
 def _newest(descriptor: int) -> _Meta | None:

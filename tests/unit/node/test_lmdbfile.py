@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
+import struct
 import sys
+import tracemalloc
 from pathlib import Path
 from random import Random
 from unittest import mock
@@ -16,6 +18,7 @@ from node.host.exitcodes import UsageError
 from node.host.lmdbfile import allocate_lock, check_machine, is_cut_off
 
 PAGE_BYTES = 4096
+PAGE_BYTES_AT, LAST_PAGE_AT = 40, 136  # in a meta page
 
 
 def grown(path: Path, seed: int) -> int:
@@ -73,6 +76,33 @@ def test_a_list_of_free_pages_that_is_a_tree_with_large_rows(tmp_path: Path) -> 
     os.truncate(path, length + 100 * page_bytes)
     assert not is_cut_off(path)
     os.truncate(path, 50 * page_bytes)
+    assert is_cut_off(path)
+
+
+def test_a_last_page_that_is_damaged_takes_no_memory(tmp_path: Path) -> None:
+    """One bit in its number makes millions of them, or more than any machine has room for."""
+    path = tmp_path / "data.mdb"
+    with lmdb.open(str(path), subdir=False) as environment, environment.begin(write=True) as transaction:
+        transaction.put(b"key", b"value")
+        page_bytes = environment.stat()["psize"]
+    data = bytearray(path.read_bytes())
+    struct.pack_into("=Q", data, page_bytes + LAST_PAGE_AT, 1 << 20)
+    path.write_bytes(data)
+    tracemalloc.start()
+    try:
+        assert is_cut_off(path) and tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_short_file_whose_list_of_free_pages_is_damaged_is_not_whole(tmp_path: Path) -> None:
+    path = tmp_path / "data.mdb"
+    grown(path, 0)
+    data = bytearray(path.read_bytes())
+    (page_bytes,) = struct.unpack_from("=I", data, PAGE_BYTES_AT)
+    for page in range(2 * page_bytes, len(data), page_bytes):
+        data[page + 16 : page + 18] = b"\xff\xff"  # where its first row is
+    path.write_bytes(data)
     assert is_cut_off(path)
 
 
