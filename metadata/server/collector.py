@@ -221,7 +221,7 @@ class Collector:
         listing.blocks, listing.place = reply.blocks, reply.place
 
     def _give_up(self, listing: _Listing, error: FsError) -> None:
-        log.info("a chunk server does not list its blocks", server=listing.record.server, reason=str(error))
+        log.info("the sweep of a chunk server is put off", server=listing.record.server, reason=str(error))
         self._left_bytes[listing.record.server] = listing.told_bytes
         listing.ended = True
 

@@ -70,6 +70,25 @@ async def test_a_member_that_always_restarts_collects(autojump_clock: MockClock,
     assert made.shortest_epoch_s() >= GC_INTERVAL_S
 
 
+async def test_what_a_full_log_has_not_taken_is_listed_again(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made = Littered()
+    collector = Collector(made.leading, made.machine, made.fleet, made.call_server, interval_s=GC_INTERVAL_S)
+    propose = made.leading.propose
+
+    async def full(kind: CommandKind, body: msgspec.Struct) -> None:
+        if kind is CommandKind.ADOPT_BLOCKS:
+            raise FsError(Code.MEMBER_FULL)
+        await propose(kind, body)
+
+    for proposing, left in (full, 1), (propose, 0):
+        monkeypatch.setattr(made.leading, "propose", proposing)
+        for _ in range(6):
+            await collector.round()
+        assert [len(store.live()) for store in made.reals] == [left] * 3
+
+
 async def test_a_server_that_is_away_does_not_hold_up_the_others(autojump_clock: MockClock) -> None:
     made, disk = Littered(), FaultDisk()
     while trio.current_time() < 12 * GC_INTERVAL_S:
