@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -92,6 +93,19 @@ async def test_kill_and_start_again(cluster: Path) -> None:
     assert b"statistics: " in said and b"store_touched 0" in said and b"healing_touched 0" in said
     assert b"Traceback" not in said
     assert lock_holder(cluster.parent / "storage-1" / "lock") is None
+
+
+def test_it_tells_the_watchdog_again_and_again(cluster: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also while no leader answers. Else systemd would end each chunk server after half a minute."""
+    monkeypatch.setenv("NOTIFY_SOCKET", str(cluster.with_name("notify")))
+    monkeypatch.setenv("WATCHDOG_USEC", "100000")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(os.environ["NOTIFY_SOCKET"])
+        manager.settimeout(20)
+        with running(cluster):
+            while not manager.recv(500).startswith(b"READY=1"):
+                pass
+            assert [manager.recv(500) for _ in range(3)] == [b"WATCHDOG=1"] * 3
 
 
 async def test_a_second_server_on_the_same_data(cluster: Path) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from node.wire.limits import SESSION_RENEW_S
-from tests.harness import Cluster, cluster, need_fuse, stopped, wait_for, write_synced, write_whole_blocks
+from tests.harness import LONG, Cluster, cluster, need_fuse, stopped, wait_for, write_synced, write_whole_blocks
 
 DATA = os.urandom(12 << 20)  # blocks for each of two servers
 
@@ -104,6 +104,23 @@ def test_a_mount_does_not_go_on_with_a_state_that_was_put_back(tmp_path: Path, m
                 wait_for(lambda: os.pread(cached.fileno(), 100, 0) != b"mine", 2, "the pages to go")
         made.command("umount", old)
         assert not os.path.ismount(old)
+
+
+@pytest.mark.skipif(not LONG, reason="a drain takes a quarter of a minute")
+def test_a_state_that_is_put_back_finds_what_has_moved_since(tmp_path: Path) -> None:
+    need_fuse()
+    with cluster(tmp_path / "data", servers=2, replicas=1) as made:
+        store(made, tmp_path / "mnt")
+        shutil.copytree(made.directory / "metadata-1", tmp_path / "backup")
+        made.up()
+        assert made.command("server", "drain", made.directory, "storage-2").returncode == 0
+        made.down()
+        shutil.rmtree(made.directory / "metadata-1")
+        (tmp_path / "backup").rename(made.directory / "metadata-1")
+        made.up()
+        wait_for(lambda: "the state is of a backup" in made.log("metadata-1"), 60, "a later table")
+        assert (made.mount(tmp_path / "mnt") / "film").read_bytes() == DATA
+        write_whole_blocks(tmp_path / "mnt" / "more", DATA[::-1])
 
 
 def test_a_cluster_is_not_healthy_while_the_only_copies_are_gone(tmp_path: Path) -> None:

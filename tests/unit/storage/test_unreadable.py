@@ -316,6 +316,34 @@ def test_a_process_that_lacks_something_condemns_no_block(monkeypatch: pytest.Mo
     assert scrubber.step()
 
 
+@pytest.mark.parametrize("met_by", ["scrub", "compaction"])
+def test_nor_one_whose_record_is_bad(monkeypatch: pytest.MonkeyPatch, met_by: str) -> None:
+    """It is read a second time then, without that."""
+    disk = FaultDisk()
+    store = open_store(disk, quarantine_s=0)
+    only, *others = fill(store, 60)
+    data, segments = read(store, only), store.journal.segments
+    verified, refused = segments.verified, []
+
+    def short_once(*arguments: Any) -> Any:
+        if not refused:
+            refused.append(arguments)
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        return verified(*arguments)
+
+    monkeypatch.setattr(segments, "verified", short_once)
+    if met_by == "scrub":
+        disk.flip(segment_name(1), 8 * (store.locate(only).offset - 20))
+        scrub(store)
+    else:
+        monkeypatch.setattr(segments, "payload", lambda *_: None)
+        assert not any(commit(store, *[delete(name, 1) for name in others]))
+        cleaner, _ = cleaner_of(store)
+        for _ in range(2):
+            clean(store, cleaner)
+    assert refused and not store.corrupt_count and store.locate(only).segment > 1 and read(store, only) == data
+
+
 def test_a_full_disk_does_not_end_a_scrub_that_mends() -> None:
     disk = FaultDisk()
     store = open_store(disk)

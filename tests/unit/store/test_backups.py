@@ -137,6 +137,19 @@ async def test_a_long_log_is_replayed_in_short_turns(
         assert made[1].statistics()["state_commits"] >= 5
 
 
+async def test_damage_that_keeps_a_backup_from_being_made_does_not_cost_the_old_one(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    async with world(tmp_path, 1, trailing=5) as made:
+        session = await at_rest(made, 1)
+        with mock.patch("node.host.lmdbrows.copy", side_effect=lmdb.PageNotFoundError("page 7")):
+            with mock.patch.object(made.parts(1).backups, "_renew_s", 0), trio.fail_after(30):
+                await made.running[1].ended.wait()
+        assert backups(made) and "makes the state anew" in repr(made.running[1].disk_error)
+        await made.start(1)
+        assert await has(session, NAME, b"39")
+
+
 async def test_damage_that_nobody_meets_does_not_get_into_the_next_backup(
     tmp_path: Path, autojump_clock: object
 ) -> None:

@@ -312,6 +312,26 @@ def test_keys_that_do_not_rise_replace_nothing(tmp_path: Path) -> None:
     engine.close()
 
 
+def test_what_reads_back_differently_replaces_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with closing(LmdbEngine(RealDisk(), f"{tmp_path}/state")) as engine:
+        engine.replace([(b"key", b"old")])
+        before = set(tmp_path.glob("state/*"))
+        with monkeypatch.context() as patch, pytest.raises(FsError, match="reads back differently"):
+            patch.setattr("node.host.lmdbrows.stored", lambda key, value: value + b"torn")
+            engine.replace([(b"key", b"new")])
+        assert engine.get(b"key") == b"old" and set(tmp_path.glob("state/*")) == before
+        engine.replace([(b"key", b"new")])
+
+
+def test_a_copy_does_not_take_the_last_room(tmp_path: Path) -> None:
+    disk = SmallDisk()
+    with closing(LmdbEngine(disk, f"{tmp_path}/state")) as engine:
+        disk.room = MIB
+        with pytest.raises(FsError) as refused, engine.copying():
+            pass
+        assert refused.value.code is Code.NO_SPACE
+
+
 def test_a_pointer_to_nothing_is_refused(tmp_path: Path) -> None:
     LmdbEngine(RealDisk(), f"{tmp_path}/state").close()
     (tmp_path / "state" / "CURRENT").write_bytes(b"7\n")
@@ -361,9 +381,11 @@ def test_a_beginning_that_was_interrupted_is_begun_anew(tmp_path: Path) -> None:
     LmdbEngine(RealDisk(), f"{tmp_path}/state").close()
 
 
-def test_a_file_that_is_no_state_is_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize("killed", [False, True])
+def test_a_file_that_is_no_state_is_refused(tmp_path: Path, killed: bool) -> None:
     LmdbEngine(RealDisk(), f"{tmp_path}/state").close()
     path = tmp_path / "state" / "state-00000001.mdb"
+    assert not killed or unseal(path)
     path.write_bytes(b"\xff" * path.stat().st_size)
     with pytest.raises(FsError) as caught:
         LmdbEngine(RealDisk(), f"{tmp_path}/state")

@@ -188,6 +188,34 @@ def test_the_state_of_the_only_member_tells_that_the_log_has_lost_its_end() -> N
     reconcile(reopen(disk), SnapshotMeta(12, 2, ConfState((1,))), own=2)  # a newcomer has it from member 1
 
 
+def test_a_damaged_log_of_the_only_member_begins_anew_only_behind_all_that_it_has_lost() -> None:
+    disk = two_lives()
+    first = segment_path("/log", segment_numbers(disk, "/log")[-2])
+    disk.write(first, disk.read(first).replace(b"x" * 100, b"y" * 100))
+    log = reopen(disk, sole_voter=False)
+    with pytest.raises(FsError, match="lost its end"):
+        reconcile(log, SnapshotMeta(9, 2, ConfState((1,))), own=1)
+    reconcile(log, SnapshotMeta(10, 2, ConfState((1,))), own=1)
+    assert not log.damaged and log.first_index() == 11
+
+
+@pytest.mark.parametrize("count", [0, 3])
+def test_a_segment_of_another_history_is_loss(count: int) -> None:
+    """Each is legible, and the older one as long as the newer one says. But it ends with other entries."""
+    disks = FaultDisk(), FaultDisk()
+    for term, disk in enumerate(disks, 1):
+        LogStore.create(disk, "/log", cluster_id=CLUSTER, conf=CONF)
+        for first, last in (1, 3), (4, 3 + count):
+            log = reopen(disk)
+            log.append(HardState(term, 1), [Entry(index, term, 0, b"x") for index in range(first, last + 1)])
+            log.close()
+    older = segment_path("/log", segment_numbers(disks[0], "/log")[-2])
+    disks[1].write(older, disks[0].read(older))
+    with pytest.raises(Damaged):
+        reopen(disks[1])
+    assert reopen(disks[1], sole_voter=False).lost == (2, 3 + count)
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_what_a_member_without_its_state_lets_go_of_does_not_come_back(seed: int) -> None:
     """Else it would vote as if it still had what it has acknowledged."""
