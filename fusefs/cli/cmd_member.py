@@ -119,11 +119,11 @@ def recover(context: click.Context, cluster: str, name: str, key: Path | None, l
         raise UsageError("this gives all other members up, with what only they know: say --others-are-lost")
     answers = trio.run(ask_all, config, keys)
     leader = answers.leader
-    if leader is not None and leader.status.name != name:
+    others = [other for other, answer in answers.members.items() if other != name and not isinstance(answer, FsError)]
+    if others and leader is not None:
         raise Failure(f"{leader.status.name} leads: remove members that are lost with `fusefs member remove`")
-    for other, answer in sorted(answers.members.items()):
-        if other != name and not isinstance(answer, FsError):  # the survivor knows only whom it reaches itself
-            raise Failure(f"{other} {ANSWERS_TOO}")
+    if others:  # the survivor knows only whom it reaches itself
+        raise Failure(f"{min(others)} {ANSWERS_TOO}")
     only = msgspec.structs.replace(config, members=(survivor,))
     with Progress(f"waiting for {name} to lead"):
         _ask(only, path, key, ChangeMembers("recover", name))

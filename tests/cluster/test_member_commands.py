@@ -196,6 +196,8 @@ def test_one_member_goes_on_where_the_others_are_lost(three: Cluster, tmp_path: 
     write_synced(mount / "photograph", "the only copy")
     assert "--others-are-lost" in member(three, "recover", survivor, code=2)
     assert "leads" in member(three, "recover", survivor, "--others-are-lost", code=1)
+    leader = three.elected()
+    assert f"{leader} leads" in member(three, "recover", leader, "--others-are-lost", code=1)
     wait_for(lambda: not rows(three)[survivor]["lag"], 60, "it to have everything")
     lost = {name: pid for name, pid in three.server_pids().items() if name in rows(three).keys() - {survivor}}
     three.kill(*lost.values())
