@@ -127,7 +127,7 @@ def _prepare(source: str, target: str) -> tuple[Path, _Source, int, str]:
     the target's name."""
     parent, name = os.path.split(target.rstrip("/"))
     parent = os.path.realpath(parent or ".")  # a link may lead to another filesystem, whose numbers mean nothing here
-    mounts = [mount_of(source, source), mount_of(parent, target)]
+    mounts = [mount_of(source, source), mount_of(target if os.path.ismount(target) else parent, target)]
     for mount in mounts:
         if mount.owner not in (0, os.geteuid()):  # it may name any cluster, and tell the numbers of any files there
             raise Failure(f"{mount.path} was mounted by user {mount.owner}: clone on a mount of your own, or of root's")

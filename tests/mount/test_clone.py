@@ -90,6 +90,7 @@ def test_what_cannot_be_cloned(volume: Cluster, work: Path, tmp_path: Path) -> N
     (work / "d").mkdir()
     (work / "f").write_text("data")
     assert "exists" in refused("clone", work / "f", work / "d", code=1)
+    assert f"{work.parent} exists" in refused("clone", work / "f", work.parent, code=1), "as cp takes a mount point"
     assert "no such file" in refused("clone", work / "nothing", work / "g", code=6)
     assert "no such file" in refused("clone", work / "f", work / "nowhere" / "g", code=6)
     assert "not on a fusefs mount" in refused("clone", work / "f", tmp_path / "g", code=1)
