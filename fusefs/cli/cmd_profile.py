@@ -51,7 +51,12 @@ def profile(context: click.Context, mnt: str) -> None:
         raise Failure(f"the process that serves {path} left no trace on this host")
     output = output_of(context)
     if sys.stdout.isatty() and not output.as_json:
-        _follow(state.socket_path)
+        try:
+            _follow(state.socket_path)
+        except FsError:
+            if table.mounted_at(path) == entry:
+                raise
+            output.line(f"{path} is no longer mounted")
         return
     seen = read_profile(state.socket_path)
     output.document(document_of(seen))

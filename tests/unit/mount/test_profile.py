@@ -6,6 +6,7 @@ import os
 import resource
 import socket
 import stat
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -152,3 +153,20 @@ def test_the_panel_spells_out_any_name(monkeypatch: pytest.MonkeyPatch, capsys: 
     monkeypatch.setattr("fusefs.cli.cmd_profile.PAUSE_S", 0)
     _follow(Path())
     assert r"/[/x]\x1b[2J" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("unmounted", [True, False])
+def test_the_panel_ends_with_its_mount_and_fails_where_that_only_does_not_answer(
+    unmounted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ours = table.Mount(str(tmp_path), "0:57", table.FUSE_TYPE, f"{tmp_path}/cluster.toml", owner=os.geteuid())
+    answers = [MountProfile(ours.path, 1.0, {}, {}), FsError(Code.UNREACHABLE, "no socket")]
+    monkeypatch.setattr(table, "mounted_at", Mock(side_effect=[ours, None if unmounted else ours]))
+    monkeypatch.setattr(table, "places_of", lambda *_: [ours.path])
+    monkeypatch.setattr("fusefs.cli.cmd_profile.find_state", Mock())
+    monkeypatch.setattr("fusefs.cli.cmd_profile.read_profile", Mock(side_effect=answers))
+    monkeypatch.setattr("fusefs.cli.cmd_profile.PAUSE_S", 0)
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    with nullcontext() if unmounted else pytest.raises(FsError, match="no socket"):
+        cli.main(["profile", ours.path], standalone_mode=False)
+    assert ("is no longer mounted" in capsys.readouterr().out) == unmounted
