@@ -101,7 +101,7 @@ def _end_living(mount: LocalMount, output: Output) -> None:
     try:
         unmount(mount, insist=True)
     except MountedElsewhere as error:
-        output.warning(f"{error.message}, or now")
+        output.warning(error.message)
         detach(mount)
     except Busy:  # also where another has detached it since: its process needs the servers until it has ended
         output.warning(f"{mount.path} is busy ({users(mount)}): flushing, then detaching it from them")

@@ -201,8 +201,9 @@ def unmount(mount: LocalMount, *, insist: bool = False) -> None:
     elif places:
         raise Failure(f"{mount.path} was moved or covered meanwhile: it is still mounted on {places[0]}")
     elif keeper:
+        then = "flushing, then ending it there too" if insist else "it is served, and flushed, until that ends"
         raise MountedElsewhere(f"{mount.path} is unmounted here, but {keeper} has it still, in a container or another "
-                               "mount namespace: it is served, and flushed, until that ends")
+                               f"mount namespace: {then}")
     else:
         if insist:
             process.terminate()
