@@ -565,6 +565,15 @@ def test_a_dead_mount_point_is_replaced(running: Cluster, tmp_path: Path) -> Non
     assert not is_mounted(mount), "nothing is left underneath"
 
 
+def test_umount_clears_a_dead_mount_away_and_does_not_call_it_flushed(running: Cluster, tmp_path: Path) -> None:
+    need_fuse()
+    mount = running.mount(tmp_path / "mnt")
+    (state,) = (running.directory / "run").glob("mount-*.pid")
+    running.kill(int(state.read_text()))
+    assert "was dead" in refused("umount", mount, code=1)
+    assert not is_mounted(mount)
+
+
 def test_umount_of_what_is_none_of_ours(tmp_path: Path) -> None:
     assert "not a fusefs mount" in refused("umount", tmp_path, code=1)
     assert "not a fusefs mount" in refused("umount", "/proc", code=1)

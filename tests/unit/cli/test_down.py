@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import threading
 from pathlib import Path
@@ -123,6 +124,17 @@ def test_the_helper_of_umount_warns_too_but_reads_no_file_that_another_user_name
     monkeypatch.setattr(unmounting, "unmount", lambda _: None)
     umount_helper.run([str(tmp_path)])
     assert (layout.start_command("storage-1") in capsys.readouterr().err) == own
+
+
+@pytest.mark.parametrize("failure", [None, Failure("it is busy")])
+def test_a_mount_whose_process_is_not_found_is_not_called_flushed_where_its_sync_fails(
+    failure: Failure | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fusefs.mount.syncing.sync", Mock(side_effect=OSError(errno.EIO, "it was lost")))
+    said = f"{failure.message if failure else 'is unmounted'}.* cannot be said that everything was flushed.*was lost"
+    with pytest.raises(Failure, match=said), unmounting.synced(unmounting.LocalMount("/there", "0:0", "", None)):
+        if failure:
+            raise failure
 
 
 def test_a_server_in_another_container_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

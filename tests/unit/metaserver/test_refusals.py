@@ -59,6 +59,15 @@ async def test_no_learner_is_promoted_that_has_died(
             await made.call(1, api.ChangeMembers("promote", "metadata-2"))
 
 
+async def test_no_member_is_added_with_the_name_or_an_address_of_another(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    async with world(tmp_path) as made:
+        for name, address, peers in ((1, 2, 2), (2, 1, 2), (2, 2, 1)):
+            with pytest.raises(FsError, match="metadata-1 .*already"):
+                await made.ask(api.ChangeMembers("add", f"metadata-{name}", f"ipc://m{address}", f"ipc://p{peers}"))
+
+
 async def test_a_learner_is_not_ready_while_nobody_leads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
 ) -> None:
