@@ -15,7 +15,7 @@ from fusefs.cli.create import public_key_for
 from fusefs.cli.layout import SERVER_PREFIX, Layout, layout_of
 from fusefs.cli.leading import ask_leader
 from fusefs.cli.options import as_size, as_text, client_keys, key_option, with_json
-from fusefs.cli.output import Failure, Output, missing_copies
+from fusefs.cli.output import Failure, Output, count, missing_copies
 from fusefs.cli.query import ask_all
 from fusefs.cli.rewriting import about_process, check_address, check_name, listeners, open_cluster, stop
 from fusefs.cli.rows import too_few_servers
@@ -210,7 +210,7 @@ def _print(output: Output, reply: HealingReply, rows: list[dict[str, Any]]) -> N
     heads = ("ID", "SERVER", "STATE", "ALIVE", "GROUPS", "TARGET", "USED", "CAPACITY", "BLOCKS", "ADDRESS")
     output.table(heads, map(_cells, rows))
     if reply.changing or reply.waiting:
-        output.line(f"{reply.changing} groups are changing, {reply.waiting} more will move")
+        output.line(f"{count(reply.changing, 'group is', 'groups are')} changing, {reply.waiting} more will move")
     if reply.stuck:
         output.line(stuck_text(reply.stuck))
     if reply.under_replicated_blocks:
