@@ -69,7 +69,7 @@ class Healer:
         self._reports = 0
         self._earlier: dict[str, float] = {}  # the totals when this leadership began
         self._damaged: dict[int, tuple[list[GroupDigest], list[bytes]]] = {}  # by server: of groups; blocks
-        self._tardy: set[int] = set()  # servers that have not said in time what is damaged
+        self._tardy: dict[int, list[GroupDigest]] = {}  # servers that have not said in time what is damaged in these
         self._tasks = Tasks()
         self._operator = trio.Lock()  # what one command has proposed is applied before the next is checked
         self.healing = Healing(0, 0.0, noout_s=noout_s)
@@ -166,30 +166,32 @@ class Healer:
                 if record.server in unreached:
                     nursery.start_soon(try_one, record)
                 elif record.server in self._tardy and fleet.alive(record.server):
-                    nursery.start_soon(self._list_damaged, record)
+                    nursery.start_soon(self._list_damaged, record, self._tardy[record.server])
 
     async def _damaged_on(self, record: ServerRecord, digests: list[GroupDigest]) -> list[bytes]:
         """Damaged copies of a server, as far as it names them. A large store has to look for long, so it is asked only
         when their groups have changed."""
+        if record.server in self._tardy:
+            self._tardy[record.server] = digests
+        elif digests and digests != self._damaged.get(record.server, ([], []))[0]:
+            await self._list_damaged(record, digests)
         known, blocks = self._damaged.pop(record.server, ([], []))
-        if digests and digests != known:
-            if record.server in self._tardy or (listed := await self._list_damaged(record)) is None:
-                return []
-            blocks = [found.block for found in listed.blocks]
-        self._damaged[record.server] = digests, blocks if digests else []
-        return self._damaged[record.server][1]
+        if known != digests:
+            return []
+        self._damaged[record.server] = known, blocks
+        return blocks
 
-    async def _list_damaged(self, record: ServerRecord) -> ListBlocksReply | None:
-        """None where the server does not say it."""
+    async def _list_damaged(self, record: ServerRecord, digests: list[GroupDigest]) -> None:
+        """Note what the server names, if it does. That holds while its groups with damage are as ``digests`` say."""
         try:
             listed: ListBlocksReply = await self._call(record, ListDamaged(HEAL_DAMAGED_MAX), timeout_s=HEAL_CALL_S)
         except FsError as error:
             log.info("a chunk server does not say what is damaged", server=record.server, reason=str(error))
             if error.code is Code.TIMEOUT:
-                self._tardy.add(record.server)
-            return None
-        self._tardy.discard(record.server)
-        return listed
+                self._tardy.setdefault(record.server, digests)
+            return
+        self._tardy.pop(record.server, None)
+        self._damaged[record.server] = digests, [found.block for found in listed.blocks] if digests else []
 
     def _needless(self, blocks: Sequence[bytes], count: int) -> Counter[int]:
         """How many of these no file depends on, by group."""

@@ -67,6 +67,20 @@ async def test_a_list_of_damage_that_does_not_come_holds_up_one_round() -> None:
     assert asked.healer.healing.census.current(1) and not asked.fleet.unreached()
 
 
+async def test_a_list_of_damage_that_comes_beside_the_rounds_is_used() -> None:
+    """It takes about as long as is waited for it, so that it would not come again."""
+    asked = Asked()
+    for blocks, damaged in ((0, 0), (1, 1)):  # but not where its group has changed since
+        asked.failing = {ListDamaged}
+        asked.blocks += 1
+        assert await asked.damaged() == 1
+        asked.failing = set()
+        await asked.healer.try_unreached()
+        asked.failing = {ListDamaged}
+        asked.blocks += blocks
+        assert await asked.damaged() == damaged
+
+
 async def test_damage_is_listed_again_only_when_its_group_has_changed() -> None:
     asked = Asked()
     assert [await asked.damaged() for _ in range(3)] == [0, 0, 0] and asked.listed == 1
