@@ -152,6 +152,8 @@ def _follow(path: Path) -> None:
             while True:
                 time.sleep(PAUSE_S)
                 now = read_profile(path)
+                if now.elapsed_s < before.elapsed_s:  # mounted again meanwhile: that one counts from 0
+                    before = MountProfile(now.mount, 0.0, {}, {})
                 live.update(_panel(now, before), refresh=True)
                 before = now
     except KeyboardInterrupt:

@@ -170,3 +170,14 @@ def test_the_panel_ends_with_its_mount_and_fails_where_that_only_does_not_answer
     with nullcontext() if unmounted else pytest.raises(FsError, match="no socket"):
         cli.main(["profile", ours.path], standalone_mode=False)
     assert ("is no longer mounted" in capsys.readouterr().out) == unmounted
+
+
+def test_the_panel_begins_anew_with_the_next_mount_at_its_place(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    old = MountProfile("/mnt", 100.0, {"read": OperationProfile(count=5000, bytes=1 << 30)}, {})
+    new = MountProfile("/mnt", 0.5, {"read": OperationProfile(count=7, bytes=1024)}, {})
+    monkeypatch.setattr("fusefs.cli.cmd_profile.read_profile", Mock(side_effect=[old, new, KeyboardInterrupt]))
+    monkeypatch.setattr("fusefs.cli.cmd_profile.PAUSE_S", 0)
+    _follow(Path())
+    assert {"7", "14.0", "2KiB"} <= set(capsys.readouterr().out.split())
