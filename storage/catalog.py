@@ -24,7 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from node.host import lmdbrows
-from node.host.lmdbfile import allocate_lock, is_cut_off, read_through
+from node.host.lmdbfile import allocate_lock, is_cut_off, is_deranged, read_through
 from node.host.seal import seal, unseal
 from node.wire.errors import FatalDiskError
 from node.wire.limits import CATALOG_MAP_BYTES
@@ -221,8 +221,8 @@ class LmdbCatalog:
         data = self._directory / "data.mdb"
         try:
             read_through(data, self._directory / "lock.mdb")
-            if not unseal(data) or data.exists() and is_cut_off(data):
-                raise lmdb.CorruptedError("changed while nobody had it open, or cut off")
+            if not unseal(data) or data.exists() and (is_cut_off(data) or is_deranged(data)):
+                raise lmdb.CorruptedError("changed while nobody had it open, cut off, or its pages do not fit")
         except OSError as error:
             if error.errno != errno.EIO:
                 raise

@@ -34,7 +34,7 @@ from metadata.state.tables import KEY_BYTES_MAX
 from metadata.store.disk import Disk, prepare_file, publish_file, read_file, remove_large, write_error, write_file
 from node.host import lmdbrows
 from node.host.disk import PASSING
-from node.host.lmdbfile import allocate_lock, is_cut_off, read_through
+from node.host.lmdbfile import allocate_lock, is_cut_off, is_deranged, read_through
 from node.host.seal import is_as_sealed, seal, seal_path, unseal, write_seal
 from node.host.units import format_size
 from node.wire.errors import Code, FatalDiskError, FsError
@@ -165,6 +165,8 @@ def _check(file: Path, *, doubtful: bool) -> None:
             raise FsError(Code.STATE_DAMAGED, f"{file}: the state has lost its end")
         if not unseal(file):
             raise FsError(Code.STATE_DAMAGED, f"{file}: the state has changed since this member stopped{hint}")
+        if not doubtful and is_deranged(file):
+            raise FsError(Code.STATE_DAMAGED, f"{file}: the state is damaged: its pages do not fit together")
     except OSError as error:
         if error.errno != errno.EIO:
             raise

@@ -1,4 +1,4 @@
-"""A file of LMDB that is short is whole, or it is not: its list of free pages tells."""
+"""A file of LMDB is whole, or it is not: its list of free pages tells of a short one, and all pages must fit."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ import lmdb
 import pytest
 
 from node.host.exitcodes import UsageError
-from node.host.lmdbfile import allocate_lock, check_machine, is_cut_off
+from node.host.lmdbfile import allocate_lock, check_machine, is_cut_off, is_deranged
 
 PAGE_BYTES = 4096
-PAGE_BYTES_AT, LAST_PAGE_AT = 40, 136  # in a meta page
+PAGE_BYTES_AT, FREE_ROOT_AT, LAST_PAGE_AT = 40, 80, 136  # in a meta page
 
 
 def grown(path: Path, seed: int) -> int:
@@ -44,7 +44,7 @@ def test_a_short_file_is_whole_where_only_free_pages_are_missing(tmp_path: Path,
     path = tmp_path / "data.mdb"
     said = grown(path, seed)
     length = path.stat().st_size
-    assert length < said and not is_cut_off(path)
+    assert length < said and not is_cut_off(path) and not is_deranged(path)
     os.truncate(path, said)
     assert not is_cut_off(path)
     for part in (0.5, 0.1, 0.0):
@@ -74,7 +74,7 @@ def test_a_list_of_free_pages_that_is_a_tree_with_large_rows(tmp_path: Path) -> 
         put(b"last", 0)
         put(b"other", 0)
     os.truncate(path, length + 100 * page_bytes)
-    assert not is_cut_off(path)
+    assert not is_cut_off(path) and not is_deranged(path)
     os.truncate(path, 50 * page_bytes)
     assert is_cut_off(path)
 
@@ -106,6 +106,21 @@ def test_a_short_file_whose_list_of_free_pages_is_damaged_is_not_whole(tmp_path:
     assert is_cut_off(path)
 
 
+def test_a_page_that_is_in_use_and_listed_as_free_is_noticed(tmp_path: Path) -> None:
+    """As by an earlier list, which is still in the file. LMDB would write over it."""
+    path = tmp_path / "data.mdb"
+    with lmdb.open(str(path), subdir=False, sync=False) as environment:
+        page_bytes = environment.stat()["psize"]
+        for number in range(10):  # the last one writes the first meta page
+            with environment.begin(write=True) as transaction:
+                transaction.put(b"%d" % number, b"value")
+    assert not is_deranged(path)
+    data = bytearray(path.read_bytes())
+    data[FREE_ROOT_AT : FREE_ROOT_AT + 8] = data[page_bytes + FREE_ROOT_AT :][:8]
+    path.write_bytes(data)
+    assert is_deranged(path)
+
+
 def test_a_python_of_32_bits_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     check_machine()
     monkeypatch.setattr(sys, "maxsize", (1 << 31) - 1)
@@ -116,7 +131,7 @@ def test_a_python_of_32_bits_is_refused(monkeypatch: pytest.MonkeyPatch) -> None
 def test_what_is_no_lmdb_file_is_for_lmdb_to_refuse(tmp_path: Path) -> None:
     path = tmp_path / "data.mdb"
     path.write_bytes(b"x" * 3 * PAGE_BYTES)
-    assert not is_cut_off(path)
+    assert not is_cut_off(path) and not is_deranged(path)
 
 
 def test_a_filesystem_without_shared_mappings_is_named_as_the_reason(tmp_path: Path) -> None:

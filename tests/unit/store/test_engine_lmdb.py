@@ -420,6 +420,7 @@ def test_what_was_found_damaged_is_not_opened_again(tmp_path: Path, monkeypatch:
     length = path.stat().st_size
     os.truncate(path, 3 * min(PAGESIZE, 32768))
     os.truncate(path, length)  # zeros, as a file system may leave them
+    monkeypatch.setattr("node.host.lmdbfile.SEALED_BYTES_MAX", 0)  # too large to be looked through at a start
     with pytest.raises(FatalDiskError):
         engine = LmdbEngine(RealDisk(), f"{tmp_path}/state")
         engine.range(b"\0", b"\xff")
