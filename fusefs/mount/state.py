@@ -198,7 +198,7 @@ class MountState:
     def info(self) -> MountInfo | None:
         try:
             return msgspec.json.decode(_read(self.info_path) or b"", type=MountInfo)
-        except msgspec.MsgspecError:
+        except (msgspec.MsgspecError, UnicodeDecodeError):
             return None
 
     def leave_failure(self, text: str) -> None:

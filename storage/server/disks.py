@@ -31,7 +31,7 @@ def check_mounted(segments: Path, note: Path, identity: bytes, device: Callable[
     except OSError:
         return
     apart = device(segments) != device(note.parent)
-    if not apart and note.exists() and note.read_text() != identity.hex():
+    if not apart and note.exists() and note.read_text(errors="replace") != identity.hex():
         raise FsError(
             Code.STATE_DIFFERS,
             f"{segments} does not hold the blocks that were there, on a filesystem of its own: is its disk not "

@@ -305,6 +305,12 @@ def test_what_any_user_may_mount_or_leave_behind_does_no_harm(tmp_path: Path) ->
     assert state.take_failure() is None and state.info() is None
 
 
+def test_a_description_of_a_mount_that_is_no_text_is_none(tmp_path: Path) -> None:
+    state = MountState(tmp_path, "mount-m")
+    state.info_path.write_bytes(b'{"mount":"/\xed","cluster":"/c.toml","log":""}')
+    assert state.info() is None
+
+
 def test_no_source_keeps_other_mounts_from_being_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(3000):
         (tmp_path / str(number)).symlink_to(str(number + 1))
