@@ -28,7 +28,7 @@ _HEADER = struct.Struct("=QHHHH")  # number, pad, flags, lower, upper; in an ove
 _TREE = struct.Struct("=IHHQQQQQ")  # page size (in the first tree), flags, depth, pages of three kinds, entries, root
 _META = struct.Struct("=IIQQ")  # magic, version, address, size of the map; then two trees, last page, transaction
 _ENDING = struct.Struct("=QQ")
-_NODE = struct.Struct("=HHHH")  # length of the data (two halves), flags, length of the key
+_NODE = struct.Struct("=IHH")  # length of the data, flags, length of the key
 _NUMBER = struct.Struct("=Q")
 _MAGIC, _VERSION = 0xBEEFC0DE, 1
 _OVERFLOW_PAGES = struct.Struct("=12xI")
@@ -233,5 +233,5 @@ class _Walk:
 
 def _node(page: bytes, at: int) -> tuple[int, int, int]:
     """Return the length of a row's data, its flags, and where the data begin. In a branch the first two are a page."""
-    low, high, kind, key_bytes = _NODE.unpack_from(page, at)
-    return low | high << 16, kind, at + _NODE.size + key_bytes
+    size, kind, key_bytes = _NODE.unpack_from(page, at)
+    return size, kind, at + _NODE.size + key_bytes

@@ -14,6 +14,7 @@ from unittest import mock
 import lmdb
 import pytest
 
+from node.host import lmdbfile
 from node.host.exitcodes import UsageError
 from node.host.lmdbfile import allocate_lock, check_machine, is_cut_off, is_deranged
 
@@ -119,6 +120,12 @@ def test_a_page_that_is_in_use_and_listed_as_free_is_noticed(tmp_path: Path) -> 
     data[FREE_ROOT_AT : FREE_ROOT_AT + 8] = data[page_bytes + FREE_ROOT_AT :][:8]
     path.write_bytes(data)
     assert is_deranged(path)
+
+
+def test_the_length_of_a_row_is_read_right_on_a_big_endian_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    """LMDB has its high half first there. Else each file with a branch or a large row would seem damaged."""
+    monkeypatch.setattr(lmdbfile, "_NODE", struct.Struct(lmdbfile._NODE.format.replace("=", ">")))
+    assert lmdbfile._node(bytes.fromhex("0001 0002 0001 0003"), 0) == (0x10002, 1, 11)
 
 
 def test_a_python_of_32_bits_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
