@@ -145,7 +145,7 @@ def _metas(descriptor: int) -> list[_Meta]:
 
 def _are_a_pair(metas: list[_Meta]) -> bool:
     """Commits write them in turn, the even ones the first. With another number LMDB would go back by a commit."""
-    if len(metas) != 2:
+    if len(metas) != 2 or not metas[0].page_bytes:  # the latter: the first was read twice
         return False
     even, odd = (meta.transaction for meta in metas)
     in_turn = even % 2 == 0 and abs(even - odd) == 1 or even == odd == 0

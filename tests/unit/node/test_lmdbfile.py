@@ -122,6 +122,17 @@ def test_a_page_that_is_in_use_and_listed_as_free_is_noticed(tmp_path: Path) -> 
     assert is_deranged(path)
 
 
+def test_pages_of_no_length_are_noticed(tmp_path: Path) -> None:
+    """One bit makes that, and the first meta page seems to be the second too. Older versions of LMDB divide by it."""
+    path = tmp_path / "data.mdb"
+    with lmdb.open(str(path), subdir=False) as environment, environment.begin(write=True) as transaction:
+        transaction.put(b"key", b"value")
+    data = bytearray(path.read_bytes())
+    struct.pack_into("=I", data, PAGE_BYTES_AT, 0)
+    path.write_bytes(data)
+    assert is_deranged(path)
+
+
 def test_the_length_of_a_row_is_read_right_on_a_big_endian_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """LMDB has its high half first there. Else each file with a branch or a large row would seem damaged."""
     monkeypatch.setattr(lmdbfile, "_NODE", struct.Struct(lmdbfile._NODE.format.replace("=", ">")))
