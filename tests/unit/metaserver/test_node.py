@@ -16,6 +16,7 @@ from metadata.raft.messages import (
     ConfChange, ConfChangeItem, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Kind, Message, SnapshotMeta,
 )
 from metadata.raft.state import Config
+from metadata.server.alone import go_on_alone
 from metadata.server.node import Hooks, Node
 from metadata.server.stable import Stable
 from metadata.server.trail import Trail
@@ -269,3 +270,39 @@ def test_large_entries_stay_in_the_log_until_the_state_has_them(start: Callable[
     one.node.turn(one.node.ticker.next_s)
     one.stable.maintain(60.0)
     assert (one.store.first_index(), one.store.last_index()) == (3, 3)
+
+
+@pytest.mark.parametrize("kind", [Kind.VOTE, Kind.APPEND, Kind.SNAPSHOT])
+def test_nothing_is_promised_before_it_is_synced(start: Callable[..., One], kind: Kind) -> None:
+    one, ahead, unsynced = start(), start("ahead"), []
+    ahead.hear(Kind.APPEND, entries=(*FIRST, ADDED), commit=3)
+    one.hear(Kind.APPEND, entries=FIRST[:1])
+    one.hooks.send = lambda messages: unsynced.append(one.store.statistics()["unsynced_bytes"])
+    if kind == Kind.SNAPSHOT:
+        one.hear(kind, snapshot=one.receive(ahead))
+    elif kind == Kind.APPEND:
+        one.hear(kind, log_term=1, index=1, entries=FIRST[1:])
+    else:
+        one.node.core.leader = 0  # else nobody gets a vote
+        one.hear(kind, 2, log_term=1, index=1)
+    assert unsynced == [0]
+
+
+def test_going_on_alone_is_synced_before_the_member_takes_part(start: Callable[..., One]) -> None:
+    one = start(log=FIRST)
+    go_on_alone(one.stable, 1, 1)
+    assert one.store.last_index() > 2 and not one.store.statistics()["unsynced_bytes"]
+
+
+def test_a_full_log_keeps_what_the_state_has_no_room_to_commit(start: Callable[..., One]) -> None:
+    one = start(log=FIRST)
+    one.stable.applied_to(2, 1, 2)
+    one.stable.commit()
+    one.stable.append(None, [Entry(3, 1)], True)
+    one.stable.applied_to(3, 1, 1)
+    with (
+        mock.patch.object(LogStore, "full", True),
+        mock.patch.object(one.stable.engine, "commit", side_effect=FsError(Code.NO_SPACE)),
+    ):
+        one.stable.maintain(60.0)
+    assert one.store.first_index() == 3
