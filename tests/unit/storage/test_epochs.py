@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Optional
 
 import pytest
@@ -321,3 +321,35 @@ async def test_a_chain_does_not_go_on_from_one_that_refuses() -> None:
         assert one.store.block_count == two.store.block_count == 0
         with pytest.raises(FsError):
             one.store.locate(name)
+
+
+@pytest.mark.parametrize("told_by", ["a touch", "an order"])
+async def test_a_drop_that_has_looked_deletes_nothing_once_the_server_is_known_to_be_back(told_by: str) -> None:
+    async with chunk_servers() as (one,):
+        tell(one, 1, everywhere(1, 2))
+        await put(one, 1)
+        tell(one, 2, everywhere(2, 3))
+
+        async def overtaken(look: Callable[[], object], **options: object) -> object:
+            if told_by == "a touch":
+                await one.client.call(api.Touch((), 1, 3))
+            else:
+                one.healing.take(api.SyncGroup(2, 0, GROUPS, 3, ()))
+            return look()
+
+        one.healing._in_thread = overtaken
+        one.healing.take(api.DropGroup(1, 0, GROUPS, 2))
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        assert one.store.block_count == len(NAMES) and not one.store.quarantined_bytes
+
+
+async def test_when_an_order_to_drop_holds() -> None:
+    async with chunk_servers() as (one,):
+        one.table.heard(2)
+        assert one.table.may_drop(0, GROUPS, 2) and not one.table.may_drop(0, GROUPS, 1), "no table is known"
+        tell(one, 1, everywhere(1, 2))
+        assert not one.table.may_drop(0, GROUPS, 2), "its table is yet to come"
+        tell(one, 2, {0: (2, 3)})
+        assert one.table.may_drop(0, GROUPS, 2)
+        assert not one.table.may_drop(0, GROUPS, 1), "the row has changed since"
+        assert not one.table.may_drop(1, GROUPS, 2), "this server is in the row"

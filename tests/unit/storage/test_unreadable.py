@@ -526,3 +526,63 @@ def test_a_block_stays_in_quarantine_that_the_disk_does_not_read(met_by: str, pa
     clean(store, cleaner)
     assert segment_name(1) not in disk.list()
     assert outcome(store, only) == (plain(1, SIZE) if passes else Code.MISSING_BLOCK)
+
+
+def test_compaction_saves_a_block_that_only_seemed_damaged() -> None:
+    disk = FaultDisk()
+    store = open_store(disk, quarantine_s=0)
+    only, *others = fill(store, 60)
+    store.damaged(only, store.locate(only), "for a moment")
+    assert not any(commit(store, *[delete(name, 1) for name in others]))
+    clean(store, cleaner_of(store)[0])
+    assert segment_name(1) not in disk.list() and read(store, only) == plain(1, SIZE)
+
+
+@pytest.mark.parametrize("late", [False, True], ids=["before the catalog says so", "after"])
+def test_no_block_is_revived_in_a_segment_that_then_goes(monkeypatch: pytest.MonkeyPatch, late: bool) -> None:
+    """A scrub has found it whole after compaction has given it up."""
+    store = open_store(FaultDisk())
+    (only,), journal = fill(store, 1), store.journal
+    entry, checkpoint = store.locate(only), journal.checkpoint
+    store.damaged(only, entry, "for a moment")
+    journal.roll()
+    if late:
+        monkeypatch.setattr(journal, "checkpoint", lambda: store.revive([(only, entry)]) or checkpoint())
+    else:
+        store.revive([(only, entry)])
+    assert journal.remove(1) == late
+    assert store.group_sum(0, 1).blocks == (not late), "it counts as a copy only where it is one"
+
+
+def test_a_block_stays_in_quarantine_that_is_whole_when_it_is_read_again() -> None:
+    store = open_store(FaultDisk())
+    (only,) = fill(store, 1)
+    assert commit(store, delete(only, 1)) == [0]
+    store.condemn(only, store.locate(only), "for a moment")
+    assert commit(store, touch(only, 2)) == [0]
+
+
+def test_a_later_deletion_that_could_not_be_read_has_its_own_quarantine() -> None:
+    disk, clock = FaultDisk(), Clock()
+    store = open_store(disk, quarantine_s=100, now_s=clock)
+    cleaner, names = Cleaner(store, clock=clock), fill(store, 2)
+    for name in names:
+        assert commit(store, delete(name, 1)) == [0]
+        disk.broken_reads = True
+        cleaner.step()
+        disk.broken_reads = False
+        clock.now_s += 60
+    clean(store, cleaner)
+    assert [store.find(name) is not None for name in names] == [False, True]
+
+
+def test_a_touch_of_a_block_that_only_a_start_has_brought_back_is_written() -> None:
+    """The next start may read what this one could not, and believe the deletion."""
+    disk = FaultDisk()
+    store = open_store(disk)
+    other, only = fill(store, 2)
+    assert commit(store, delete(only, 1)) == [0]
+    disk.flip(segment_name(1), bit := 8 * (store.locate(other).offset - 20))
+    assert commit(open_store(disk), touch(only, 1)) == [0]
+    disk.flip(segment_name(1), bit)
+    assert not open_store(disk).quarantined_bytes
