@@ -107,8 +107,8 @@ class Fetcher:
 
     async def fetch(self, wanted: Wanted, deadline: float) -> Buffer:
         """Return verified plaintext. IO, with a log line that names the block, when no server has it intact; TIMEOUT
-        when those that might did not answer in time. MISSING_BLOCK, at once, when it is part of no file any more: if it
-        came with a log entry, no server may ever have had it."""
+        when those that might did not answer in time, be it the log. MISSING_BLOCK, at once, when it is part of no file
+        any more: if it came with a log entry, no server may ever have had it."""
         plain = await self.short.read(wanted.block, wanted.offset, wanted.length)
         if plain is not None:
             return plain
@@ -123,14 +123,23 @@ class Fetcher:
             silent = {server for server, error in race.failures.items() if error.code is Code.TIMEOUT}
             lost = self._placement.lost
             lacking = any(error.code is Code.MISSING_BLOCK or lost(server) for server, error in race.failures.items())
-            if lacking or (not refreshed and wanted.block_length <= LOG_DATA_COMMIT_BYTES):
-                plain = await self._from_log(wanted, deadline)
-                if plain is not None:
-                    return plain
+            small = wanted.block_length <= LOG_DATA_COMMIT_BYTES
+            unknown: Optional[FsError] = None  # why the log, which may have it, has not said so
+            if lacking or (small and not refreshed):
+                try:
+                    if (plain := await self._from_log(wanted, deadline)) is not None:
+                        return plain
+                except FsError as error:
+                    if error.code is Code.MISSING_BLOCK:
+                        raise
+                    log.info("whether block %s is in the log is not known: %s", wanted.block.hex(), error)
+                    unknown = error.anew() if small else None
             away = [server for server, error in race.failures.items() if error.code in TRANSIENT]
-            passing = not race.failures or not all(map(lost, away))
+            passing = unknown is not None or not race.failures or not all(map(lost, away))
             late = trio.current_time() + pause_s >= deadline
             if late or (refreshed and not passing):
+                if unknown is not None:  # nor is it wrong then that servers lack it
+                    raise FsError(Code.TIMEOUT, f"block {wanted.block.hex()} may be in the log; last: {unknown}")
                 self._note_lacks(wanted, race)
                 raise self._hopeless(wanted.block, race.failures, passing)
             if passing:
@@ -140,13 +149,7 @@ class Fetcher:
             refreshed = True
 
     async def _from_log(self, wanted: Wanted, deadline: float) -> Optional[Buffer]:
-        try:
-            plain = await self._logged(wanted.block, deadline)
-        except FsError as error:
-            if error.code is Code.MISSING_BLOCK:
-                raise
-            log.info("whether block %s is in the log is not known: %s", wanted.block.hex(), error)
-            return None
+        plain = await self._logged(wanted.block, deadline)
         if plain is None or len(plain) != wanted.block_length or name_block(plain) != wanted.block:
             return None
         self.from_log += 1

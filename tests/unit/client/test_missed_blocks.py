@@ -123,3 +123,31 @@ async def test_a_block_that_is_replaced_and_comes_back_is_not_lost(rewriting: bo
         else:
             assert await contents(other, handle.ino) == b"A"
         assert not coming
+
+
+async def test_a_block_is_not_called_lost_while_the_log_cannot_be_asked(
+    autojump_clock: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The second reader joins the fetch of the first, and has time left when the leader answers again."""
+    world = World(log_data=True)
+    async with world.mount() as volume, world.mount(cache_bytes_max=0, request_timeout_s=4.0) as other:
+        handle = await written(volume, b"f", b"bytes", os.O_RDWR | os.O_DSYNC)
+        until_s, found = trio.current_time() + 4.5, []
+
+        async def silent(request: Any) -> None:
+            if isinstance(request, api.Read) and isinstance(request.queries[0], api.GetBlock):
+                await trio.sleep_until(until_s)
+
+        async def read() -> None:
+            try:
+                found.append(await contents(other, handle.ino))
+            except FsError as error:
+                found.append(error.code)
+
+        world.member.before.append(silent)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(read)
+            await trio.sleep(2)
+            await read()
+        assert found == [Code.TIMEOUT, b"bytes"]
+    assert "cannot be read" not in caplog.text
