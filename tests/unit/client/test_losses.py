@@ -321,3 +321,11 @@ def test_a_new_loss_is_not_forgotten_for_the_age_of_an_earlier_one(monkeypatch: 
     losses.of_changes([ROOT_INO, 20], "just now", 1000.0)
     with pytest.raises(FsError, match="just now"):
         losses.tell(ROOT_INO)
+
+
+def test_lost_bytes_are_told_to_who_renames_also_when_more_is_lost() -> None:
+    losses = Losses()
+    losses.of_bytes(5, FsError(Code.NO_SPACE), 0.0, heard=False)
+    losses.of_changes([5], "the session has expired", 0.0)
+    with pytest.raises(FsError):
+        losses.tell_renamer(5)

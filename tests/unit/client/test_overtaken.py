@@ -205,6 +205,24 @@ async def test_a_read_shows_no_hole_where_a_cut_has_ended_meanwhile(autojump_clo
         question.opened.set()
 
 
+async def test_nor_where_the_answer_to_a_cut_is_still_on_its_way(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        handle, attr = await volume.create(await own_directory(volume), b"f", 0o600, os.O_RDWR, 0, 0)
+        await volume.write(handle, 0, b"head")
+        await volume.fsync(handle)
+        await volume.write(handle, 4, b"tail")
+
+        async def cut(request: object) -> None:
+            world.member.before.clear()
+            world.member.after.append(lambda sent: trio.sleep(1) if isinstance(sent, api.Submit) else None)
+            nursery.start_soon(lambda: volume.setattr(attr.ino, size=0))
+            await trio.sleep(0.5)
+
+        world.member.before.append(cut)
+        assert bytes(await volume.read(handle, 0, 100)) in (b"headtail", b"")
+
+
 async def test_a_read_that_misses_a_block_looks_anew_at_what_is_dirty(autojump_clock: object) -> None:
     world = World()
     async with world.mount() as volume, trio.open_nursery() as nursery:

@@ -670,6 +670,18 @@ async def test_many_small_blocks_come_in_few_requests() -> None:
         await volume.release(handle)
 
 
+async def test_a_damaged_block_among_small_ones_comes_from_another_server() -> None:
+    world = World(servers=2, replicas=2)
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        for at in range(1, 4):
+            await volume.write(handle, at, b"%d" % at)
+            await volume.flush(handle)
+        for store, commit in zip(world.stores.values(), world.ops(api.Commit)):
+            store.damage(commit.extents[0].block)
+        assert bytes(await volume.read(handle, 0, 10)) == b"\x00123"
+
+
 async def test_a_lost_block_among_small_ones_is_an_error_that_names_it(caplog: pytest.LogCaptureFixture) -> None:
     world = World()
     async with world.mount() as volume:

@@ -290,6 +290,13 @@ def test_hostile_frames(length: int, pieces: list[tuple[bytes, bool]]) -> None:
         assert failure.value.code == Code.CORRUPT_BLOCK
 
 
+def test_part_of_a_piece_that_unpacks_too_short() -> None:
+    """No hash would tell."""
+    frame = forge(1000, [(lz4.block.compress(bytes(999), store_size=False), True)], b"n" * 32)
+    with pytest.raises(FsError, match="decompresses to 999"):
+        block.decode(frame, b"n" * 32, 990, 10)
+
+
 @given(st.binary(max_size=300), st.binary(min_size=32, max_size=32))
 @settings(max_examples=300, deadline=None)
 def test_any_bytes(data: bytes, name: bytes) -> None:

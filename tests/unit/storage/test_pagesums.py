@@ -42,6 +42,11 @@ def pages(encoded: bytes, offset: int, count: int, name: bytes = NAME) -> Option
     return None if found is None else bytes(found[0])
 
 
+def test_pages_that_are_cut_off_do_not_pass_by_sums_that_are_known() -> None:
+    steps = block.read_pages(NAME, len(PLAIN), SUMMED_PAGE_BYTES - 5, 10, ENCODED[END:])
+    assert block.take(steps, lambda _, at: ENCODED[at : START + SUMMED_PAGE_BYTES], lambda *_: None) is None
+
+
 @pytest.mark.parametrize("size", SIZES)
 def test_with_and_without_the_extension(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     name, encoded = block.encode(noise(size))
