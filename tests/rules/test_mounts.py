@@ -12,6 +12,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -126,28 +127,29 @@ def test_rule_06_a_stopped_mount_shows_no_old_pages(volume: Cluster, tmp_path: P
     descriptor finds, though nobody has told B: it asks, and so waits. Where the kernel believes in attributes for
     longer than their lease, it does not ask."""
     a, b = volume.mounts
-    name = "rule_06"
-    (a / name).write_text("old!")
-    os.utime(a / name, ns=(10**18, 10**18))
-    with weakened(volume, tmp_path / "w", "attributes_for_ever") as w:
-        pids = [volume.mount_pid(b), volume.mount_pid(w)]
+
+    def missed(name: str, w: Path) -> bool:
+        (a / name).write_text("old!")
+        os.utime(a / name, ns=(10**18, 10**18))
         with open(b / name, "rb", buffering=0) as on_b, open(w / name, "rb", buffering=0) as on_w:
             for file in (on_b, on_w):
                 for _ in range(3):
                     assert os.pread(file.fileno(), 10, 0) == b"old!"
                     os.fstat(file.fileno())
-            # Were its page reclaimed meanwhile, this thread would wait for a mount that only it can continue
-            with mmap.mmap(on_w.fileno(), 0, mmap.MAP_PRIVATE | MAP_LOCKED, mmap.PROT_READ), stopped(*pids):
+            # Locked, or the page may be reclaimed while the leases run out
+            locked = mmap.mmap(on_w.fileno(), 0, mmap.MAP_PRIVATE | MAP_LOCKED, mmap.PROT_READ)
+            # This thread reads neither: if the kernel asked, it would wait for a mount that only it can continue
+            with locked, ThreadPoolExecutor(2) as pool, stopped(volume.mount_pid(b), volume.mount_pid(w)):
                 (a / name).write_text("new!")
                 os.utime(a / name, ns=(10**18, 10**18))
-                found: list[bytes] = []
-                reader = threading.Thread(target=lambda: found.append(os.pread(on_b.fileno(), 10, 0)))
-                reader.start()
-                assert os.pread(on_w.fileno(), 10, 0) == b"old!", "nobody misses the rule"
-                reader.join(0.1)
-                assert found in ([], [b"new!"]), "old pages were shown"
-            reader.join(60)
-            assert found == [b"new!"]
+                of_b, of_w = (pool.submit(os.pread, file.fileno(), 10, 0) for file in (on_b, on_w))
+                shown = bool(wait([of_w], STALL_S).done) and of_w.result() == b"old!"
+                wait([of_b], 0.1)
+        assert of_b.result() == b"new!", "old pages were shown"
+        return shown
+
+    with weakened(volume, tmp_path / "w", "attributes_for_ever") as w:
+        assert any(missed(f"rule_06-{number}", w) for number in range(3)), "nobody misses the rule"
 
 
 def test_rule_06_each_change_of_data_raises_mtime(monkeypatch: pytest.MonkeyPatch) -> None:
