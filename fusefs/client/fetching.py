@@ -123,9 +123,10 @@ class Fetcher:
             silent = {server for server, error in race.failures.items() if error.code is Code.TIMEOUT}
             lost = self._placement.lost
             lacking = any(error.code is Code.MISSING_BLOCK or lost(server) for server, error in race.failures.items())
-            small = wanted.block_length <= LOG_DATA_COMMIT_BYTES
+            # That servers lack a small block counts only if they were asked after the log had denied having it
+            early = wanted.block_length <= LOG_DATA_COMMIT_BYTES and not refreshed
             unknown: Optional[FsError] = None  # why the log, which may have it, has not said so
-            if lacking or (small and not refreshed):
+            if lacking or early:
                 try:
                     if (plain := await self._from_log(wanted, deadline)) is not None:
                         return plain
@@ -133,20 +134,21 @@ class Fetcher:
                     if error.code is Code.MISSING_BLOCK:
                         raise
                     log.info("whether block %s is in the log is not known: %s", wanted.block.hex(), error)
-                    unknown = error.anew() if small else None
+                    unknown = error.anew() if early else None
             away = [server for server, error in race.failures.items() if error.code in TRANSIENT]
             passing = unknown is not None or not race.failures or not all(map(lost, away))
             late = trio.current_time() + pause_s >= deadline
             if late or (refreshed and not passing):
-                if unknown is not None:  # nor is it wrong then that servers lack it
-                    raise FsError(Code.TIMEOUT, f"block {wanted.block.hex()} may be in the log; last: {unknown}")
+                if early:
+                    why = unknown or "no time is left to ask its servers again"
+                    raise FsError(Code.TIMEOUT, f"block {wanted.block.hex()} may have been in the log; last: {why}")
                 self._note_lacks(wanted, race)
                 raise self._hopeless(wanted.block, race.failures, passing)
             if passing:
                 await trio.sleep(pause_s)
                 pause_s = min(2 * pause_s, PAUSE_S_MAX)
             await self._placement.refresh(deadline)
-            refreshed = True
+            refreshed = unknown is None
 
     async def _from_log(self, wanted: Wanted, deadline: float) -> Optional[Buffer]:
         plain = await self._logged(wanted.block, deadline)

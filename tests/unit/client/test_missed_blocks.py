@@ -9,11 +9,12 @@ import pytest
 import trio
 
 from fusefs.client.closing import Closing
+from fusefs.client.fetching import Wanted
 from fusefs.client.reader import Reader
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
-from storage.api import Get
+from storage.api import Get, name_block
 
 from .test_giving_back import lose, made, never
 from .test_leases import Truth, with_two_mounts
@@ -151,3 +152,44 @@ async def test_a_block_is_not_called_lost_while_the_log_cannot_be_asked(
             await read()
         assert found == [Code.TIMEOUT, b"bytes"]
     assert "cannot be read" not in caplog.text
+
+
+async def test_a_server_that_hangs_to_the_end_is_not_blamed_on_the_log(
+    autojump_clock: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The log has said that it does not have the block; for the last question there is no time left."""
+    world = World(servers=2, replicas=2)
+    async with world.mount() as volume, world.mount() as other:
+        handle = await written(volume, b"f", b"bytes", os.O_RDWR | os.O_DSYNC)
+        (block,) = world.store.blocks
+        world.store.blocks.clear()
+        world.stores[2].before.append(Gate(lambda request: isinstance(request, Get)))
+        with pytest.raises(FsError):
+            await contents(other, handle.ino)
+        await trio.sleep(1)
+    assert f"block {block.hex()} cannot be read" in caplog.text and "storage-1: MISSING_BLOCK" in caplog.text
+
+
+@pytest.mark.parametrize("missed", [0, 1])
+async def test_a_block_that_moves_when_the_leader_is_back_at_the_last_moment(
+    missed: int, autojump_clock: object
+) -> None:
+    """Servers have to be asked after the log has said that it has it no more: what they said before is no verdict."""
+    world = World(log_data=True)
+    async with world.mount() as volume, world.mount() as other:
+        await written(volume, b"f", b"bytes", os.O_RDWR | os.O_DSYNC)
+        fetcher, deadline, asked = other._fileio._reader._blocks._fetcher, trio.current_time() + 4, []
+
+        async def logged(block: bytes, deadline: float) -> None:
+            asked.append(block)
+            if len(asked) <= missed:
+                await trio.sleep_until(deadline - 0.45)
+                raise FsError(Code.TIMEOUT, "the next pause would be too long")
+            await trio.sleep_until(0 if missed else deadline - 0.01)
+            await world.mover.round()
+
+        fetcher._logged = logged
+        try:
+            assert await fetcher.fetch(Wanted(name_block(b"bytes"), 0, 5, 5), deadline) == b"bytes"
+        except FsError as error:
+            assert error.code is Code.TIMEOUT and not missed
