@@ -14,7 +14,8 @@ from fusefs.client.reader import Reader
 from fusefs.client.volume import Volume
 from metadata import api
 from node.wire.errors import Code, FsError
-from storage.api import Get, name_block
+from node.wire.limits import LOG_DATA_COMMIT_BYTES
+from storage.api import Get, GetReply, name_block
 
 from .test_giving_back import lose, made, never
 from .test_leases import Truth, with_two_mounts
@@ -193,3 +194,28 @@ async def test_a_block_that_moves_when_the_leader_is_back_at_the_last_moment(
             assert await fetcher.fetch(Wanted(name_block(b"bytes"), 0, 5, 5), deadline) == b"bytes"
         except FsError as error:
             assert error.code is Code.TIMEOUT and not missed
+
+
+async def test_a_rewrite_looks_again_where_a_damaged_block_was_replaced(autojump_clock: object) -> None:
+    world, size = World(), LOG_DATA_COMMIT_BYTES + 1
+    async with world.mount() as volume, world.mount() as other:
+        handle = await written(volume, b"f", b"A" * size, os.O_RDWR | os.O_DSYNC)
+        world.store.damage(*world.store.blocks)
+
+        async def replace(request: Any) -> None:
+            world.store.before.clear()
+            await volume.write(handle, 0, b"B" * size)
+
+        world.store.before.append(replace)
+        _, _, parts = await other._fileio._reader.overlaid(handle.ino, 0, (), trio.current_time() + 30)
+        assert parts == [b"B" * size]
+
+
+async def test_an_answer_without_frames_costs_that_server_its_turn_only(autojump_clock: object) -> None:
+    world = World(servers=2, replicas=2)
+    async with world.mount() as volume, world.mount(cache_bytes_max=0) as other:
+        handle = await written(volume, b"f", b"bytes", os.O_RDWR | os.O_DSYNC)
+        world.store.get = lambda request: (GetReply(()), [])
+        for _ in world.stores:  # each is asked first once
+            assert await contents(other, handle.ino) == b"bytes"
+        assert other.statistics()["blocks"]["bad"]

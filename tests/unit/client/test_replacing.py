@@ -15,6 +15,7 @@ import pytest
 import trio
 
 from fusefs.client.chunking import extents_max
+from fusefs.client.commit import Committer
 from fusefs.client.journal import DELAY_S, Journal
 from fusefs.client.parcels import LINGER_S
 from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
@@ -27,7 +28,7 @@ from storage.api import Put
 from tests.harness import LONG
 from tests.seeded import play_schedules, run_seeded
 
-from .world import World, always, contents, own_directory
+from .world import Gate, World, always, contents, own_directory
 
 SCHEDULES = 1000 if LONG else 20
 
@@ -137,6 +138,19 @@ async def test_one_whose_put_has_failed_already_replaces_nothing(autojump_clock:
             await trio.sleep(10)
         assert stored_size(world, directory)
         world.store.full = False
+
+
+async def test_nor_does_one_that_was_secure_until_the_service_refused_it(autojump_clock: object) -> None:
+    """Its own task has taken over then, whose bytes the journal goes on without."""
+    world = World(alone=True, log_data=True)
+    async with world.mount() as volume:
+        directory = await with_old(volume)
+        world.store.before.append(put := Gate(lambda request: isinstance(request, Put)))
+        with mock.patch.object(Committer, "message", lambda _, file, groups: api.Commit(file.ino, (), -1, 0, 0)):
+            await replace(volume, directory, b"new")
+            await put.reached.wait()
+        assert not volume._session.journal.secure(*volume._writeback._unwritten)
+        put.opened.set()
 
 
 @pytest.mark.parametrize("extents", ["counted", "unknown", "new"])
