@@ -57,6 +57,7 @@ class Healing:
         self._reconcile: dict[int, float] = {}  # groups whose members shall read from each other, since when
         self._drops = Drops(self.census)
         self._spells: Mapping[int, Spell] = {}  # when the reports were looked at last
+        self._damaged: dict[int, int] = {}  # copies in rows that are to read former members, at the last plan
         self._reasons = Reasons()
         self._draws = Draws()
         self._widened_s = now_s  # when sources that were left out were last tried again
@@ -287,8 +288,12 @@ class Healing:
         to_read, to_drop = self._drops.decide(volume.groups, view, search)
         drops = {(server, number): volume.groups[number].changed for server, number in to_drop}
         unread: dict[int, set[int]] = {}
+        damaged = {number: self.census.damaged_in(number, volume.groups[number]) for _, number in to_read}
         for server, number in to_read:
             unread.setdefault(number, set()).add(server)
+            if damaged[number] > self._damaged.get(number, 0):  # a reading may have passed that copy as whole
+                self.orders.outdate(server, number)
+        self._damaged = damaged
         wanted = []
         for number, group in enumerate(volume.groups):
             read = self.orders.read_by(number, group.changed, group.servers)

@@ -146,7 +146,7 @@ class OrderBook:
                 task.order, task.pulled = self._number(), 0
 
     def outdate(self, source: int, group: int) -> None:
-        """A server has got blocks that its readers may have passed, and is not to drop them. Who is still reading ends
+        """A server has blocks that its readers may have passed, and is not to drop them. Who is still reading ends
         that first: more may come with every heartbeat, for hours."""
         self._drops.pop((source, group), None)
         for (_, number), task in self.tasks.items():

@@ -688,6 +688,46 @@ def test_a_former_member_is_read_again_where_its_reader_is_lost() -> None:
     assert block in world.servers[world.table[0][0]].blocks
 
 
+@pytest.mark.parametrize("plans", [0, 1], ids=["before the leader looks", "after"])
+@pytest.mark.parametrize("since", [None, "reader silent", "reader restarted", "former restarted", "damage"])
+def test_a_former_member_drops_only_while_the_reading_of_it_holds(since: str | None, plans: int) -> None:
+    world = World(2, 1)
+    (reader,) = world.table[0]
+    (former,) = world.servers.keys() - {reader}
+    world.servers[former].blocks.add(block := (0, 1))
+    world.lacking = {0}
+    while block not in world.servers[reader].blocks:
+        world.step()
+
+    def drops() -> bool:
+        world.healing.plan_orders(world.volume, world.view, Search(world.machine.pg_epoch, (), {0}))
+        return any(isinstance(order, DropGroup) for order in world.orders_for(former))
+
+    assert not any(drops() for _ in range(plans))
+    if since == "damage":
+        world.healing.census.asked(reader, [replace(world.digest(0, []), damaged=1)])
+    elif since == "reader silent":
+        world.servers[reader].up, world.now_s = False, world.now_s + SILENT_S + 1
+        world.beat()
+    elif since:
+        restarted = reader if since == "reader restarted" else former
+        world.fleet.heard(restarted, world.fleet.beats[restarted].status, world.now_s, first=True)
+    assert any(drops() for _ in range(3)) == (since is None)
+
+
+def test_a_row_does_not_seem_whole_by_what_a_member_told_before_it_fell_silent() -> None:
+    """The search takes one that is away to have all."""
+    world = World(2, 1)
+    (member,) = world.table[0]
+    (former,) = world.servers.keys() - {member}
+    world.servers[former].blocks.add((0, 1))
+    world.step(working=False)
+    world.servers[member].up, world.now_s = False, world.now_s + SILENT_S + 1
+    world.beat()
+    world.healing.plan_orders(world.volume, world.view, Search(world.machine.pg_epoch))
+    assert not world.orders_for(former)
+
+
 def test_a_wiped_server_fills_up_under_a_new_identity() -> None:
     world = World(3, 3)
     world.write(200)
