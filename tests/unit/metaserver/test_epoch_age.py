@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import count, pairwise
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ from node.wire.limits import GC_CALL_S, GC_INTERVAL_S
 from storage import api as storage
 from storage.store import EPOCH_MAX
 from tests.sim.disk import FaultDisk
-from tests.sim.gc_world import GcWorld, Leading
+from tests.sim.gc_world import Deposed, GcWorld, Leading
 from tests.unit.metaserver.world import Session, world
 
 DATA = b"of a writer that died"
@@ -87,6 +88,25 @@ async def test_what_a_full_log_has_not_taken_is_listed_again(
         for _ in range(6):
             await collector.round()
         assert [len(store.live()) for store in made.reals] == [left] * 3
+
+
+async def test_a_deposed_leader_confirms_nothing_that_its_old_state_knows(autojump_clock: MockClock) -> None:
+    """The next one has collected the block meanwhile, and a writer that died has brought it back."""
+    made, old = Littered(), Littered()
+    old.apply(CommandKind.ADOPT_BLOCKS, AdoptBlocks((storage.name_block(DATA),)))
+    for each in (made, old):
+        for _ in range(2):
+            each.apply(CommandKind.ADVANCE_EPOCH, AdvanceEpoch(each.machine.gc_epoch))
+
+    async def only_listing(record: Any, request: Any, data: Any = (), *, timeout_s: float) -> Any:
+        if isinstance(request, storage.Delete):
+            raise FsError(Code.UNREACHABLE)
+        return await made.call_server(record, request, timeout_s=timeout_s)
+
+    with suppress(FsError):
+        await Collector(Deposed(old), old.machine, made.fleet, only_listing, interval_s=GC_INTERVAL_S).round()
+    collector = Collector(made.leading, made.machine, made.fleet, made.call_server, interval_s=GC_INTERVAL_S)
+    assert (await collector.round()).adopted
 
 
 async def test_a_server_that_is_away_does_not_hold_up_the_others(autojump_clock: MockClock) -> None:

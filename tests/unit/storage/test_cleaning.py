@@ -7,6 +7,7 @@ import os
 import time
 import tracemalloc
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -483,6 +484,31 @@ def test_a_damaged_block_is_not_copied_and_its_deletion_forgets_it() -> None:
     assert commit(store, delete(names[0], 1)) == [0]
     assert commit(store, put(plain(1, SIZE), 2)) == [0]
     assert read(store, names[0]) == plain(1, SIZE), "stored anew, not merely touched"
+
+
+@pytest.mark.parametrize("anew", [False, True], ids=["damaged", "stored anew"])
+def test_a_bad_copy_that_is_found_out_while_it_is_moved_does_not_live_on(
+    monkeypatch: pytest.MonkeyPatch, anew: bool
+) -> None:
+    """It went bad in memory, before its record got a checksum: only a reader notices."""
+    store = open_store(FaultDisk(), quarantine_s=0)
+    cleaner, _ = cleaner_of(store)
+    data, move = plain(100, SIZE), cleaner._move
+    bad = put(data)
+    bad.payload = put(plain(101, SIZE)).payload
+    commit(store, bad)
+    commit(store, *[delete(name, 1) for name in fill(store, 60)])
+
+    def found_out_first(batch: Any) -> int:
+        assert not store.intact(bad.block)
+        assert not anew or commit(store, put(data)) == [0]
+        return move(batch)
+
+    monkeypatch.setattr(cleaner, "_move", found_out_first)
+    while 1 in store.journal.segments.numbers:
+        confirm_all(store)
+        assert cleaner.step()
+    assert outcome(store, bad.block) == data if anew else bad.block in dict(store.damaged_blocks())
 
 
 def test_a_segment_that_takes_many_steps_while_its_blocks_change(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,6 +26,7 @@ from storage.scrubbing import Scrubber
 from storage.segments import segment_name
 from storage.server.pacer import Pacer
 from storage.store import Operation
+from storage.syncing import GroupSync
 from storage.table import GroupRow, TableDifference, place_of
 from tests.unit.storage.cluster import ChunkServer, chunk_servers
 from tests.unit.storage.stores import open_store, plain
@@ -304,6 +305,26 @@ async def test_damage_found_later_is_mended_from_the_sources() -> None:
         assert codes[:5] == [Code.CORRUPT_BLOCK] * 5 and codes[5:] == datas[5:]
         await until(lambda: all(two.store.find(name)[-1] == State.LIVE for name in names))
         assert await get(two.client, *map(api.BlockRange, names)) == datas
+
+
+async def test_a_reading_that_has_passed_a_damaged_copy_is_at_no_moment_told_as_complete() -> None:
+    """A heartbeat may go out between its end and the next one's beginning, and the leader takes nothing back."""
+    name, digested = api.name_block(plain(1)), GroupSync.digested
+
+    def then_damaged(*arguments: Any, **options: Any) -> None:
+        digested(*arguments, **options)
+        if not two.store.statistics()["corrupt"]:
+            two.store.damaged(name, two.store.locate(name), "it has rotted")
+            two.healing.damaged(name)
+
+    async with chunk_servers(2) as (one, two):
+        for server in (one, two):
+            await fill(server, [plain(1)])
+        with mock.patch.object(GroupSync, "digested", then_damaged), trio.fail_after(60):
+            two.healing.take(api.SyncGroup(1, 0, 1, 5, (1,)))
+            while not any(isinstance(told, api.GroupReport) and told.complete for told in two.reports()):
+                await trio.lowlevel.checkpoint()
+        assert two.store.statistics()["corrupt"] and two.store.intact(name)
 
 
 async def test_a_full_server_says_what_it_lacks() -> None:

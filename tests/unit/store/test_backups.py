@@ -96,6 +96,8 @@ async def test_a_backup_that_cannot_be_read_at_the_moment_stays(tmp_path: Path, 
             mock.patch("metadata.server.backups.log") as log,
         ):
             await made.start(1)
+            for index in range(20):
+                await session.do(make(b"meanwhile %d" % index))
             await trio.sleep(5)
             assert backups(made) and made[1].statistics()["backup_protects"]
             assert log.warning.call_count == 1, "the log grows meanwhile"
@@ -194,6 +196,26 @@ async def test_without_a_backup_all_is_served_that_is_whole(tmp_path: Path, auto
         with pytest.raises(FsError) as failed:
             await session.look(NAME)
         assert failed.value.code is Code.IO and await has(session, b"39") and backups(made)
+
+
+async def test_a_backup_that_the_log_does_not_continue_does_not_replace_a_damaged_state(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    """As where a full disk has taken the log that was kept for it."""
+    async with world(tmp_path, 1, trailing=5) as made:
+        session = await at_rest(made, 1)
+        await made.until(lambda: backups(made))
+        with mock.patch("metadata.server.backups.Backups._look", return_value=1e6):
+            await trio.sleep(5)
+            made.parts(1).node.stable.keep_behind(None)
+            for index in range(20):
+                await session.do(make(b"since %d" % index))
+            await made.until(lambda: not made[1].statistics()["backup_protects"])
+            await made.running[1].stop()
+        assert unseal(state_of(made))
+        rot(state_of(made), NAME)
+        await made.start(1)
+        assert await has(session, b"since 0")
 
 
 def hide_last_row(state: Path, key: bytes) -> None:

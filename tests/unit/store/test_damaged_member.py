@@ -224,6 +224,19 @@ async def test_state_and_log_can_be_put_back_where_all_states_were_found_damaged
         assert not list(other.rglob("damaged"))
 
 
+async def test_the_state_that_is_kept_aside_is_the_later_one(tmp_path: Path) -> None:
+    """Also where the log has lost entries at the same time, as it has for one that was just made anew."""
+    async with world(tmp_path, 3, trailing=5) as made:
+        await compacted(made, 1)
+        await crash_all(made)
+        aside = tmp_path / "metadata-1" / "damaged"
+        aside.mkdir()
+        damage(made, 1, 0.8)
+        seal = change(made, 1)
+        with made.make(1)._opened():
+            assert (aside / seal.name).exists()
+
+
 def state_has_everything(made: World, number: int) -> bool:
     """Also what the leader proposes by itself, at any moment."""
     node = made[number].node
