@@ -715,17 +715,27 @@ def test_a_former_member_drops_only_while_the_reading_of_it_holds(since: str | N
     assert any(drops() for _ in range(3)) == (since is None)
 
 
-def test_a_row_does_not_seem_whole_by_what_a_member_told_before_it_fell_silent() -> None:
-    """The search takes one that is away to have all."""
+@pytest.mark.parametrize("silent", [False, True], ids=["does not answer", "silent"])
+def test_a_row_does_not_seem_whole_by_what_a_member_told_earlier(silent: bool) -> None:
     world = World(2, 1)
     (member,) = world.table[0]
     (former,) = world.servers.keys() - {member}
     world.servers[former].blocks.add((0, 1))
     world.step(working=False)
-    world.servers[member].up, world.now_s = False, world.now_s + SILENT_S + 1
-    world.beat()
+    if silent:
+        world.servers[member].up, world.now_s = False, world.now_s + SILENT_S + 1
+        world.beat()
+    else:
+        world.healing.census.unanswered(member)
     world.healing.plan_orders(world.volume, world.view, Search(world.machine.pg_epoch))
     assert not world.orders_for(former)
+
+
+def test_a_member_is_not_told_to_drop_a_group_of_which_it_has_only_needless_damaged_copies() -> None:
+    world = World(1, 1)
+    world.healing.census.asked(1, [replace(world.digest(0, []), damaged=1)], needless={0: 1})
+    world.step(asking=False, working=False)
+    assert not world.orders_for(1)
 
 
 def test_a_wiped_server_fills_up_under_a_new_identity() -> None:

@@ -139,6 +139,24 @@ async def test_a_server_counts_as_away_until_all_was_searched_after_its_return(
     assert not world.losses.away
 
 
+async def test_a_loss_holds_drops_up_before_its_pass_has_ended() -> None:
+    world = World()
+    assert await world.count() == 0
+    world.lose(BLOCKS[0])
+    world.damaged += 1  # so another pass begins
+    await world.losses.turn()
+    assert world.losses.search.lacking == {0} and not world.losses.search.away
+
+
+async def test_who_leads_again_does_not_go_on_with_the_pass_that_he_had_begun() -> None:
+    world = World()
+    await world.losses.turn()
+    world.lose(BLOCKS[0])
+    world.term += 2
+    await world.losses.turn()
+    assert world.losses.groups == {0}
+
+
 async def test_for_a_new_leader_all_were_away_until_it_has_searched() -> None:
     """A row may have let one go unread under the last leader. It would drop the only copies before they are missed."""
     world = World()

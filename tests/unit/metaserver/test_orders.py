@@ -35,6 +35,14 @@ def test_a_drop_is_ordered_anew_when_the_row_has_changed() -> None:
     assert book.orders_for(7, 64) == (DropGroup(first.order + 1, 5, 64, 23),)
 
 
+def test_a_reading_counts_only_for_the_row_that_it_was_ordered_for() -> None:
+    book = OrderBook(3)
+    book.want([(7, 5, 20, frozenset({8}))])
+    (order,) = book.orders_for(7, 64)
+    book.reported(7, [GroupReport(order.order, 5, 64, 20, True, 0, 0, 0, 10, 0, b"", 0)])
+    assert book.read_by(5, 20, (7, 8)) == {7: {8}} and not book.read_by(5, 21, (7, 8))
+
+
 def test_a_report_that_comes_twice_counts_once() -> None:
     book = OrderBook(3)
     book.want([(7, 5, 20, frozenset({8}))])

@@ -279,6 +279,24 @@ def test_a_full_server_only_counts_what_it_lacks() -> None:
     assert pulls == 1 and world.core.progress == (False, 500, 50_000, 0, (), True)
 
 
+def test_as_many_blocks_with_the_same_touches_may_be_others() -> None:
+    core = GroupSync([5])
+    core.actions(0)
+    core.digested(5, digest({name(1): 0}), digest({name(2): 0}))
+    assert core.actions(0) == [AskList(5, b"")]
+
+
+def test_a_page_does_not_wait_for_that_of_a_source_that_has_failed() -> None:
+    core = GroupSync([5, 6])
+    core.actions(0)
+    for server in (5, 6):
+        core.digested(server, digest({name(1): 3}), digest({}))
+    core.actions(0)
+    core.listed(5, [GroupBlock(name(1), 3, 77, 66)], False, {}.get)
+    core.failed(AskList(6, b""), {}.get)
+    assert core.actions(0) == [Pull(5, (Wanted(name(1), 3, 77, 66, [5]),))]
+
+
 def test_wanted_is_what_pulls_carry() -> None:
     core = GroupSync([5])
     core.actions(0)
