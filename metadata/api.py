@@ -455,7 +455,7 @@ class ChangeMembers(msgspec.Struct, frozen=True, array_like=True):
     promote    a learner that has caught up becomes a voter. BUSY while it lags
     remove     a learner or a voter, dead or alive. NO_QUORUM where too few of the remaining voters live; the leader
                hands over first (RETRY)
-    transfer   leadership to a voter. TIMEOUT where it does not take it
+    transfer   leadership to a voter. BUSY where its disk is full, TIMEOUT where it does not take it
     recover    said to that member, not to a leader: it goes on alone, because the others have lost their data. It has
                begun when it answers. BUSY while another one is connected; STATE_DAMAGED where it lacks something itself
 

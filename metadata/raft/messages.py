@@ -113,7 +113,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, omit_defaults=False)
     index: int = 0
     commit: int = 0
     entries: tuple[Entry, ...] = ()
-    reject: bool = False
+    reject: bool = False  # HEARTBEAT_REPLY: the driver's, see ``Node.is_full``
     hint_index: int = 0  # a rejection's hint; HEARTBEAT_REPLY: the driver's, see ``Node.backlog``
     hint_term: int = 0
     session: int = 0  # replication session: replies of an earlier one cannot move progress

@@ -523,7 +523,7 @@ class Parts:
         """Hand over, answer what runs."""
         node = self.node
         self._server.drain()
-        heir = self.membership.heir()
+        heir = self.membership.succession.heir()
         if heir:
             log.info("handing leadership over", to=heir)
             node.core.transfer_leader(heir)

@@ -14,7 +14,6 @@ from typing import Optional
 import msgspec
 
 from metadata.api import ANSWERS_TOO, ChangeMembers, ChangeMembersReply
-from metadata.raft.core import Role
 from metadata.raft.messages import ConfChange, ConfChangeItem, ConfChangeKind
 from metadata.raft.progress import State
 from metadata.server.node import Node
@@ -54,7 +53,7 @@ class Membership:
         self._tcp = tcp
         self._moving: list[tuple[Call, int, float]] = []  # transfers that wait: to whom, until when
         self._asked: tuple[list[int], int, float] = [], 0, 0.0  # voters to be, the commit index then, and since when
-        self._succession = Succession(node, self._lives)
+        self.succession = Succession(node, self._lives)
         self._actions: dict[str, Callable[[Call, ChangeMembers], None]] = {
             "add": self._add,
             "promote": self._promote,
@@ -192,21 +191,8 @@ class Membership:
 
     # --- leadership -------------------------------------------------------------------------------------------
 
-    def heir(self) -> int:
-        """The living voter that could serve soonest besides this leader, 0 where there is none."""
-        node = self._node
-        if node.role is not Role.LEADER:
-            return 0
-        progress = node.core.progress
-        able = [
-            (progress[voter].match - node.backlog(voter), voter)
-            for voter in node.stable.conf.voters
-            if voter != node.member and voter in progress and self._lives(voter)
-        ]
-        return max(able)[1] if able else 0
-
     def _hand_over(self) -> None:
-        heir = self.heir()
+        heir = self.succession.heir()
         if not heir:
             raise FsError(Code.NO_QUORUM, "no other voter lives that could lead")
         self._node.core.transfer_leader(heir)
@@ -221,6 +207,8 @@ class Membership:
             raise FsError(Code.INVALID, f"{member.name} is a learner: promote it first")
         if not self._lives(member.id):
             raise FsError(Code.BUSY, f"{member.name} does not answer")
+        if self._node.is_full(member.id):
+            raise FsError(Code.BUSY, f"the disk of {member.name} is full: make room there first")
         if backlog := self._node.backlog(member.id):
             raise FsError(Code.RETRY, f"{member.name} has {backlog} entries yet to apply: let it catch up first")
         self._node.core.transfer_leader(member.id)
@@ -229,7 +217,7 @@ class Membership:
 
     def look_after(self) -> None:
         """Answer transfers of leadership, and hand it over where that is better; called every tick."""
-        self._succession.look_after()
+        self.succession.look_after()
         if not self._moving:
             return
         waiting, self._moving = self._moving, []

@@ -104,6 +104,7 @@ class Node:
         self.refusals = 0  # times that somebody was told to ask the leader
         self.seeking: set[int] = set()  # who has asked for pre-votes since this was emptied
         self._backlogs: dict[int, int] = {}  # of the others, as each has last told it
+        self._fulls: dict[int, bool] = {}  # and whether their disks are full
         self._hooks = hooks
         self._proposals: Proposals[Outcome] = Proposals()
         self._reads = Reads(READ_ROUND_PATIENCE_S, READ_ROUNDS_MAX)
@@ -218,7 +219,7 @@ class Node:
         if message.kind == Kind.PRE_VOTE:
             self.seeking.add(message.sender)
         elif message.kind == Kind.HEARTBEAT_REPLY:
-            self._backlogs[message.sender] = message.hint_index
+            self._backlogs[message.sender], self._fulls[message.sender] = message.hint_index, message.reject
         if message.kind in VOTE_REQUESTS and (message.log_term, message.index) < self.stable.store.lost:
             return  # a member that has lost entries votes as it would with them (section 5.4.1)
         try:
@@ -254,6 +255,10 @@ class Node:
             return self._backlogs.get(member, 0)
         entries = self.core.log.committed - self.stable.applied
         return entries if entries > HEIR_UNAPPLIED_MAX else 0
+
+    def is_full(self, peer: int) -> bool:
+        """Whether another member has last told this leader that it is ``full``. One that waits for room is silent."""
+        return self._fulls.get(peer, False)
 
     def entries_lost(self, peer: int) -> None:
         """``peer``'s disk lost entries that it had acknowledged: what it acknowledged counts for nothing from here on.
@@ -450,8 +455,8 @@ class Node:
                     self._held[message.to] = message
                     continue
                 self._held.pop(message.to, None)
-            elif message.kind == Kind.HEARTBEAT_REPLY and (backlog := self.backlog(self.member)):
-                message = replace(message, hint_index=backlog)
+            elif message.kind == Kind.HEARTBEAT_REPLY:
+                message = replace(message, hint_index=self.backlog(self.member), reject=self.full)
             now.append(message)
         if now:
             self._hooks.send(now)

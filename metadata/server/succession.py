@@ -8,7 +8,9 @@ from metadata.raft.core import Role
 from metadata.raft.progress import State
 from metadata.server.node import Node
 from node.host.logging import get_logger
-from node.wire.limits import CUT_LOOK_S, CUT_LOOKS_MAX, CUT_LOOKS_MIN, FULL_LEADER_S, RAFT_TICK_S, STUCK_LEADER_S
+from node.wire.limits import (
+    CUT_LOOK_S, CUT_LOOKS_MAX, CUT_LOOKS_MIN, FULL_LEADER_AGAIN_S, FULL_LEADER_S, RAFT_TICK_S, STUCK_LEADER_S,
+)
 
 log = get_logger(__name__)
 
@@ -37,21 +39,31 @@ class Succession:
         node = self._node
         return sorted([voter for voter in node.stable.conf.voters if voter != node.member and self._lives(voter)])
 
+    def heir(self) -> int:
+        """The living voter that could serve soonest besides this leader, 0 where there is none. One whose disk is full
+        only where all are: it takes removals."""
+        node, progress = self._node, self._node.core.progress
+        if node.role is not Role.LEADER:
+            return 0
+        able = [
+            (not node.is_full(voter), progress[voter].match - node.backlog(voter), voter)
+            for voter in self._others()
+            if voter in progress
+        ]
+        return max(able)[-1] if able else 0
+
     def _make_way(self, now_s: float) -> None:
-        """Hand over to the next living voter where the disk here is full: a leader without room takes nothing new. One
-        that had none from the beginning stays for a while, because the others may have none either."""
+        """Hand over where the disk here is full and another is not: a leader without room takes nothing new. A new one
+        first listens to what the others say of theirs."""
         node = self._node
         if not node.settled:
             self._stays_s = now_s + FULL_LEADER_S
         elif not node.full:
             self._stays_s = now_s
-        elif now_s > self._stays_s:
-            self._stays_s = now_s + FULL_LEADER_S
-            living = self._others()
-            if others := [voter for voter in living if not node.backlog(voter)] or living:
-                following = next((voter for voter in others if voter > node.member), others[0])
-                log.warning("the disk is full: handing leadership over", to=following)
-                node.core.transfer_leader(following)
+        elif now_s > self._stays_s and (heir := self.heir()) and not node.is_full(heir):
+            self._stays_s = now_s + FULL_LEADER_AGAIN_S
+            log.warning("the disk is full: handing leadership over", to=heir)
+            node.core.transfer_leader(heir)
 
     def _resign(self, now_s: float) -> None:
         """Where heartbeats are answered and entries reach too few, as behind a line that drops large packets, and the

@@ -339,7 +339,8 @@ STUCK_LEADER_S = 10.0  # a leader whose entries reach nobody for so long, althou
 RESIGNED_TICKS = 100  # and does not campaign for so long: its log is the longest
 CUT_LOOK_S = 1.5  # in such a time a voter without a leader seeks votes once at least
 CUT_LOOKS_MIN, CUT_LOOKS_MAX = 3, 400  # in a row that find it so, until one that reaches everybody asks to lead
-FULL_LEADER_S = 30.0  # a leader that has had no room on its disk from the beginning hands over after this
+FULL_LEADER_S = 1.0  # a leader that has had no room on its disk from the beginning has heard who has after this
+FULL_LEADER_AGAIN_S = 30.0  # and tries again after this where its heir has not taken over: it takes nothing meanwhile
 TRANSFER_WAIT_S = 3.0  # the answer to a transfer of leadership waits this long for it
 
 # The mount
