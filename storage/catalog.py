@@ -213,8 +213,11 @@ class LmdbCatalog:
         except (*_DAMAGE, msgspec.MsgspecError, UnicodeDecodeError):
             shutil.rmtree(directory)
             self._open()
-        except lmdb.DiskError as error:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(directory)) from error
+        except lmdb.Error as error:
+            if not lmdbrows.is_full(error):
+                raise
+            number = getattr(error, "code", errno.ENOSPC)
+            raise OSError(number, os.strerror(number), str(directory)) from error
 
     def _open(self) -> None:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # LMDB would give it the mode of a file

@@ -24,7 +24,7 @@ from fusefs.mount.launch import MountRequest, check_answer, spawn
 from metadata.api import StatusReply
 from node.host.cluster import ClusterConfig, split_address
 from node.host.daemon import handling, stop_signals
-from node.host.disk import PASSING
+from node.host.disk import FULL, PASSING
 from node.host.exitcodes import Exit
 from node.host.libc import pidfd_open
 from node.host.paths import replace_file
@@ -128,7 +128,7 @@ class Cluster:
         try:
             child = start(self._layout, name, notify_address)
         except OSError as error:
-            if error.errno != errno.ENOSPC:
+            if error.errno not in FULL:
                 raise
             raise Failure(f"{name} cannot be started: the disk of {self._layout.directory} is full") from None
         self.children[child.process.pid] = child

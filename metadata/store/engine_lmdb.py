@@ -22,7 +22,7 @@ import os
 import re
 import struct
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any, NoReturn
@@ -31,7 +31,9 @@ import lmdb
 from xxhash import xxh3_128
 
 from metadata.state.tables import KEY_BYTES_MAX
-from metadata.store.disk import Disk, prepare_file, publish_file, read_file, remove_large, write_error, write_file
+from metadata.store.disk import (
+    Disk, prepare_file, publish_file, read_file, remove_large, unless_full, write_error, write_file,
+)
 from node.host import lmdbrows
 from node.host.disk import PASSING
 from node.host.lmdbfile import allocate_lock, is_cut_off, is_deranged, read_through
@@ -492,12 +494,20 @@ class LmdbEngine:
                     environment.lmdb.set_mapsize(map_bytes)
             environment.lmdb.sync(True)
         except lmdb.Error as error:
-            if self._disk.free_bytes(self._path) < STATE_MARGIN_BYTES:
+            if lmdbrows.is_full(error) or not self._can_grow(environment.path):
                 raise FsError(Code.NO_SPACE, f"{environment.path}: {error}") from error
             raise FatalDiskError(f"{environment.path}: {error}") from error
         finally:
             environment.lmdb.close()
         return (digest.digest(), count), map_bytes
+
+    def _can_grow(self, path: str) -> bool:
+        """Try it with a file that is given up: what is free tells nothing of a user's quota."""
+        if self._disk.free_bytes(self._path) >= STATE_MARGIN_BYTES:
+            with unless_full(), closing(self._disk.open(path)) as file:
+                file.allocate(file.size() + STATE_MARGIN_BYTES)
+                return True
+        return False
 
 
 def _count_in(digest: xxh3_128, key: bytes, value: bytes) -> None:

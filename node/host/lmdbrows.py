@@ -22,6 +22,7 @@ from typing import Any
 import lmdb
 from xxhash import xxh32_digest
 
+from node.host.disk import FULL
 from node.wire.limits import CHECKED_ROWS_MAX
 
 Row = tuple[bytes, bytes]
@@ -127,6 +128,11 @@ def _around(cursor: Any, key: bytes) -> tuple[bytes, bytes]:
 def _damaged(key: bytes) -> Exception:
     error: Exception = lmdb.CorruptedError(f"a row at {key[:32].hex() or 'the beginning'} is not what was written")
     return error
+
+
+def is_full(error: Exception) -> bool:
+    """Whether an error of LMDB's says that there is no room. Of a write that found room for a part it says EIO."""
+    return isinstance(error, lmdb.DiskError) or getattr(error, "code", None) in FULL
 
 
 def copy(environment: Any, descriptor: int) -> None:
