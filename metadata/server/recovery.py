@@ -172,13 +172,13 @@ class Recovery:
     def _state(self, store: LogStore) -> LmdbEngine:
         """One that is damaged or gone is made anew: from a log that has everything, a backup, or by the others."""
         try:
-            engine = self._open_state() if store.whole else self._open_begun_state()
+            engine = self._open_state() if store.whole else self._open_begun_state(store)
         except FsError as error:
             if error.code is not Code.STATE_DAMAGED:
                 raise
             log.error("the state is damaged", reason=error.detail)
             if not store.whole and (self._alone or any(conf.has_only(self._own) for conf in memberships(store))):
-                return self._from_backup(store) or self._only_state()
+                return self._from_backup(store) or self._only_state(store)
             return self._state_anew(store)
         try:
             if not store.damaged:
@@ -200,9 +200,9 @@ class Recovery:
         self._disk.rename(directory.backup_path(index), directory.state_path)
         return self._open_state()
 
-    def _only_state(self) -> LmdbEngine:
+    def _only_state(self, store: LogStore) -> LmdbEngine:
         try:
-            engine = self._open_begun_state(doubtful=True)
+            engine = self._open_begun_state(store, doubtful=True)
         except FsError as error:
             error.detail += ", and no other voter has one"
             raise
@@ -229,13 +229,17 @@ class Recovery:
             store.lose_all()
         return self._open_state()
 
-    def _open_begun_state(self, *, doubtful: bool = False) -> LmdbEngine:
+    def _open_begun_state(self, store: LogStore | None = None, *, doubtful: bool = False) -> LmdbEngine:
+        """One that ends before ``store`` begins is damaged too: a flipped bit can take LMDB back by a commit."""
+        found = "the state is gone"
         if self._disk.exists(self._directory.state_path):
             engine = self._open_state(doubtful=doubtful)
-            if committed_of(engine) is not None:
-                return engine
+            if (state := committed_of(engine)) is not None:
+                if store is None or state.index >= store.first_index() - 1:
+                    return engine
+                found = f"the state ends at {state.index}, the log begins at {store.first_index()}"
             engine.close()
-        raise FsError(Code.STATE_DAMAGED, f"{self._directory.state_path}: the state is gone")
+        raise FsError(Code.STATE_DAMAGED, f"{self._directory.state_path}: {found}")
 
     def _open_state(self, *, doubtful: bool = False) -> LmdbEngine:
         path, map_bytes = self._directory.state_path, self._config.metadata.map_bytes

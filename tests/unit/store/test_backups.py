@@ -6,6 +6,7 @@ import errno
 import mmap
 import os
 import shutil
+import struct
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -27,6 +28,7 @@ from tests.unit.metaserver.world import Session, World, make, without_a_thread, 
 from tests.unit.store.test_damaged_member import agreed, compacted, damage, lose_backup
 
 NAME = b"1999 photograph"
+COMMIT_AT = 144  # in a meta page of LMDB: the number of its transaction
 NO_DESCRIPTOR = OSError(errno.EMFILE, "Too many open files")
 
 
@@ -69,6 +71,35 @@ async def test_state_and_backup_are_damaged_one_after_the_other(tmp_path: Path, 
             await made.start(1)
             assert await has(session, *names), what
             await made.until(lambda backup=backup: backups(made) not in ([], [backup]))
+
+
+def go_back(state: Path) -> None:
+    """Lower the number of the last commit by two, as one bit can: LMDB takes the one before it."""
+    content = bytearray(state.read_bytes())
+    places = COMMIT_AT, mmap.PAGESIZE + COMMIT_AT
+    number, at = max((struct.unpack_from("=Q", content, at)[0], at) for at in places)
+    struct.pack_into("=Q", content, at, number - 2)
+    state.write_bytes(content)
+
+
+@pytest.mark.parametrize("members", [1, 3])
+async def test_a_state_that_went_back_behind_its_log_is_made_anew(
+    tmp_path: Path, autojump_clock: object, members: int
+) -> None:
+    async with world(tmp_path, members, trailing=5) as made:
+        session, stable = await at_rest(made, 1), made.parts(1).node.stable
+        before = stable.applied
+        with mock.patch.object(stable, "maintain"):
+            for index in range(20):
+                await session.do(make(b"since %d" % index))
+            await agreed(made)
+        await made.until(lambda: stable.store.first_index() > before + 10)
+        await made.running[1].crash()
+        unseal(state_of(made))  # as after a kill
+        go_back(state_of(made))
+        await made.start(1)
+        await agreed(made)
+        assert await has(session, NAME, b"since 19") and (tmp_path / "metadata-1" / "damaged").exists()
 
 
 async def test_a_start_that_lacks_a_descriptor_does_not_take_the_backup_for_damaged(
