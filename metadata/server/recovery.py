@@ -18,7 +18,7 @@ from metadata.store.engine_lmdb import LmdbEngine, is_whole_copy
 from metadata.store.layout import MemberDirectory
 from metadata.store.log import LogStore
 from metadata.store.newest import go_on_without
-from metadata.store.replay import Damaged
+from metadata.store.replay import Damaged, Shorter
 from metadata.store.rescue import begin_anew, rescue
 from metadata.store.scan import has_log
 from node.host.cluster import ClusterConfig
@@ -138,7 +138,7 @@ class Recovery:
     def _bear(self, damage: Damaged, state: SnapshotMeta | None) -> None:
         """Raise it, unless all that is behind it can be had elsewhere."""
         if state.conf.has_only(self._own) if state is not None else len(self._config.members) == 1:
-            if damage.offset < 0:
+            if damage.offset < 0 or isinstance(damage, Shorter):
                 damage.detail += f"; {go_on_without(self._directory.log_path)}"
             if state is None or damage.last == (0, 0) or (state.term, state.index) < damage.last:
                 raise damage

@@ -48,6 +48,10 @@ class Damaged(FsError):
         self.last = 0, 0
 
 
+class Shorter(Damaged):
+    """The newest segment ends at ``offset``, before it does by the note beside it. Either of them may be wrong."""
+
+
 class State:
     """What the records so far amount to. ``mark`` is None while no record told where the log begins."""
 
@@ -276,7 +280,7 @@ def _check_end(disk: Disk, path: str, walk: _Walk, number: int) -> None:
         raise Damaged(segment_path(path, number), 0, first_lost)
     size = segment_size(disk, path, number)
     if noted.number == number and size < noted.size:
-        raise Damaged(segment_path(path, number), size, first_lost)
+        raise Shorter(segment_path(path, number), size, first_lost)
 
 
 def _before_loss(disk: Disk, path: str, walk: _Walk, chain: list[Segment]) -> State | None:

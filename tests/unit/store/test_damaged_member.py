@@ -344,3 +344,18 @@ async def test_the_only_member_does_not_start_without_its_newest_segment(tmp_pat
         assert exit_code(refused.value) is Exit.INTEGRITY
         (Path(path) / "newest").unlink()
         await made.start()
+
+
+async def test_the_only_member_says_what_to_do_where_its_newest_segment_is_shorter_than_noted(tmp_path: Path) -> None:
+    """It may be the note that is wrong."""
+    async with world(tmp_path, 1) as made:
+        session = await Session.open(made)
+        await session.do(make(b"kept"))
+        await made.running[1].crash()
+        note = tmp_path / "metadata-1" / "log" / "newest"
+        note.write_text(note.read_text().replace(" ", " 9"))
+        with pytest.raises(FsError, match=f"remove {note} to go on without"), made[1]._opened():
+            pass
+        note.unlink()
+        await made.start(1)
+        assert isinstance(await session.look(b"kept"), api.AttrResult)
