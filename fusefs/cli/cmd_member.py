@@ -14,11 +14,11 @@ from fusefs.cli.create import PEER_SUFFIX, peer_of, public_key_for
 from fusefs.cli.layout import MEMBER_PREFIX, Layout, layout_of
 from fusefs.cli.leading import ask_leader
 from fusefs.cli.options import client_keys, key_option, with_json
-from fusefs.cli.output import Failure, Output, Progress
+from fusefs.cli.output import Failure, Output, Progress, count
 from fusefs.cli.query import Answers, ask_all
 from fusefs.cli.remains import holds_member
 from fusefs.cli.rewriting import about_process, check_address, check_name, listeners, open_cluster, stop
-from fusefs.cli.rows import DOWN, member_rows
+from fusefs.cli.rows import DOWN, member_rows, refusals
 from metadata.api import ANSWERS_TOO, ChangeMembers
 from node.host.cluster import ClusterConfig, Member
 from node.host.editing import add_process, alone_with, remove_process
@@ -153,6 +153,9 @@ def list_members(context: click.Context, cluster: str, key: Path | None) -> None
     if not output.as_json:
         _print(output, rows)
     if answers.leader is None:
+        heard = f"{sum(row['role'] != DOWN for row in rows)} of {count(len(rows), 'member')} answered"
+        for line in (*refusals(answers), f"no leader was found: {heard}, and it takes most voters to elect one"):
+            output.warning(line)
         context.exit(Exit.UNREACHABLE)
 
 

@@ -18,7 +18,7 @@ from fusefs.cli.options import as_size, as_text, client_keys, key_option, with_j
 from fusefs.cli.output import Failure, Output, count, missing_copies
 from fusefs.cli.query import ask_all
 from fusefs.cli.rewriting import about_process, check_address, check_name, listeners, open_cluster, stop
-from fusefs.cli.rows import too_few_servers
+from fusefs.cli.rows import is_removed, too_few_servers
 from fusefs.cli.watching import CALL_TIMEOUT_S, Step, stuck_text, watch
 from metadata.api import ChangeServer, GetHealing, HealingReply, ServerHealing
 from node.host.cluster import ChunkServer, ClusterConfig
@@ -177,7 +177,7 @@ def list_servers(context: click.Context, cluster: str, key: Path | None) -> None
     """Show each chunk server: its state, its groups beside those that it should have, what it stores."""
     path, config, output = open_cluster(context, cluster)
     reply: HealingReply = _ask(config, path, key, GetHealing())
-    rows = [_document(found) for found in reply.servers]
+    rows = [_document(found) for found in reply.servers if not is_removed(config, found.record)]
     output.document({
         "servers": rows, "under_replicated_blocks": reply.under_replicated_blocks, "changing_groups": reply.changing,
         "waiting_moves": reply.waiting, "lacking_bytes": reply.lacking_bytes, "stuck_groups": reply.stuck,

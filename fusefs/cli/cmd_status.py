@@ -13,7 +13,7 @@ from fusefs.cli.options import client_keys, key_option, output_of, with_json
 from fusefs.cli.output import Output, count, missing_copies
 from fusefs.cli.query import Answers, ask_all
 from fusefs.cli.remains import why_unfit
-from fusefs.cli.rows import DOWN, member_rows, refusals, troubles, uncompared
+from fusefs.cli.rows import DOWN, is_removed, member_rows, refusals, troubles, uncompared
 from metadata.api import ServerRecord, StatusReply
 from node.host.cluster import ClusterConfig, load_cluster
 from node.host.exitcodes import Exit
@@ -69,8 +69,7 @@ def report_of(config: ClusterConfig, answers: Answers) -> dict[str, Any]:
     leader = answers.leader
     members = member_rows(config, answers)
     records = {record.name: record for record in leader.servers if record.note != "lost"} if leader else {}
-    configured = {server.name for server in config.servers}
-    records = {n: record for n, record in records.items() if n in configured or record.note != "drained"}
+    records = {name: record for name, record in records.items() if not is_removed(config, record)}
     servers = [
         _server(server.name, server.address, server.capacity_bytes, records.pop(server.name, None), leader,
                 answers.servers.get(server.name))

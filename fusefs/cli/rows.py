@@ -6,7 +6,7 @@ from typing import Any
 
 from fusefs.cli.output import count
 from fusefs.cli.query import Answers
-from metadata.api import StatusReply
+from metadata.api import ServerRecord, StatusReply
 from metadata.placement import write_quorum
 from node.host.cluster import ClusterConfig
 from node.wire.limits import FOLLOWER_LAG_MAX
@@ -84,6 +84,11 @@ def uncompared(answers: Answers) -> list[str]:
     leader = answers.leader
     names = [record.name for record in leader.servers if record.server in leader.uncompared] if leader else []
     return [f"what {name} holds has not been compared with the others yet" for name in names]
+
+
+def is_removed(config: ClusterConfig, record: ServerRecord) -> bool:
+    """The leader keeps the record of a drained chunk server, which may be added again: only cluster.toml tells."""
+    return record.note == "drained" and all(server.name != record.name for server in config.servers)
 
 
 def too_few_servers(answers: Answers) -> list[str]:

@@ -7,15 +7,18 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
 from fusefs.cli import watching
 from fusefs.cli.main import main
+from fusefs.cli.query import Answers
 from metadata.api import GetHealing, HealingReply, ServerHealing
 from node.host.cluster import save_cluster
-from tests.unit.cli.test_status import CONFIG, record
+from node.wire.errors import Code, FsError
+from tests.unit.cli.test_status import CONFIG, member, record
 
 
 def told(
@@ -87,3 +90,28 @@ def test_a_list_says_when_the_leader_does_not_know_what_is_missing(
     assert ("may be missing" in capsys.readouterr().out) == unsure
     assert main(["server", "list", str(tmp_path), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["under_replicated_unsure"] is unsure
+
+
+def test_a_list_has_a_drained_server_until_it_is_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """One that serves is there even if this copy of cluster.toml does not have it."""
+    records = record(1, state="out", note="drained"), record(3, state="out", note="drained"), record(4)
+    reply = replace(told(), servers=tuple(ServerHealing(one, 0, 0.0, 0) for one in records))
+    monkeypatch.setattr("fusefs.cli.cmd_server.ask_leader", lambda *_: reply)
+    save_cluster(tmp_path / "cluster.toml", CONFIG)
+    assert main(["server", "list", str(tmp_path), "--json"]) == 0
+    assert [row["name"] for row in json.loads(capsys.readouterr().out)["servers"]] == ["storage-1", "storage-4"]
+
+
+def test_a_list_of_members_says_that_none_leads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    refusal = FsError(Code.FOREIGN_CLUSTER, "it is of another cluster")
+    answers = Answers({"metadata-1": member(1, "candidate"), "metadata-2": refusal})
+    monkeypatch.setattr("fusefs.cli.cmd_member.ask_all", mock.AsyncMock(return_value=answers))
+    save_cluster(tmp_path / "cluster.toml", CONFIG)
+    assert main(["member", "list", str(tmp_path), "--json"]) == 4
+    said = capsys.readouterr()
+    assert len(json.loads(said.out)["members"]) == 2
+    assert "no leader was found: 1 of 2 members answered" in said.err and refusal.detail in said.err
