@@ -13,6 +13,7 @@ import trio
 from fusefs.client.commit import in_journal
 from fusefs.client.files import File, Files
 from fusefs.client.local import Local, Run
+from fusefs.client.served import Credit
 from fusefs.client.session import Session
 from fusefs.client.turns import Turns
 from fusefs.client.unwritten import Unwritten
@@ -143,20 +144,10 @@ class Closing:
             while self.ahead(file):
                 await self._journal.advanced()
 
-    def served(self) -> Callable[[], float]:
-        """The result tells how long the service has taken for the journal since it was last asked; 0 once all had left
-        by then that is in there now, for programs may add to it for ever. No more than is left of a request's time
-        since the last answer."""
-        last, seen_s = self._journal.newest, self._journal.served_s
-        behind = self._journal.holds(last)
-
-        def since() -> float:
-            nonlocal seen_s, behind
-            more_s = self._journal.served_s - seen_s if behind else 0.0
-            seen_s, behind = self._journal.served_s, self._journal.holds(last)
-            return max(0.0, min(more_s, self._journal.served_until_s - trio.current_time()))
-
-        return since
+    def credit(self) -> Credit:
+        """For who waits behind all that is in the journal now."""
+        last = self._journal.newest
+        return self._journal.served.credit(lambda: self._journal.holds(last))
 
     @property
     def servers_have_room(self) -> bool:

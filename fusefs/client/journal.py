@@ -34,6 +34,7 @@ from fusefs.client.askers import killable
 from fusefs.client.batching import BATCH_OPS, SAME, UNNAMING, Data, Entry, Growth, Unit, gather, make_vital
 from fusefs.client.channel import Channel
 from fusefs.client.ledger import PASSING
+from fusefs.client.served import Served
 from metadata import api
 from node.wire.errors import NO_ROOM, Code, FsError
 from node.wire.limits import (
@@ -83,9 +84,7 @@ class Journal:
         self._ending = False  # a unit is being ended
         self._tight = False  # the one that is being made must not be cut
         self._advanced_s = -math.inf  # when something was answered last
-        self.served_s = 0.0  # the time that the service has taken, in all, to execute what was first in here
-        self.served_until_s = -math.inf  # and how far that puts anybody off: a request's time from the last answer
-        self.gets_on_until_s = -math.inf  # so long after a slow answer the next is believed to be on its way
+        self.served = Served(channel.deadline, LONGER_S)
         self._answered = trio.lowlevel.ParkingLot()
         self._work = trio.Event()
         self._hurry = trio.Event()
@@ -286,7 +285,7 @@ class Journal:
         does) would wait for the renaming before it each time.
         """
         last = max(self._concerned.get(ino, 0), self._moved) if ino else self._number
-        latest, served_s = deadline, self.served_s
+        latest, credit = deadline, self.served.credit(lambda: self.holds(last))
         self._waiting += 1
         try:
             while self._done < last:
@@ -295,8 +294,7 @@ class Journal:
                 self._hurry.set()
                 with killable(), trio.move_on_at(deadline) as scope:
                     await self._answered.park()
-                more_s, served_s = min(self.served_s - served_s, self.served_until_s - latest), self.served_s
-                if while_moving and needed and more_s > 0:
+                if while_moving and needed and (more_s := credit(latest)):
                     deadline, latest = deadline + more_s, latest + more_s
                 elif scope.cancelled_caught:
                     if while_moving and self.moves():
@@ -340,13 +338,12 @@ class Journal:
         if self._full:
             self._answered.unpark_all()
 
-    def served(self, op: api.Op, took_s: float) -> None:
+    def executed(self, op: api.Op, took_s: float) -> None:
         """The service has executed a request that begins with ``op``. Only what is first in here counts: other things
         may go on for ever while that is stuck."""
         first = self._entries[0] if self._entries else None
         if first and (op is first.op or (first.file and type(op) is api.Commit and op.ino == first.file.ino)):
-            self.served_s, self.served_until_s = self.served_s + took_s, self._channel.deadline()
-            self.gets_on_until_s = max(self.gets_on_until_s, trio.current_time() + min(took_s, LONGER_S))
+            self.served.add(took_s)
 
     def taken(self) -> None:
         """What was ``refused`` is so no more."""

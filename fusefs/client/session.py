@@ -409,7 +409,7 @@ class Session(Questions):
         reply, mutation.over = answer.body, True
         results = whole(reply.results, len(mutation.ops))
         if not isinstance(results[0], api.Failed):
-            self.journal.served(mutation.ops[0], took_s)
+            self.journal.executed(mutation.ops[0], took_s)
         granted = term != 0 and self.leases.granted(ticket, reply.lease_term, self.now_s())
         shown = dict.fromkeys(api.shown(results))
         self.leases.confirmed(ticket, shown, reply.shared if granted else None)

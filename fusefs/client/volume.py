@@ -524,7 +524,7 @@ class Volume:
 
     def moves(self) -> bool:
         """Whether data are on their way to chunk servers, and get further; or a slow leader takes the journal."""
-        return self._writer.moves() or trio.current_time() < self._session.journal.gets_on_until_s
+        return self._writer.moves() or self._session.journal.served.gets_on
 
     def has_room(self) -> bool:
         """Whether dirty data is below its bound; above it writes wait, and mapped pages may be refused."""

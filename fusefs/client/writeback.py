@@ -24,6 +24,7 @@ from fusefs.client.flushing import Flushing
 from fusefs.client.handles import Handle
 from fusefs.client.ledger import PASSING
 from fusefs.client.options import ClientOptions
+from fusefs.client.served import Credit
 from fusefs.client.streaming import EAGER_BYTES
 from fusefs.client.turns import Turns
 from fusefs.client.unwritten import Unwritten
@@ -358,10 +359,10 @@ class WriteBack:
         page in the kernel cannot be killed."""
         self._waits += 1
         began_s, deadline = trio.current_time(), self._flushing.deadline()
-        served: Optional[Callable[[], float]] = None
+        credit: Optional[Credit] = None
         while self._unwritten.full:
             failed = self._press()
-            served = served or self._closing.served()  # now those bytes are in the journal
+            credit = credit or self._closing.credit()  # now those bytes are in the journal
             if failed is not None:
                 if paged and self._fits_reserve(handle.file):
                     return
@@ -369,7 +370,7 @@ class WriteBack:
                 raise failed.anew()
             in_time = await self._unwritten.wait(deadline, began_s)
             self.check(handle, paged)
-            if not (in_time or paged) and (more_s := served()):
+            if not (in_time or paged) and (more_s := credit(trio.current_time())):
                 deadline = trio.current_time() + more_s
             elif not in_time:
                 if paged and self._fits_reserve(handle.file):

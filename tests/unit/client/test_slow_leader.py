@@ -162,7 +162,7 @@ def test_a_leader_that_is_back_for_one_answer_costs_one_timeout(call: str, monke
         async def flap(term: int) -> None:
             if call == "write" or b"f" in truth.names_now():
                 await trio.sleep_until(back_s)
-            if first._session.journal.served_s > BATCH_S:
+            if first._session.journal.served.total_s > BATCH_S:
                 await trio.sleep_forever()
             await apply_one(term)
 
@@ -173,6 +173,6 @@ def test_a_leader_that_is_back_for_one_answer_costs_one_timeout(call: str, monke
         await trio.sleep_until(back_s - 1.0)
         with trio.fail_at(back_s + REQUEST_TIMEOUT_S), pytest.raises(FsError) as raised:
             await (first.write(handle, 0, b"more") if call == "write" else first.fsync(handle))
-        assert raised.value.code is Code.TIMEOUT and first._session.journal.served_s > BATCH_S
+        assert raised.value.code is Code.TIMEOUT and first._session.journal.served.total_s > BATCH_S
 
     with_two_mounts(scene)
