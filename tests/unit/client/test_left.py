@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import random
 from contextlib import suppress
@@ -53,8 +54,10 @@ def test_a_sync_does_not_fail_for_a_file_that_goes_while_it_is_tried(back: bool,
         with suppress(FsError):
             await first.flush(handle)
         await first.release(handle)
+        handle.file.dirtied_at = math.inf  # else the timer has the next attempt waiting before one has failed
         while handle.file.journaled or handle.file.running:
             await trio.sleep(0.1)
+        handle.file.dirtied_at = trio.current_time()
         await first.unlink(ROOT_INO, b"f")
         if back:
             truth.world.store.before[:] = [lambda request: trio.sleep(4.0)]
