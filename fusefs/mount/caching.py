@@ -197,13 +197,14 @@ class KernelCache:
 
     def overtake(self, ino: int, thread: int) -> None:
         """A thread has changed names in this, its name or its extended attributes. The kernel forgets its attributes
-        then, but would take those of before from another thread that has not looked at its answer yet."""
+        then, but would take those of before from another thread that has not looked at its answer yet.
+        ``thread`` 0 stands for all of a pid namespace that we cannot see."""
         self._wanted.changed(ino, self._clock_s(), alone=self._leased.alone(ino))
         told = self._attrs.get(ino)
         if told is None:
             return
         other = 0 if self._shown is None else self._shown.take_told(ino)
-        if told.thread != thread or (other and other != thread):
+        if not thread or told.thread != thread or (other and other != thread):
             self._attrs[ino] = replace(told, thread=thread)
             if told.until_s > self._clock_s():
                 self._notifier.forget_attributes((ino,))

@@ -127,13 +127,13 @@ async def test_attributes_are_believed_in_a_turn_and_names_are_not(
     table = Table()
     cache = KernelCache(leased, KernelView(), Notifier(3), lambda: leased.now_s, Busy(), shown=table)
     await cache.forget([5])
-    assert not cache.attr_s(attr(5)) and cache.made_s(5, b"first", attr(6), new=True) == (0, 0)
+    assert not cache.attr_s(attr(5), 9) and cache.made_s(5, b"first", attr(6), new=True) == (0, 0)
     leased.worked_on.add(5)
-    cache.show(5)
-    assert 5 in table.shown and cache.attr_s(attr(5))
+    cache.show(5, 9)
+    assert 5 in table.shown and cache.attr_s(attr(5), 9)
     assert cache.made_s(5, b"fourth", attr(7), new=True) == (leased.until_s - MARGIN_S, 0)
     await cache.ask_again(5)
-    cache.show(5)
+    cache.show(5, 9)
     assert kernel.forgot == [5] and not table.shown and not cache.attr_s(attr(5)), "a refused rename depends on it"
     leased.now_s = WANTED_S
     assert cache.attr_s(attr(5)) and cache.names.name_s(5, b"fourth", 7)
@@ -194,6 +194,13 @@ def test_a_change_makes_void_what_another_thread_may_not_have_looked_at(
     cache.show(5, 7)
     cache.show(5, 7)
     assert kernel.forgot == [5] * void
+
+
+def test_threads_that_cannot_be_told_apart_count_as_others(leased: Leased, kernel: Kernel) -> None:
+    cache = made(leased, Table())
+    cache.attr_s(attr(5), 0)
+    cache.overtake(5, 0)
+    assert kernel.forgot == [5]
 
 
 def test_the_table() -> None:
