@@ -252,7 +252,8 @@ class Locking:
                 handle = next(iter(known.handles), None)
                 try:
                     if known.left and handle is not None and handle.file.dead is None:
-                        await self._tell(handle, self._session.deadline(), known=known)
+                        cancel = api.CancelLock(handle.ino, min(known.left))  # the others go along
+                        await self._tell(handle, self._session.deadline(), cancel, known)
                 except FsError as error:
                     log.info("a wait for a lock is not withdrawn yet: %s", error)
                     self._untold.set()
@@ -462,23 +463,22 @@ class Locking:
         if known and (file.unshown or not file.idle_data) and not (file.exclusive and self._decides(file.ino)):
             await self._writeback.conclude(file)
 
-    async def _tell(self, handle: Handle, deadline: float, *ops: api.Op, known: Optional[Owner]) -> api.Result:
-        """The result of the last operation. Waits that the owner has left are withdrawn first: their turn would come
+    async def _tell(self, handle: Handle, deadline: float, op: api.Op, known: Owner) -> api.Result:
+        """The result of an operation. Waits that the owner has left are withdrawn first: their turn would come
         when nobody is there to unlock, and replace what he has locked since."""
         deadline = max(deadline, trio.current_time() + TELL_S)
         async with self._queues.place(handle.ino, deadline):
-            left = set() if known is None else set(known.left)
+            left = set(known.left)
             await self._session.handing.arrived((handle.ino,), deadline)
             await self._session.shut_out(deadline)  # or a lock comes after its withdrawal, an unlock after the next one
-            while known is not None and len(left) + len(ops) > SUBMIT_OPS_MAX:  # each wait that has failed leaves one
+            while len(left) >= SUBMIT_OPS_MAX:  # each wait that has failed leaves one
                 some = {left.pop() for _ in range(SUBMIT_OPS_MAX // 2)}
                 cancels = [api.CancelLock(handle.ino, ticket) for ticket in some]
                 await self._session.submit(*cancels, incarnation=handle.file.incarnation, deadline=deadline)
                 known.left -= some
-            ops = (*[api.CancelLock(handle.ino, ticket) for ticket in left], *ops)
+            ops = (*[api.CancelLock(handle.ino, ticket) for ticket in left], op)
             results = await self._session.submit(*ops, incarnation=handle.file.incarnation, deadline=deadline)
-        if known is not None:
-            known.left -= left
+        known.left -= left
         return results[-1]
 
     async def _submit(self, handle: Handle, op: api.Lock, known: Owner, deadline: float) -> bool:
@@ -486,7 +486,7 @@ class Locking:
         known.sends(want)
         alone, changes = known.pending == 1, known.changes
         try:
-            result = await self._tell(handle, deadline, op, known=known)
+            result = await self._tell(handle, deadline, op, known)
         except BaseException:
             known.holds = True  # perhaps
             self._leave(known, op.ticket)
@@ -515,7 +515,7 @@ class Locking:
             known.sends(want)
             known.holds, known.pending, changes = True, known.pending + 1, known.changes  # perhaps, until he is told
             try:
-                expect(await self._tell(handle, deadline, op, known=known), api.Done)
+                expect(await self._tell(handle, deadline, op, known), api.Done)
             except FsError as error:
                 if error.code not in (Code.UNKNOWN_SESSION, Code.FENCED):
                     raise

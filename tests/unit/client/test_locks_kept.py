@@ -10,12 +10,15 @@ import pytest
 import trio
 import trio.testing
 
-from fusefs.client.locking import END
-from node.wire.errors import FsError
+from fusefs.client.locking import AGAIN_S, END
+from metadata import api
+from node.wire.errors import Code, FsError
+from node.wire.limits import LOCK_REQUESTS_MAX
+from node.wire.types import ROOT_INO
 from storage import api as storage
 
 from .test_locking import both, lock, unlock
-from .world import Gate, World, own_directory
+from .world import Gate, World, always, own_directory, submits
 
 
 @pytest.mark.parametrize("alone", [False, True])
@@ -135,3 +138,21 @@ async def test_who_has_just_got_his_turn_here_makes_no_table_go_to_the_service(a
             await unlock(volume, handle, 1)
             await in_turn(1)
         assert volume.locking.statistics()["handed_over"] == 0
+
+
+async def test_a_wait_that_its_owner_has_withdrawn_meanwhile_is_not_told_again(autojump_clock: object) -> None:
+    """His other threads have all places, and the task that tells of it comes to its turn with nothing left to tell."""
+    world = World()
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        world.member.before.append(always(api.Submit, Code.TIMEOUT))
+        with pytest.raises(FsError):
+            await lock(volume, handle, wait=trio.CancelScope())
+        world.member.before[:] = [slow := Gate(submits(api.Lock))]
+        async with trio.open_nursery() as nursery:
+            for at in range(LOCK_REQUESTS_MAX):
+                nursery.start_soon(partial(lock, volume, handle, low=at, high=at))
+            await trio.sleep(AGAIN_S + 0.1)
+            slow.opened.set()
+        await trio.sleep(AGAIN_S)
+        await unlock(volume, handle)
