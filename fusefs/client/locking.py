@@ -149,8 +149,8 @@ class Locking:
         await self._after_closes(handle.ino)  # else a close that is told late would take this lock too
         if exclusive:
             self._pace.writes(handle.ino)
-        else:
-            await self._commit(handle, (flock, owner))  # it may be weakened
+        if flock or not exclusive:
+            await self._commit(handle, (flock, owner))  # what he holds may be weakened, or go with a conversion
         if not self._decides(handle.ino) and (exclusive or not self._delegating.stands(handle.ino)):
             await self._ask(handle.ino)
             await self._adopting.passed(handle.ino)

@@ -18,7 +18,7 @@ from node.wire.types import ROOT_INO
 from storage import api as storage
 
 from .test_locking import both, lock, unlock
-from .world import Gate, World, always, own_directory, submits
+from .world import Gate, World, always, contents, own_directory, submits
 
 
 @pytest.mark.parametrize("alone", [False, True])
@@ -138,6 +138,23 @@ async def test_who_has_just_got_his_turn_here_makes_no_table_go_to_the_service(a
             await unlock(volume, handle, 1)
             await in_turn(1)
         assert volume.locking.statistics()["handed_over"] == 0
+
+
+async def test_who_converts_his_flock_has_committed_what_he_wrote_under_it(autojump_clock: object) -> None:
+    """The shared lock goes also where the exclusive one is not to be had."""
+    world = World()
+    async with world.mount() as first, world.mount() as second:
+        one, two = await both(world, first, second)
+        await lock(first, one, flock=True, exclusive=False)
+        await lock(second, two, flock=True, exclusive=False)
+        await first.write(one, 0, b"earlier")
+        with pytest.raises(FsError, match="LOCKED"):
+            await lock(first, one, flock=True)
+        await lock(second, two, flock=True)
+        await second.write(two, 0, b"the last")
+        await unlock(second, two, flock=True)
+        await first.flush(one, 1)
+        assert await contents(second, two.ino) == b"the last"
 
 
 async def test_a_wait_that_its_owner_has_withdrawn_meanwhile_is_not_told_again(autojump_clock: object) -> None:
