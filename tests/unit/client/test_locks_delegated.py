@@ -14,7 +14,7 @@ from unittest import mock
 
 import pytest
 import trio
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from fusefs.client import delegating
@@ -427,6 +427,18 @@ def test_a_file_is_not_given_back_before_its_delegated_locks_have_arrived(quick_
     scene(play)
 
 
+def test_a_probe_finds_the_delegated_locks_of_its_own_mount(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, _ = await leased_to_both(truth, first, second)
+        await first._session.read(api.GetAttr(one.ino), delegate=True)
+        await byte(first, one, 5, False)
+        assert one.ino in first.locking._tables.delegated
+        hold(truth.links[0], lambda request: trio.sleep(0.5 * submits(api.PutLocks)(request)))
+        assert (await first.locking.get(one, 2, flock=False, low=0, high=END, exclusive=True)).taken
+
+    scene(play)
+
+
 def test_locks_on_their_way_do_not_hold_up_the_next_session(quick_line: None) -> None:
     async def play(truth: Locks, first: Volume, second: Volume) -> None:
         one, two = await readers(truth, first, second)
@@ -480,6 +492,8 @@ def test_nothing_is_granted_here_that_an_unlock_in_doubt_might_take(quick_line: 
     scene(play)
 
 
+@example([(0, 0, False), (2, 0, True), (2, 0, False)])
+@example([(500, 0, True)])
 @given(st.lists(st.tuples(st.integers(0, 300), st.integers(0, 3), st.booleans()), max_size=3 * RANGES_MAX))
 def test_what_is_noted_of_an_owner_is_little_and_covers_all_he_has_sent(asked: list[tuple[int, int, bool]]) -> None:
     with mock.patch("trio.current_time"):

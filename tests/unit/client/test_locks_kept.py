@@ -13,7 +13,7 @@ import trio.testing
 from fusefs.client.locking import AGAIN_S, END
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import LOCK_REQUESTS_MAX
+from node.wire.limits import LOCK_ASK_S, LOCK_REQUESTS_MAX
 from node.wire.types import ROOT_INO
 from storage import api as storage
 
@@ -173,3 +173,168 @@ async def test_a_wait_that_its_owner_has_withdrawn_meanwhile_is_not_told_again(a
             slow.opened.set()
         await trio.sleep(AGAIN_S)
         await unlock(volume, handle)
+
+
+async def test_an_unlock_beside_a_wait_does_not_have_its_owner_forgotten(autojump_clock: object) -> None:
+    """His close would leave what he has waited for."""
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle, _ = await volume.create(await own_directory(volume), b"f", 0o644, os.O_RDWR, 0, 0)
+        await lock(volume, handle, 2)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(lock, volume, handle, high=9, wait=trio.CancelScope()))
+            await trio.testing.wait_all_tasks_blocked()
+            if not volume.locking.at_once(handle, 1, flock=False, low=0, high=END, exclusive=None, pid=7):
+                await unlock(volume, handle)
+            await unlock(volume, handle, 2)
+        await volume.flush(handle, 1)
+        await lock(volume, handle, 2)
+
+
+async def test_a_waiter_whose_questions_fail_goes_on_waiting(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount(request_timeout_s=1.0) as first, world.mount() as second, trio.open_nursery() as nursery:
+        one, two = await both(world, first, second)
+        await lock(second, two)
+        nursery.start_soon(partial(lock, first, one, wait=trio.CancelScope()))
+        await trio.sleep(0.1)
+        world.member.before.append(always(api.Read, Code.TIMEOUT))
+        await trio.sleep(2 * LOCK_ASK_S)
+        assert first.locking.statistics()["asked"] and first.locking.statistics()["waiting"]
+        world.member.before.clear()
+        await unlock(second, two)
+
+
+async def test_a_wait_that_was_left_is_withdrawn_however_often_that_fails(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount(request_timeout_s=1.0) as first, world.mount() as second:
+        one, two = await both(world, first, second)
+        await lock(second, two)
+        world.member.after.append(always(api.Submit, Code.TIMEOUT))
+        with pytest.raises(FsError):
+            await lock(first, one, wait=trio.CancelScope())
+        world.member.after.clear()
+        world.member.before.append(always(api.Submit, Code.TIMEOUT))
+        await trio.sleep(5 * AGAIN_S)
+        world.member.before.clear()
+        await trio.sleep(5 * AGAIN_S)
+        await unlock(second, two)
+        await lock(second, two)
+
+
+async def test_a_probe_does_not_find_the_lock_of_what_is_closed() -> None:
+    world = World()
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        closed, other = await both(world, volume, volume)
+        await lock(volume, closed)
+        world.member.before.append(slow := Gate(submits(api.Unlock)))
+        nursery.start_soon(volume.release, closed)
+        await slow.reached.wait()
+
+        async def probe() -> None:
+            assert not (await volume.locking.get(other, 2, flock=False, low=0, high=END, exclusive=True)).taken
+
+        nursery.start_soon(probe)
+        await trio.testing.wait_all_tasks_blocked()
+        slow.opened.set()
+
+
+async def test_a_late_refusal_does_not_have_a_lock_forgotten_that_was_granted_since() -> None:
+    """Its unlock would not be sent."""
+    world = World()
+    async with world.mount() as first, world.mount() as second:
+        one, two = await both(world, first, second)
+        await lock(second, two, low=10)
+        world.member.after.append(answer := Gate(submits(api.Lock)))
+
+        async def refused() -> None:
+            with pytest.raises(FsError, match="LOCKED"):
+                await lock(first, one, low=10)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(refused)
+            await answer.reached.wait()
+            world.member.after.clear()
+            await lock(first, one, high=9)
+            answer.opened.set()
+        await unlock(first, one)
+        await lock(second, two)
+
+
+async def test_an_exclusive_lock_that_a_shared_one_has_overtaken_is_known_as_such() -> None:
+    """Else shared locks of others might be granted here beside it."""
+    world = World()
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        world.member.before.append(slow := Gate(submits(api.Lock)))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lock, volume, handle)
+            await slow.reached.wait()
+            world.member.before.clear()
+            await lock(volume, handle, exclusive=False)
+            slow.opened.set()
+        assert volume.locking._owners[handle.ino][False, 1].excludes
+
+
+async def test_a_circle_is_found_that_leads_over_files_here_and_at_the_service(autojump_clock: object) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        directory = await own_directory(volume)
+        one, two = [(await volume.create(directory, name, 0o644, os.O_RDWR, 0, 0))[0] for name in (b"f", b"g")]
+        await lock(volume, one, 1)
+        await lock(volume, two, 2)
+        nursery.start_soon(partial(lock, volume, two, 1, wait=trio.CancelScope()))
+        await trio.testing.wait_all_tasks_blocked()
+        volume.locking.hand_over((one.ino,))
+        assert volume.locking.statistics()["files_here"] == 1
+        with trio.fail_after(1), pytest.raises(FsError, match="DEADLOCK"):
+            await lock(volume, one, 2, wait=trio.CancelScope())
+        await unlock(volume, two, 2)
+
+
+async def test_all_who_wait_for_ranges_go_to_the_service_together(autojump_clock: object) -> None:
+    """Another mount may close a circle over them."""
+    world = World(alone=True)
+    async with world.mount() as volume, trio.open_nursery() as nursery:
+        directory = await own_directory(volume)
+        handles = [(await volume.create(directory, name, 0o644, os.O_RDWR, 0, 0))[0] for name in (b"f", b"g")]
+        for handle in handles:
+            await lock(volume, handle, 1)
+            nursery.start_soon(partial(lock, volume, handle, 2, wait=trio.CancelScope()))
+        await trio.testing.wait_all_tasks_blocked()
+        volume.locking.hand_over((handles[0].ino,))
+        assert volume.locking.statistics()["handed_over"] == 2
+        for handle in handles:
+            await unlock(volume, handle, 1)
+
+
+@pytest.mark.parametrize("here", [False, True])
+async def test_bytes_stay_behind_an_unlock_only_where_file_and_locks_are_both_ours(here: bool) -> None:
+    world = World(alone=True)
+    async with world.mount() as volume:
+        handle, _ = await volume.create(await own_directory(volume), b"f", 0o644, os.O_RDWR, 0, 0)
+        await lock(volume, handle)
+        if not here:
+            volume.locking.hand_over()
+        await volume.syncfs()
+        await volume.write(handle, 0, b"written")
+        assert handle.file.exclusive
+        handle.file.exclusive = not here
+        assert not volume.locking.at_once(handle, 1, flock=False, low=0, high=END, exclusive=None, pid=7)
+        await unlock(volume, handle)
+        assert handle.file.idle_data
+
+
+@pytest.mark.parametrize("closes", [False, True])
+async def test_a_lock_stays_while_others_may_show_what_was_before(closes: bool, autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        handle, _ = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await lock(volume, handle)
+        handle.file.late_writes += 1
+        if closes:
+            await volume.locking.closed(handle, 1, trio.current_time(), flushed=False)
+            await trio.sleep(2 * AGAIN_S)
+        else:
+            await unlock(volume, handle)
+        assert world.ops(api.Unlock) and not handle.file.unshown

@@ -238,8 +238,28 @@ def test_who_waits_goes_on_when_they_are_given_up() -> None:
     come(slices, A, 0.0, through)
     come(slices, B, 0.0, through)
     sliced(*range(10, 10 + CHANGERS_MAX), slices=slices)
+    slices.due(0.0)
     slices.due(slices.next_s)
     assert through == [A, B] and not slices
+
+
+def test_who_begins_to_wait_has_the_time_set_anew() -> None:
+    slices, times = sliced(A, B), list[float]()
+    come(slices, A, 0.0, [])
+    slices.on_sooner = lambda: times.append(slices.next_s)
+    come(slices, B, 0.0, [])
+    assert times == [HANDOVER_S]
+
+
+def test_nobody_waits_for_an_inode_that_leaves_as_his_turn_begins() -> None:
+    handover = Handover()
+    slices = sliced(A, B, slices=fresh(handover), inos=(INO, OTHER), locks=True)
+    handover.locks.add(C)
+    for step, session in enumerate((A, B) * UNUSED):
+        slices.worked([(OTHER, 100)], [OTHER], session)
+        held_up = slices.holds_up([INO], session, step * 1.1 * HANDOVER_S)
+        assert bool(held_up) == slices.entitles(INO, session)
+    assert not held_up and slices.entitles(OTHER, B)
 
 
 def test_only_the_inodes_that_were_changed_last_are_remembered() -> None:

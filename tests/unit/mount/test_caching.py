@@ -18,7 +18,7 @@ from trio.testing import MockClock
 
 from fusefs.mount.caching import ARRIVAL_S, CONTENDED_MAX, CONTENDED_S, INLINE_MAX, KernelCache
 from fusefs.mount.calls import KernelCalls
-from fusefs.mount.entries import BRIEF_S, NAMES_MAX, NEGATIVE_AFTER, SHORT_S
+from fusefs.mount.entries import BRIEF_S, NAMES_MAX, NEGATIVE_AFTER, PROOF_S, SHORT_S
 from fusefs.mount.kernel import MARGIN_S, KernelView
 from fusefs.mount.mapped import Mappable
 from fusefs.mount.names import NAME_BYTES, Busy
@@ -897,3 +897,73 @@ async def test_pages_of_open_directories_go_with_a_recall(leased: Leased, kernel
     await cache.forget([1])
     await cache.forget_all()
     assert notifier.dropped == [1, 1]
+
+
+@pytest.mark.parametrize("everything", [False, True])
+async def test_others_may_move_the_end_of_what_is_forgotten(everything: bool, leased: Leased, kernel: Kernel) -> None:
+    cache, view, mapped, _ = with_pages(leased)
+    opened(mapped, view, 5, os.O_RDWR)
+    await (cache.forget_all() if everything else cache.forget([5]))
+    assert view.sizes(5).hole(100) == 0
+
+
+async def test_pages_that_a_recall_has_left_go_before_new_data_are_told(leased: Leased, kernel: Kernel) -> None:
+    cache, view, mapped, _ = with_pages(leased)
+    opened(mapped, view, 5, os.O_RDONLY)
+    with mock.patch.object(cache.pages, "drop", mock.AsyncMock()):
+        await cache.forget([5])
+    assert view.told(attr_of(5, version=2, size=9))
+
+
+def test_nothing_is_given_back_that_has_a_name_in_the_kernel(leased: Leased, kernel: Kernel) -> None:
+    cache, _ = made(leased, 3)
+    cache.names.name_s(1, b"n", 5)
+    assert not cache.yields(5)
+
+
+def test_a_listing_tells_no_name_of_what_the_kernel_has_other_rights_of(leased: Leased, kernel: Kernel) -> None:
+    cache, view = made(leased, 3)
+    view.looked_up(attr_of(5))
+    assert list(cache.entries_s(1, [(b"n", attr_of(5, uid=0), 1)], bare=True)) == [(leased.until_s - MARGIN_S, 0.0)]
+
+
+def test_a_shorter_time_in_a_listing_does_not_end_a_longer_one(leased: Leased, kernel: Kernel) -> None:
+    """The kernel may take no notice of it."""
+    cache, _ = made(leased, 3)
+    cache.attr_s(attr_of(5))
+    cache.told_plainly(1, {b"n": attr_of(5)}, 1.0, 1.0)
+    leased.now_s = 5.0
+    cache.expire([5])
+    assert kernel.forgot == [5]
+
+
+async def test_a_name_that_an_exchange_has_carried_back_is_recalled(leased: Leased, kernel: Kernel) -> None:
+    cache, _ = made(leased, 3)
+    cache.names.name_s(2, b"new", 6)
+    cache.names.renaming(1, b"old", 2, b"new")
+    await cache.forget([1])
+    assert kernel.names == [b"old"]
+
+
+async def test_a_recall_waits_also_for_a_name_in_hand_that_has_meant_its_file(leased: Leased, kernel: Kernel) -> None:
+    """The kernel may not have taken what it was told of it since."""
+    cache, _ = made(leased, 3)
+    for ino in (5, 6):
+        cache.names.name_s(1, b"n", ino)
+    async with trio.open_nursery() as nursery:
+        with kernel.lock:
+            nursery.start_soon(cache.forget, [1])
+            await until(lambda: not cache.names.told(1, b"n", 0.0))
+            with trio.move_on_after(0.01) as waiting:
+                await cache.forget([5])
+    assert waiting.cancelled_caught
+
+
+async def test_a_page_on_its_way_arrives_before_the_last_epoch(
+    leased: Leased, kernel: Kernel, autojump_clock: object
+) -> None:
+    cache, _ = made(leased, 3)
+    cache.names.listed(1, {b"late": attr_of(7)}, 9.0)
+    with cache.names._busy.during(1):
+        await cache.forget([1])
+    assert kernel.epochs == 3 and trio.current_time() >= PROOF_S

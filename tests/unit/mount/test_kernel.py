@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from fusefs.mount.kernel import KEPT_READS, KernelView
+from metadata.api import ATTR_ACCESS_ACL
 from node.wire.types import ROOT_INO
 from tests.unit.mount.attrs import attr
 
@@ -175,3 +176,29 @@ def test_no_change_of_others_hides_behind_one_from_here() -> None:
     assert view.told(attr(7, version=5, mtime_ns=1, size=4))
     view.grown(7, 6)
     assert not view.told(attr(7, version=6, mtime_ns=1, size=6), compared=False), "who writes sets the time, too"
+
+
+def test_a_version_of_the_next_session_may_be_of_other_lists() -> None:
+    view, listed = KernelView(), attr(7, version=2, flags=ATTR_ACCESS_ACL)
+    view.looked_up(listed)
+    view.forget_versions()
+    assert view.acls_lag(listed)
+
+
+def test_no_reader_is_spared_the_mtime_while_pages_are_in_doubt_or_stale() -> None:
+    view = KernelView()
+    view.looked_up(attr(7, mtime_ns=1))
+    view.opened(7)
+    later = attr(7, mtime_ns=2)
+    assert [view.kept_ns(later, since=5) for _ in range(2)] == [None, 1]
+    view.doubt([7])
+    assert view.kept_ns(later, since=5) is None
+    assert view.behind(later) and view.kept_ns(later, since=5) is None
+
+
+def test_pages_are_stale_where_a_change_of_size_has_crossed_a_smaller_one() -> None:
+    view = KernelView()
+    view.looked_up(attr(7, size=9))
+    view.sizes(7).takes(4, math.inf)
+    view.resizes(7)
+    assert view.stale(7)

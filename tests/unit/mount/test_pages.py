@@ -73,9 +73,11 @@ async def test_pages_go_when_nothing_is_locked() -> None:
 
 async def test_one_file_does_not_wait_for_another() -> None:
     pages, kernel, mapped = made(5, 6)
+    mapped.opened(Opened(ino=5, flags=os.O_RDWR), 0)
     with kernel.locking(5, 0), mapped.truncating(5, True):
         await pages.drop([5, 6], CHANGED)
         assert not kernel.shown[6] and len(kernel.shown[5]) == PAGES
+        assert mapped.keeps(5), "the next recall has to look for them"
     assert pages.counts == {"pages_around": 0, "pages_late": 1}
     assert wait_for(lambda: not kernel.shown[5], 10, "they come later")
 

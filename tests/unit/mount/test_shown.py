@@ -149,6 +149,25 @@ async def test_all_is_hidden_before_names_are_waited_for(leased: Leased, kernel:
     assert not table.shown
 
 
+async def test_so_is_what_is_recalled(leased: Leased, kernel: Kernel) -> None:
+    table = Table()
+    cache = made(leased, table)
+    cache.show(5)
+    cache.names.forget = lambda inos: trio.sleep_forever()
+    with trio.move_on_after(0):
+        await cache.forget([5])
+    assert not table.shown
+
+
+def test_nothing_is_shown_while_the_kernel_may_have_old_lists(leased: Leased, kernel: Kernel) -> None:
+    table = Table()
+    cache = made(leased, table)
+    cache._view.looked_up(attr(5))
+    cache._view.acl_told(5, found=True)
+    cache.show(5)
+    assert not table.shown
+
+
 async def test_an_answer_has_to_arrive(leased: Leased, kernel: Kernel, autojump_clock: object) -> None:
     """As one that was given by us: the kernel would take a later one for void."""
     table = Table()

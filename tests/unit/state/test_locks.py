@@ -306,6 +306,32 @@ def test_two_that_strengthen_shared_locks_are_a_deadlock(world: World) -> None:
     assert world.fail(lock(ino, 1, ticket=1), 2) is Code.DEADLOCK
 
 
+def test_no_circle_leads_over_a_flock(world: World) -> None:
+    """A description has one number for its flock(2) and its OFD locks."""
+    ino, other = world.make(b"f"), world.make(b"g")
+    world.do(lock(ino, 1, flock=True), 2)
+    world.do(lock(ino, 1), 3)
+    world.do(lock(other, 1))
+    assert not world.do(lock(other, 1, ticket=1), 2).granted
+    assert not world.do(lock(ino, 1, flock=True, ticket=1)).granted
+    assert not world.do(lock(ino, 1, ticket=2)).granted
+    assert not world.do(lock(other, 1, ticket=2), 2).granted
+
+
+def test_nothing_is_delegated_while_another_session_waits_for_an_exclusive_lock(world: World) -> None:
+    ino = world.make(b"f")
+    world.do(lock(ino, 1, exclusive=False))
+    assert world.machine.sharable(ino, 3)
+    world.do(lock(ino, 1, ticket=1), 2)
+    assert not world.machine.sharable(ino, 3)
+
+
+def test_who_is_brought_waiting_for_nothing_is_granted(world: World) -> None:
+    ino = world.make(b"f")
+    world.do(api.PutLocks(ino, (lock(ino, 1, ticket=4),)))
+    assert world.last is not None and world.last.granted == [(1, 4)]
+
+
 def test_a_restart_knows_holders_and_waiters(world: World) -> None:
     ino = world.make(b"f")
     world.do(lock(ino, 1))
