@@ -233,6 +233,7 @@ def settled(row: LockRow) -> tuple[LockRow, list[Waiter]]:
 def request(row: LockRow, want: Held, ticket: int, circular: Callable[[list[Held]], bool]) -> LockRow:
     """The row when ``want`` was asked for, before it is settled; the same object where nothing changes. Where it is not
     to be had it is among those that wait, under ``ticket``, or with none (0) nothing is left of it.
+    Settling never grants that ticket: only a flock gives anything up for it, and what is in its way stays.
 
     Raises DEADLOCK where an fcntl owner would wait for ever: ``circular`` judges what is in its way.
     """

@@ -306,8 +306,6 @@ class Locking:
                     self.on_lost(known.pids, known.handles)
         self._owners.clear()
         self._tables.clear()
-        for left in self._left.values():
-            left.clear()
         for turn in self._turns.values():
             turn.set()
 

@@ -77,8 +77,6 @@ class LockTables:
         row = self._rows.get(ino, LockRow())
         asked = lockset.request(row, want, ticket, lambda blocking: lockset.circle(want, blocking, self._waits_on))
         granted = self._settle(ino, asked)
-        if ticket in granted:
-            return True, [other for other in granted if other != ticket]
         return lockset.covers(self._rows.get(ino, LockRow()).held, want), granted
 
     def unlock(self, ino: int, want: Held) -> list[int]:

@@ -64,9 +64,7 @@ class Locks:
         if lockset.weakening(asked) > max(LOCKS_WEAKENING_MAX, lockset.weakening(row)):
             raise FsError(Code.NO_LOCKS, f"{LOCKS_WEAKENING_MAX} writers wait for shared locks on inode {op.ino}")
         self._save(op.ino, asked, turn)
-        if not op.ticket:
-            return Locked(lockset.covers(asked.held, want))
-        return Locked(self._waiter(op.ino, turn.session, op.ticket) is None)  # giving up the old one may have helped
+        return Locked(lockset.covers(asked.held, want))
 
     def unlock(self, op: Unlock, turn: Turn) -> Done:
         row = self._rows.get(op.ino)
