@@ -430,15 +430,15 @@ class WriteBack:
         those of a write that returns with this error (``written``, its generation).
         When cancelled or timed out the commit goes on, and ops may or may not be executed.
         """
-        if ops:
-            see_through()  # or the file's task would execute them long after the kernel was told of an error
         own = all(isinstance(op, OWN_OPS) for op in ops)
         with self._wishing(file):
             self._closing.complete(file)
             brought = self._closing.brings(file)
             with self._turns.changing(file) if own and ops else nullcontext():
                 await self._closing.settle(file, self._flushing.deadline())
-                if not ops and brought() and (file.dirty or not (file.running or file.dead)):
+                if ops:
+                    see_through()  # or the file's task would execute them long after the kernel was told of an error
+                elif brought() and (file.dirty or not (file.running or file.dead)):
                     return ()
                 results = await self._flushing.flush(file, ops if own else (), cut, carry, written=written)
             if own:

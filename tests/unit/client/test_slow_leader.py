@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from fusefs.client import batching, journal
+from fusefs.client.askers import LOOK_S, Askers, Killed
 from fusefs.client.handles import Handle
 from fusefs.client.volume import Volume
 from node.wire.errors import Code, FsError
@@ -174,5 +175,23 @@ def test_a_leader_that_is_back_for_one_answer_costs_one_timeout(call: str, monke
         with trio.fail_at(back_s + REQUEST_TIMEOUT_S), pytest.raises(FsError) as raised:
             await (first.write(handle, 0, b"more") if call == "write" else first.fsync(handle))
         assert raised.value.code is Code.TIMEOUT and first._session.journal.served.total_s > BATCH_S
+
+    with_two_mounts(scene)
+
+
+def test_a_truncation_that_waits_for_it_ends_with_its_program(monkeypatch: pytest.MonkeyPatch) -> None:
+    """And is not made later."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, askers = await fall_behind(truth, first, 10, monkeypatch), Askers(lambda thread: True)
+        await first.write(handle, 0, b"data")
+        monkeypatch.setattr(journal, "ENTRIES_MAX", 10)
+        truth.nursery.start_soon(askers.run)
+        askers.serves(1)
+        with trio.fail_after(3 * LOOK_S), pytest.raises(Killed):
+            await first.setattr(handle.ino, size=1)
+        askers.serves(0)
+        await first.fsync(handle)
+        assert (await second.getattr(handle.ino)).size == 4
 
     with_two_mounts(scene)
