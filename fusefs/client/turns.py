@@ -9,14 +9,17 @@ import trio
 
 from fusefs.client.askers import killable
 from fusefs.client.files import File
+from fusefs.client.served import Credit
 from node.wire.errors import Code, FsError
 
 
 class Turns:
-    """Counts in ``File`` and the wait for them; ``wait_max_s`` bounds those that have no deadline of their own."""
+    """Counts in ``File`` and the wait for them; ``wait_max_s`` bounds those that have no deadline of their own. What is
+    waited for may be behind the journal: ``credit`` is for who begins to wait now."""
 
-    def __init__(self, wait_max_s: float) -> None:
+    def __init__(self, wait_max_s: float, credit: Callable[[], Credit]) -> None:
         self._wait_max_s = wait_max_s
+        self._credit = credit
         self._moved = trio.lowlevel.ParkingLot()
 
     # --- recalls ------------------------------------------------------------------------------------------------
@@ -33,8 +36,10 @@ class Turns:
         self._moved.unpark_all()
 
     async def until_given_back(self, file: File) -> None:
-        """Wait until the recalls of a file have been served; nothing of that waits for who writes. TIMEOUT."""
-        await self._until(lambda: not file.recalls, "another mount asks for this file, and it could not be brought")
+        """Wait until the recalls of a file have been served; nothing of that waits for who writes. TIMEOUT, and
+        without credit: mapped pages wait here too."""
+        story = "another mount asks for this file, and it could not be brought"
+        await self._until(lambda: not file.recalls, story, credited=False)
 
     # --- changes ------------------------------------------------------------------------------------------------
 
@@ -104,10 +109,15 @@ class Turns:
             file.line.remove(place)
             self._moved.unpark_all()
 
-    async def _until(self, over: Callable[[], bool], story: str, moves: Callable[[], bool] = lambda: False) -> None:
+    async def _until(
+        self, over: Callable[[], bool], story: str, moves: Callable[[], bool] = lambda: False, *, credited: bool = True
+    ) -> None:
+        wait_s, credit = self._wait_max_s, self._credit()
         while not over():
-            with killable(), trio.move_on_after(self._wait_max_s):
+            with killable(), trio.move_on_after(wait_s):
                 while not over():
                     await self._moved.park()
-            if not over() and not moves():
+            if over() or moves():
+                wait_s = self._wait_max_s
+            elif not (credited and (wait_s := credit(trio.current_time()))):
                 raise FsError(Code.TIMEOUT, f"{story} in time")

@@ -124,7 +124,7 @@ class Volume:
         self._prefetch = Prefetch(self._session, nursery, coming, trails, self._neighbours.above)
         session = self._session
         self._local = Local(session.leases, session.journal, session.edits, session.now_s, now_ns, options.sync_names)
-        turns = Turns(options.request_timeout_s)
+        turns = Turns(options.request_timeout_s, lambda: self._closing.credit())
         self._closing = closing = Closing(self._session, self._files, self._local, unwritten, turns, now_ns)
         flushing = Flushing(self._files, committer, unwritten, nursery, options.request_timeout_s, closing.erasing)
         self._writeback = WriteBack(self._files, committer, unwritten, flushing, closing, turns, nursery, options)

@@ -195,3 +195,41 @@ def test_a_truncation_that_waits_for_it_ends_with_its_program(monkeypatch: pytes
         assert (await second.getattr(handle.ino)).size == 4
 
     with_two_mounts(scene)
+
+
+async def shared(first: Volume, second: Volume) -> Handle:
+    """A file in which the first has to commit each write."""
+    handle, _ = await first.create(ROOT_INO, b"shared", 0o600, os.O_RDWR, 0, 0)
+    await first.syncfs()
+    other = await second.open(handle.ino, os.O_RDWR)
+    await second.write(other, 0, b"x")
+    await second.fsync(other)
+    return handle
+
+
+@pytest.mark.parametrize("reads", [False, True])
+@pytest.mark.parametrize("hangs", [False, True])
+def test_who_waits_for_a_write_that_is_behind_it(reads: bool, hangs: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reader bars the next write, which else waits because it replaces the first."""
+    failed: list[Code] = []
+
+    async def call(what: Callable[..., Awaitable[object]], *arguments: object) -> None:
+        try:
+            await what(*arguments)
+        except FsError as error:
+            failed.append(error.code)
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle = await shared(first, second)
+        await fall_behind(truth, first, 20, monkeypatch)
+        async with trio.open_nursery() as nursery:
+            for what in [(first.write, b"one"), *[(first.read, 3)] * reads, (first.write, b"two")]:
+                nursery.start_soon(call, what[0], handle, 0, what[1])
+                await trio.sleep(BATCH_S)
+            if hangs:
+                slow_down(truth, 1000.0, monkeypatch)
+                nursery.cancel_scope.deadline = trio.current_time() + 3 * REQUEST_TIMEOUT_S
+        assert failed == [Code.TIMEOUT] * (2 + reads) * hangs
+        assert hangs or await second.read(await second.open(handle.ino, os.O_RDONLY), 0, 3) == b"two"
+
+    with_two_mounts(scene)
