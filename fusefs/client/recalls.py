@@ -129,6 +129,11 @@ class Recalls:
         number = self._begin(inos, message.number >> RECALLS_BITS)
         self._nursery.start_soon(self._recalled, member, message, answer, number)
 
+    @property
+    def serving(self) -> bool:
+        """Whether a recall is not acknowledged yet."""
+        return bool(self._serving)
+
     def _dropped(self) -> None:
         if self.kernel is not None:
             self._nursery.start_soon(self._forget_all, self.kernel, self._begin())

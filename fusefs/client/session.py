@@ -141,13 +141,15 @@ class Session(Questions):
         if mutation.journal:
             return await self._insist(mutation, deadline)
         first = not (mutation.sequence or mutation.doubtful)  # else it has had its turn behind the journal
+        # Numbers for inodes need not wait for anything, and who makes files must not run out of them meanwhile
+        ordered = first and not all(isinstance(op, api.AllocateInos) for op in mutation.ops)
         if first and not self.journal.open:  # as while a recall is served
+            if ordered and self.journal and self.recalls.serving:  # which takes as long as that, however slow it is
+                deadline = await self.behind_journal(deadline)
             await self.recalls.quiet(deadline, _written(mutation.ops), ())  # ``_send`` looks again
         self._check_session(mutation)
         # What a name leads to may not be known here, and must not be changed by ourselves while it is taken away
         unnames = any(isinstance(op, (api.Remove, api.Rename)) for op in mutation.ops)
-        # Numbers for inodes need not wait for anything, and who makes files must not run out of them meanwhile
-        ordered = first and not all(isinstance(op, api.AllocateInos) for op in mutation.ops)
         if ordered:
             self.journal.complete()
         if first:

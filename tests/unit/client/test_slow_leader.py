@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import pytest
 import trio
@@ -231,5 +232,21 @@ def test_who_waits_for_a_write_that_is_behind_it(reads: bool, hangs: bool, monke
                 nursery.cancel_scope.deadline = trio.current_time() + 3 * REQUEST_TIMEOUT_S
         assert failed == [Code.TIMEOUT] * (2 + reads) * hangs
         assert hangs or await second.read(await second.open(handle.ino, os.O_RDONLY), 0, 3) == b"two"
+
+    with_two_mounts(scene)
+
+
+def test_nor_does_a_change_time_out_behind_a_recall_that_waits_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        async def look() -> None:
+            with suppress(FsError):  # other mounts know nothing of how it gets on
+                await second.lookup(ROOT_INO, b"f")
+
+        handle = await shared(first, second)
+        await fall_behind(truth, first, 20, monkeypatch)
+        truth.nursery.start_soon(look)
+        await trio.sleep(1.0)
+        assert not first._session.journal.open
+        await first.write(handle, 0, b"more")
 
     with_two_mounts(scene)
