@@ -323,9 +323,17 @@ class LeaseTable:
         if self.slices.in_slice(asking, now_s):  # the jobs of a spool go round with it
             for ino in inos:
                 self.cooling.end(ino)
-            return self.vacate([ino for ino in inos if not self.slices.reserved(ino, asking, now_s)], asking)
+            return self.vacate([ino for ino in inos if self._goes_round(ino, asking, now_s)], asking)
         long = self.seize([ino for ino in inos if self._turns.long(ino, now_s, again=True)], asking, now_s)
         return long + [self.recall(session, tuple(mine)) for session, mine in affected.items()]
+
+    def _goes_round(self, ino: int, asking: int, now_s: float) -> bool:
+        """Whether who has a time slice may claim this from all others. No roll call has shown that they are there, so
+        not a delegation that he only guesses at: its holder might be fenced for that."""
+        if self.slices.entitles(ino, asking):
+            return True
+        delegated = any(session != asking for session in self.delegations.holders(ino))
+        return not delegated and not self.slices.reserved(ino, asking, now_s)
 
     def arrived(self, session: int, sequence: int, inos: Iterable[int]) -> None:
         """The session shows nothing of these that is older than its request ``sequence``."""

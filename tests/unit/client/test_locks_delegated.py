@@ -248,9 +248,9 @@ def test_a_silent_mount_loses_its_locks_only_to_who_wants_them(wanted: bool, qui
     scene(play)
 
 
-@pytest.mark.parametrize("away_s", [7.0, 15.0])
-def test_nor_to_who_has_only_asked_for_the_file_ahead(away_s: float, quick_line: None) -> None:
-    """Its leases end while the claim waits for the roll call, or have ended before."""
+@pytest.mark.parametrize(("away_s", "sliced"), [(7.0, False), (15.0, False), (7.0, True)])
+def test_nor_to_who_has_only_asked_for_the_file_ahead(away_s: float, sliced: bool, quick_line: None) -> None:
+    """Its leases end while the claim waits for the roll call, or have ended before. In a time slice there is none."""
 
     async def play(truth: Locks, first: Volume, second: Volume) -> None:
         truth.nursery.start_soon(look_after, truth)
@@ -262,8 +262,9 @@ def test_nor_to_who_has_only_asked_for_the_file_ahead(away_s: float, quick_line:
         truth.links[0].connected = False
         await trio.sleep(away_s)
         seen = served(truth)
-        for ino in others:
-            await second.setattr(ino, mode=0o600)
+        with mock.patch.object(truth.leasing.table.slices, "in_slice", return_value=sliced):
+            for ino in others:
+                await second.setattr(ino, mode=0o600)
         assert api.GetAttr(one.ino) in seen
         await trio.sleep(SESSION_EXPIRY_S / 4)
         truth.links[0].connected = True
