@@ -347,6 +347,8 @@ class Service:
         machine = self.machine
         if machine.session(request.session) is None:
             raise FsError(Code.UNKNOWN_SESSION, f"session {request.session}")
+        if request.fence is not None:  # one that was applied meanwhile has taken ``lapsed`` along
+            self._check_fence(request.session, request.fence)
         self.leader.heard_session(request.session)
         orphans = machine.orphans_of(request.session, request.orphans_after)
         term = self.leasing.renewed(request.session, request.lease_term)

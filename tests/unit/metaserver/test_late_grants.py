@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from unittest import mock
 
+import pytest
 import trio
 from msgspec.structs import replace
 
 from metadata import api
+from node.wire.errors import FsError
 from node.wire.limits import SESSION_EXPIRY_S, SESSION_LEASE_S
 from tests.unit.metaserver.world import Session, make, world
 
@@ -47,3 +52,21 @@ async def test_an_answer_that_a_fence_has_overtaken_grants_nothing(
         reply = await made.ask(replace(fenced.request(make(b"a")), lease=True))
         assert isinstance(reply.results[0], api.Made)
         assert (reply.lease_term, reply.shared) == (0, None)
+
+
+async def test_a_renewal_that_a_fence_has_overtaken_prolongs_nothing(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
+    """A mount that was paused with all its clocks has only this answer to tell it that its leases have ended."""
+    async with world(tmp_path, 3) as made:
+        session, parts = await Session.open(made), made.parts(await made.leader())
+        table = parts.leasing.table
+
+        async def confirm_slowly(confirmed: Callable[[None], None]) -> None:
+            parts.leader.fence(session.ident)
+            await made.until(lambda: table.counts["fenced"])
+            confirmed(None)
+
+        with mock.patch.object(parts.node, "read", partial(made.nursery.start_soon, confirm_slowly)):
+            with pytest.raises(FsError, match="FENCED"):
+                await made.ask(api.RenewSession(session.ident, lease_term=table.term, fence=0))
