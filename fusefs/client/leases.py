@@ -178,8 +178,8 @@ class Leases:
         return any(self._recalled.since(ticket.at, ino) for ino in inos)
 
     def altered_since(self, ticket: Ticket, ino: int) -> bool:
-        """The same of one, or a change of ours to more than its names was begun."""
-        return self._recalled.since(ticket.at, ino) or self._altered.since(ticket.at, ino)
+        """The same of one, or all leases have gone, or a change of ours to more than its names was begun."""
+        return ticket.at < self._floor or self._recalled.since(ticket.at, ino) or self._altered.since(ticket.at, ino)
 
     def barred_since(self, ticket: Ticket, inos: Iterable[int]) -> bool:
         """As ``recalled_since``, or the service has answered a change of ours to it."""

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection
+from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -96,5 +98,43 @@ def test_a_page_that_a_recall_has_let_pass_does_not_outlast_its_leader(answered:
             await elect(truth, first, second)
         await second.write(theirs, 0, b"new")
         assert kernel.page is None
+
+    with_two_mounts(scene)
+
+
+def test_leases_of_its_successor_do_not_cover_the_acknowledgement_to_a_deposed_leader() -> None:
+    """What was recalled may have been brought to the successor."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        late = api.Recall(*truth.leasing.table.recall(first._session.id, (ROOT_INO,)))
+        await elect(truth, first, second)
+        await first.getattr(ROOT_INO)
+        with mock.patch.object(truth, "serve", wraps=truth.serve) as serve:
+            first.pushed(1, late)
+            await trio.sleep(1.0)
+        requests = [call.args[0].request for call in serve.call_args_list]
+        assert [one.covered for one in requests if isinstance(one, api.Recalled)] == [False]
+
+    with_two_mounts(scene)
+
+
+def test_a_removed_file_is_not_shown_as_it_was_before_the_next_leader_has_let_another_change_it() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        truth.leasing.table._cool_s = 1000.0
+        ino = (await second.mknod(ROOT_INO, b"f", 0o100600, 0, 0, 0)).ino
+        await second.syncfs()
+        for volume in (first, second):
+            await volume.lookup(ROOT_INO, b"f")
+        session = first._session
+        change = session.change
+
+        async def late(*arguments: Any, **how: Any) -> Any:
+            await elect(truth, first, second)
+            await second.setattr(ino, mode=0o400)
+            return await change(*arguments, **how)
+
+        with mock.patch.object(session, "change", late):
+            await first.unlink(ROOT_INO, b"f")
+        assert (await first.getattr(ino)).mode == 0o100400
 
     with_two_mounts(scene)
