@@ -101,7 +101,6 @@ class LeaseTable:
         """This leadership begins; ``sessions`` are all registered ones."""
         assert not self.term
         self.term = term
-        self._number = term << RECALLS_BITS
         self.grace.begin(sessions, now_s + self._lease_s + self._margin_s)
 
     def end(self) -> None:

@@ -331,5 +331,3 @@ class Lesson:
     def _name(self, parent: int, name: bytes, ino: int) -> None:
         if parent in self._newest and parent in self._facts:
             self._facts.put_name(parent, name, ino)
-        else:
-            self._facts.drop_name(parent, name)

@@ -225,14 +225,13 @@ class Leases:
         )
 
     def merges(self, ticket: Ticket, ino: int) -> bool:
-        """Whether what an answer says of names in a directory may be remembered but for those that are known: it was
-        leased exclusively all the time, so what changed since was changed here."""
+        """Whether what a granted answer says of names in a directory may be remembered but for those that are known: it
+        was leased exclusively all the time, so what changed since was changed here."""
         record = self.facts.peek(ino)
         return (
             record is not None
             and record.exclusive
             and record.owned_at < ticket.at
-            and ticket.at >= self._floor
             and ino not in self._changing
             and not self._barred.since(ticket.at, ino)
         )
@@ -265,15 +264,14 @@ class Leases:
                 record.unlocked = ino not in locked and self._lock_word(ticket, ino)
 
     def confirmed(self, ticket: Ticket, inos: Iterable[int], shared: Collection[int] | None) -> None:
-        """A journal was answered; of its inodes all but ``shared`` (None: all) stay exclusive."""
-        lost = shared is None or ticket.at < self._floor
+        """A journal was answered; of its inodes all but ``shared`` stay exclusive. None: nothing was ``granted``."""
         for ino in inos:
             record = self.facts.peek(ino)
             if record is None:
                 continue
-            if lost:
+            if shared is None:
                 self.facts.recall(ino)
-            elif (shared and ino in shared) or self._recalled.since(ticket.at, ino):
+            elif ino in shared or self._recalled.since(ticket.at, ino):
                 record.exclusive = False
 
     # --- locks --------------------------------------------------------------------------------------------------
