@@ -102,18 +102,16 @@ class Locking:
     ) -> bool:
         """Sync. As ``lock``, or with ``exclusive`` None as ``unlock``, where that succeeds without any wait. False:
         nothing was done, and those have to be asked."""
-        ino, file, key = handle.ino, handle.file, (flock, owner)
+        ino, key = handle.ino, (flock, owner)
         self._check(handle)
         known = self._owners.get(ino, {}).get(key)
-        if ino in self._left or (known is not None and (known.pending or known.left)):
-            return False
-        if not (file.idle_data or file.exclusive):
+        if ino in self._left or (known is not None and (known.pending or known.left)) or self._owes(handle):
             return False
         want = lockset.wanted(self._session.id, api.Lock(ino, owner, flock, low, high, bool(exclusive), pid))
         if not self._decides(ino):
             if exclusive is not None:
-                return file.idle_data and self._share(handle, want)
-            if known is None or known.meets(want) or not file.idle_data:
+                return self._share(handle, want)
+            if known is None or known.meets(want):
                 return False
         if self._tables.refuses(ino, want):
             return False
@@ -455,11 +453,14 @@ class Locking:
             raise FsError(Code.IO, "the session that had this file open has ended")
 
     async def _commit(self, handle: Handle, key: Key) -> None:
-        """What is written here is seen by whoever gets this owner's lock next: also where he has to recall the file
-        first."""
-        file, known = handle.file, key in self._owners.get(handle.ino, {})
-        if known and (file.unshown or not file.idle_data) and not (file.exclusive and self._decides(file.ino)):
-            await self._writeback.conclude(file)
+        """What is written here is seen by whoever gets this owner's lock next."""
+        if key in self._owners.get(handle.ino, {}) and self._owes(handle):
+            await self._writeback.conclude(handle.file)
+
+    def _owes(self, handle: Handle) -> bool:
+        """Sync. Whether the next holder of a lock might miss what is written here. Not if he has to recall the file."""
+        file = handle.file
+        return (file.unshown or not file.idle_data) and not (file.exclusive and self._decides(file.ino))
 
     async def _tell(self, handle: Handle, deadline: float, op: api.Op, known: Owner) -> api.Result:
         """The result of an operation. Waits that the owner has left are withdrawn first: their turn would come

@@ -576,6 +576,18 @@ def test_nothing_is_granted_by_a_delegation_that_is_about_to_end(quick_line: Non
     scene(play)
 
 
+def test_a_delegated_lock_stays_while_others_may_show_what_was_before(quick_line: None) -> None:
+    async def play(truth: Locks, first: Volume, second: Volume) -> None:
+        one, _ = await readers(truth, first, second)
+        await byte(first, one, 5, False)
+        one.file.late_writes += 1
+        assert not first.locking.at_once(one, 1, flock=False, low=5, high=5, exclusive=None, pid=7)
+        await first.locking.unlock(one, 1, flock=False, low=5, high=5)
+        assert not one.file.unshown
+
+    scene(play)
+
+
 def test_a_recall_waits_for_locks_that_are_longer_on_their_way_than_a_request_may_be(quick_line: None) -> None:
     async def play(truth: Locks, first: Volume, second: Volume) -> None:
         one, two = await readers(truth, first, second)
