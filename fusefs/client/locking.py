@@ -168,7 +168,7 @@ class Locking:
         known.pending += 1
         self._tickets += 1
         ticket = self._tickets if wait is not None else 0
-        turn = self._turns[ticket] = trio.Event()
+        self._turns[ticket] = trio.Event()
         op = lockset.operation(handle.ino, want, ticket)
         try:
             granted = self._decide(op)
@@ -181,7 +181,7 @@ class Locking:
             known.holds = True  # or will, until the wait has ended
             if not granted:
                 assert wait is not None
-                await self._wait(handle, op, known, turn, wait)
+                await self._wait(handle, op, known, wait)
                 left = self._left.get(handle.ino, {})
                 if any(key == (flock, owner) and ranges == ALL for (key, _), ranges in left.items()):
                     raise FsError(Code.TIMEOUT, "a close that is not told yet will take this lock along")
@@ -526,9 +526,8 @@ class Locking:
         elif not known.pending and all((key, one) in self._left.get(handle.ino, ()) for one in known.handles):
             await self._unlock(handle, key, low, high, deadline)  # no release is to come, and he would stay noted
 
-    async def _wait(
-        self, handle: Handle, op: api.Lock, known: Owner, turn: trio.Event, wait: trio.CancelScope
-    ) -> None:
+    async def _wait(self, handle: Handle, op: api.Lock, known: Owner, wait: trio.CancelScope) -> None:
+        turn = self._turns[op.ticket]
         self._counts["waits"] += 1
         see_through()  # it has to be withdrawn, also where it began here
         with wait:
@@ -537,13 +536,13 @@ class Locking:
                     await turn.wait()
                 if turn.is_set() or self._tables.waits(op.ino, op.ticket):
                     continue
-                if not await self._still_waits(handle, op):
+                if not await self._still_waits(handle, op, known):
                     break
         self._check(handle)
         if wait.cancelled_caught and not await self._withdraw(handle, op, known):
             raise FsError(Code.INTERRUPTED, "a wait for a lock was interrupted")
 
-    async def _still_waits(self, handle: Handle, op: api.Lock) -> bool:
+    async def _still_waits(self, handle: Handle, op: api.Lock, known: Owner) -> bool:
         self._counts["asked"] += 1
         query = api.GetLock(self._session.id, op.ino, op.owner, op.flock, op.low, op.high, op.exclusive, op.ticket)
         try:
@@ -552,8 +551,9 @@ class Locking:
         except FsError as error:
             log.info("inode %d: cannot ask for the turn of a lock: %s", op.ino, error)
             return handle.file.dead is None
-        if not state.waiting and not state.held and handle.file.dead is None:
-            raise FsError(Code.IO, "the session that waited for a lock has ended")
+        # Gone with the session, or granted and given up by another thread: only a change, which needs a session, tells
+        if not (state.waiting or state.held or handle.file.dead or await self._withdraw(handle, op, known)):
+            raise FsError(Code.IO, "the service has lost a wait for a lock")
         return state.waiting
 
     async def _withdraw(self, handle: Handle, op: api.Lock, known: Owner) -> bool:
@@ -568,6 +568,7 @@ class Locking:
         except FsError as error:
             log.warning("inode %d: a wait for a lock could not be withdrawn: %s", op.ino, error)
             self._leave(known, op.ticket)
+            self._check(handle)
             raise
 
     def _asks(self, handle: Handle, want: Held) -> Owner:

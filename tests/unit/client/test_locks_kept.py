@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import pytest
@@ -203,6 +203,29 @@ async def test_a_waiter_whose_questions_fail_goes_on_waiting(autojump_clock: obj
         assert first.locking.statistics()["asked"] and first.locking.statistics()["waiting"]
         world.member.before.clear()
         await unlock(second, two)
+
+
+@pytest.mark.parametrize("ends", [False, True])
+async def test_a_lock_that_is_gone_before_its_waiter_has_heard_of_it(ends: bool, autojump_clock: object) -> None:
+    """Another thread of his has given it up, which is no error; or his session has ended."""
+    world = World()  # which pushes nothing
+    async with world.mount() as first, world.mount() as second:
+        one, two = await both(world, first, second)
+        await lock(second, two)
+
+        async def wait() -> None:
+            with pytest.raises(FsError, match="^IO") if ends else nullcontext():
+                await lock(first, one, wait=trio.CancelScope())
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait)
+            await trio.sleep(0.1)
+            await unlock(second, two)
+            await unlock(first, one)
+            await lock(second, two)
+            if ends:
+                world.member.before.append(Gate(lambda request: isinstance(request, api.RenewSession)))
+                world.expire(1)
 
 
 async def test_a_wait_that_was_left_is_withdrawn_however_often_that_fails(autojump_clock: object) -> None:
