@@ -51,19 +51,19 @@ class Stream(Struct, eq=False, gc=False):
 
 class Handle:
     """One open file description: ``ino`` and the flags it was opened with. Opaque to the mount otherwise, but for
-    what is the mount's own: ``direct``, the kernel caches nothing that is read or written with it; ``uid`` and
-    ``thread``, who opened it."""
+    what is the mount's own: ``direct``, the kernel caches nothing that is read or written with it; ``direct_io``, that
+    is so whatever its flags are; ``uid`` and ``thread``, who opened it."""
 
     __slots__ = (
-        "ino", "flags", "append", "direct", "uid", "thread", "file", "seen", "seen_closing", "seen_writing", "stream",
-        "closed", "edits",
+        "ino", "flags", "append", "direct", "direct_io", "uid", "thread", "file", "seen", "seen_closing",
+        "seen_writing", "stream", "closed", "edits",
     )  # fmt: skip
 
     def __init__(self, file: File, flags: int, edits: bool = False) -> None:
         self.ino = file.ino
         self.flags = flags
         self.append = bool(flags & os.O_APPEND)
-        self.direct = False
+        self.direct = self.direct_io = False
         self.uid = self.thread = 0
         self.file = file
         file.writable |= bool(flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC))

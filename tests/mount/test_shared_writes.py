@@ -8,6 +8,7 @@ import os
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -61,6 +62,21 @@ def test_appending_after_fcntl_has_asked_for_it(length: int, pair: tuple[int, in
         os.write(pair[i % 2], line)
         wanted += line
     assert [os.pread(fd, len(wanted) + 1, 0) for fd in pair] == [wanted] * 2
+
+
+def test_appending_after_fcntl_has_ended_direct_io(work: Path, other: Path) -> None:
+    """Then writes go through pages, although the file was not opened so."""
+    (work / "f").touch()
+    with ExitStack() as closing:
+        fds = [os.open(place / "f", os.O_RDWR | os.O_DIRECT) for place in (work, other)]
+        for fd in fds:
+            closing.callback(os.close, fd)
+            fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)
+        pages = [b"%d" % i * mmap.PAGESIZE for i in range(10)]
+        for i, page in enumerate(pages):
+            os.write(fds[i % 2], page)
+        for fd in fds:
+            assert os.pread(fd, 11 * mmap.PAGESIZE, 0)[:: mmap.PAGESIZE] == b"0123456789"
 
 
 def test_not_appending_after_fcntl_has_asked_for_that(work: Path) -> None:

@@ -117,7 +117,7 @@ class FileHandlers(Handlers):
         anew = empty and mode == os.O_WRONLY and not self.mappable.readable(ino)
         bypasses = (anew or (cache is not None and cache.contended(ino))) and self.maps_direct()
         direct_io = (handle.append or bypasses or not self.cache_pages) and not handle.flags & TO_EXECUTE
-        handle.direct = direct_io or bool(handle.flags & os.O_DIRECT)
+        handle.direct_io, handle.direct = direct_io, direct_io or bool(handle.flags & os.O_DIRECT)
         number = self.files.add(handle, self.quiet if mode == os.O_RDONLY else 0)
         pageless = anew and direct_io and self.kernel.untouched(ino) is not None  # and so it stays for its first reader
         keep = not pageless and self._keeps(ino, thread, reads=not handle.direct and mode == os.O_RDONLY)
@@ -243,6 +243,8 @@ class FileHandlers(Handlers):
         handle = self.files[fh]
         paged = self.paged is not None and self.paged()  # before anything is awaited
         uid, thread, flags = (handle.uid, 0, handle.flags) if self.writer is None else self.writer()
+        if not paged and handle.flags & ~flags & os.O_DIRECT:  # fcntl(2) has taken it away, as dd(1) does at its end
+            handle.direct = handle.direct_io
         self.carried_bytes += len(buf)
         try:
             if paged or not flags & os.O_APPEND:
