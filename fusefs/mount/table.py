@@ -264,7 +264,7 @@ def is_dead(path: str) -> bool:
     servers are away, nor at all while it is stopped."""
     mount = mounted_at(path)
     if mount is not None and mount.type == FUSE_TYPE:
-        state = find_state(cluster_of(mount.source), mount.path)
+        state = find_state(cluster_of(mount.source), mount.path, mount.owner)
         process = state.holder() if state is not None else None
         if process == os.getpid():  # we have claimed the place, and are to mount there anew
             process = None

@@ -249,6 +249,11 @@ def test_root_finds_the_state_of_a_users_mount(tmp_path: Path, monkeypatch: pyte
         (tmp_path / "run").mkdir()
         (tmp_path / "run" / state.lock_path.name).touch()
         assert find_state(cluster, "/mnt", mount.owner) == state
+        with monkeypatch.context() as patch:  # it is not asked whether it lives: it may be stopped
+            patch.setattr(table, "mounted_at", lambda _: mount)
+            patch.setattr(MountState, "holder", lambda one: os.getppid() if one == state else None)
+            patch.setattr(os, "statvfs", Mock(side_effect=AssertionError("asked")))
+            assert not table.is_dead(str(tmp_path))
         lock.release()
     finally:
         shutil.rmtree(directory)
