@@ -336,7 +336,7 @@ def unmount(path: str, *, lazy: bool = False) -> None:
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     if done.returncode:
         text = done.stderr.strip()
-        busy = "busy" in text
+        busy = text.removesuffix(".").endswith(" busy")  # not where the word is in the path
         if MTAB in text and not os.path.exists(MTAB):  # as on a minimal system without systemd
             text += f"; as root: ln -s ../proc/self/mounts {MTAB}"
         raise OSError(errno.EBUSY if busy else errno.EPERM, text or os.strerror(errno.EPERM), path)

@@ -365,3 +365,13 @@ def test_nobody_holds_a_flush_up_by_the_lock_of_libmount(tmp_path: Path) -> None
         finally:
             child.kill()
     assert "TARGET=/a " not in path.read_text() and "TARGET=/b " in path.read_text()
+
+
+@pytest.mark.parametrize("number", [errno.EBUSY, errno.EPERM])
+def test_a_mount_is_not_busy_for_being_called_so(number: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    said = f"fusermount3: failed to unmount /mnt/busybox: {os.strerror(number)}\n"
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(subprocess, "run", Mock(return_value=Mock(returncode=1, stderr=said)))
+    with pytest.raises(OSError) as refused:
+        table.unmount("/mnt/busybox")
+    assert refused.value.errno == number
