@@ -182,8 +182,8 @@ class Leases:
         return ticket.at < self._floor or self._recalled.since(ticket.at, ino) or self._altered.since(ticket.at, ino)
 
     def barred_since(self, ticket: Ticket, inos: Iterable[int]) -> bool:
-        """As ``recalled_since``, or the service has answered a change of ours to it."""
-        return any(self._barred.since(ticket.at, ino) for ino in inos)
+        """As ``recalled_since``, or its lease has gone with all, or the service has answered a change of ours to it."""
+        return any(ticket.at < self._floor or self._barred.since(ticket.at, ino) for ino in inos)
 
     def along(self, queries: Sequence[Query], now_s: float, *, own: bool) -> tuple[Query, ...]:
         """What to ask for together with one question, of the inodes that it is about and that were recalled: as

@@ -138,3 +138,29 @@ def test_a_removed_file_is_not_shown_as_it_was_before_the_next_leader_has_let_an
         assert (await first.getattr(ino)).mode == 0o100400
 
     with_two_mounts(scene)
+
+
+def test_nor_is_what_was_written_after_such_a_change_laid_over_an_answer_from_before() -> None:
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        handle, attr = await first.create(ROOT_INO, b"f", 0o600, os.O_RDWR, 0, 0)
+        await first.fsync(handle)
+        session = first._session
+        ask = session._leader.call
+
+        async def late(request: object, *arguments: Any) -> object:
+            answer = await ask(request, *arguments)
+            if isinstance(request, api.Read):
+                session._leader.call = ask
+                await elect(truth, first, second)
+                await second.setattr(attr.ino, mode=0o640)
+                await session.read(api.GetAttr(attr.ino), own=True)
+                await first.write(handle, 0, b"x")
+                assert session.written(attr.ino)
+            return answer
+
+        await elect(truth, first, second)
+        session._leader.call = late
+        seen = await first.getattr(attr.ino)
+        assert (seen.mode & 0o777, seen.size) in [(0o600, 0), (0o640, 0), (0o640, 1)]
+
+    with_two_mounts(scene)
