@@ -348,7 +348,8 @@ class LeaseTable:
             self.arrived(session, *changes.popleft())
 
     def demand(self, inos: Iterable[int], asking: int) -> list[Recall]:
-        """``asking`` wants to see these inodes: recall what others changed and may not know to be changed."""
+        """``asking`` wants to see these inodes: recall what others changed and may not know to be changed. 0: it may
+        be that nobody does."""
         if not self._unsettled:
             return []
         affected: dict[int, list[int]] = {}
@@ -356,7 +357,7 @@ class LeaseTable:
             last = self._unsettled.get(ino)
             if last is not None and last[0] != asking and ino not in self._blank:
                 affected.setdefault(last[0], []).append(ino)
-        return [self.recall(session, tuple(dict.fromkeys(mine))) for session, mine in affected.items()]
+        return [self.recall(session, tuple(mine), wanted=bool(asking)) for session, mine in affected.items()]
 
     def recall(self, session: int, inos: tuple[int, ...], *, wanted: bool = True) -> Recall:
         """Take leases from a session: it owes an acknowledgement. Unless they are ``wanted`` by another, it is not
@@ -402,7 +403,8 @@ class LeaseTable:
 
     def seize(self, inos: Iterable[int], asking: int, now_s: float, *, reading: bool = False) -> list[Recall]:
         """``asking`` is about to see or to change these inodes: recall what others may change by themselves. Who only
-        looks keeps them from it for a shorter while: they wait for the service with each write meanwhile."""
+        looks keeps them from it for a shorter while: they wait for the service with each write meanwhile.
+        ``asking`` 0: as in ``demand``."""
         if not self._exclusive:
             return []
         affected = self._exclusive.of_others(dict.fromkeys(inos), asking)
@@ -410,7 +412,7 @@ class LeaseTable:
         for_s = self._cool_s * READING_COOLS if reading else self._cool_s
         self.cooling.begin(seized, for_s, now_s, taker=asking, looked=reading)
         self.counts["seized"] += len(affected)
-        return [self.recall(owner, tuple(mine)) for owner, mine in affected.items()]
+        return [self.recall(owner, tuple(mine), wanted=bool(asking)) for owner, mine in affected.items()]
 
     def others_own(self, session: int) -> bool:
         """Whether anybody else may change anything by itself, or had to say so and has not."""

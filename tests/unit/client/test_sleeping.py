@@ -14,11 +14,13 @@ from fusefs.client.registration import LEASE_S, WATCH_S
 from fusefs.client.space import KEEP_SIZE, PUNCH_HOLE
 from fusefs.client.volume import Volume
 from metadata import api
+from metadata.sharing.awaited import IN_A_ROW
 from metadata.state import data
 from metadata.state.command import CommandKind, Reclaim, encode_command
 from node.wire.limits import COMPACT_EXTENTS_MIN, COMPACT_FOUND_S, MIB, SESSION_LEASE_S, SESSION_RENEW_S
 from node.wire.types import ROOT_INO
 
+from .test_awaited import watched
 from .test_leases import Truth, with_two_mounts
 from .test_recalls import look_after
 from .world import contents, own_directory
@@ -220,6 +222,24 @@ def test_nor_because_it_has_removed_a_name_without_knowing_what_that_meant() -> 
         assert ino in truth.leasing.table.debts.exclusive
         await wakes_unharmed(truth, first)
         assert (await first.getattr(ino)).nlink == 1
+
+    with_two_mounts(scene)
+
+
+def test_nor_because_others_have_come_for_what_it_renamed_before(quick_line: None) -> None:
+    """The next file is recalled for them in advance, and they do not come."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        names = [b"%d" % number for number in range(IN_A_ROW + 1)]
+        inos = [(await first.mknod(ROOT_INO, name, 0o100644, 0, 0, 0)).ino for name in names]
+        await watched(truth, first, second)
+        for name in names[:-1]:
+            await first.rename(ROOT_INO, name, ROOT_INO, b"ready")
+            await second.lookup(ROOT_INO, b"ready")
+        cut_off_at_recall(truth, inos[-1])
+        await first.rename(ROOT_INO, names[-1], ROOT_INO, b"ready")
+        assert inos[-1] in truth.leasing.table.debts.exclusive
+        await wakes_unharmed(truth, first)
 
     with_two_mounts(scene)
 
