@@ -393,7 +393,7 @@ class Leasing:
             self._send(*recall)
 
     def calls_roll(self, call: Call, inos: Sequence[int], session: int, then: Callable[[Call], None]) -> bool:
-        """Whether a claim that has just come waits for a roll call; then ``then(call)`` is called. One of a single
+        """Whether a claim whose turn has come waits for a roll call; then ``then(call)`` is called. One of a single
         inode is no guess, and a time slice is too short."""
         table, now_s = self.table, self._node.running_s
         if len(set(inos)) < 2 or table.slices.in_slice(session, now_s):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from enum import Enum, auto
 from functools import partial
 from typing import Optional
 
@@ -42,6 +43,15 @@ from storage.api import GetMembers, Heartbeat, Members
 FREEING = frozenset({api.Remove, api.Release, api.PunchHole, api.Unlock, api.CancelLock})
 
 BEHIND_S = 1.0  # a leader that had no time or no room for a request counts as behind for so long
+
+
+class Stage(Enum):
+    """How far a question has come. It waits once at most for its time slice, and once for a roll call."""
+
+    NEW = auto()
+    QUEUED = auto()  # for its time slice
+    CALLED = auto()  # the roll
+    AGAIN = auto()  # it has waited for what it is about
 
 
 class Service:
@@ -259,14 +269,14 @@ class Service:
         self._counts["queries"] += len(request.queries)
         if self.node.role is Role.LEADER:
             self._hear(call)
-        self._question(call, new=True)
+        self._question(call, Stage.NEW)
 
-    def _question(self, call: Call, *, new: bool = False, again: bool = False) -> None:
+    def _question(self, call: Call, stage: Stage) -> None:
         """Look at the state for a Read: at once where leases cover it, else when a quorum has confirmed."""
         if not self.node.readable_now and self.node.has_time and self.leasing.covers(call.request):
-            self._answer_read(call, new=new, again=again, confirmed=False)
+            self._answer_read(call, stage, confirmed=False)
         else:
-            self._read(call, partial(self._answer_read, new=new, again=again))
+            self._read(call, partial(self._answer_read, stage=stage))
 
     def _check_fence(self, session: int, fence: int) -> None:
         """Whoever was fenced hears of it before it is shown what others did since: it may believe in locks of its."""
@@ -314,7 +324,7 @@ class Service:
         if error is not None:
             call.fail(error)
 
-    def _answer_read(self, call: Call, *, new: bool, again: bool, confirmed: bool = True) -> None:
+    def _answer_read(self, call: Call, stage: Stage, *, confirmed: bool = True) -> None:
         request: api.Read = call.request
         if request.fence is not None:
             if self.machine.session(request.session) is None:
@@ -329,16 +339,19 @@ class Service:
             return
         # No lease says that a number is no inode's: a later leader may have been brought one
         if self.leasing.doubts.about(inos) or (not confirmed and api.no_inode(results)):
-            self._read(call, partial(self._answer_read, new=new, again=again))
+            self._read(call, partial(self._answer_read, stage=stage))
             return
-        if new and self.leasing.queues(call, inos, request.session, self._question):
-            return
-        if new and request.own and self.leasing.calls_roll(call, inos, request.session, self._question):
-            return
+        if stage is Stage.NEW:
+            if self.leasing.queues(call, inos, request.session, partial(self._question, stage=Stage.QUEUED)):
+                return
+        if request.own and stage in (Stage.NEW, Stage.QUEUED):
+            if self.leasing.calls_roll(call, inos, request.session, partial(self._question, stage=Stage.CALLED)):
+                return
+        again = stage is Stage.AGAIN
         if not again:  # once: who is faster than this one keeps what he gets
             self.leasing.asked(inos, request.session, own=request.own)
         self.leasing.excludes(probed(request.queries, inos), request.session)
-        if not self.leasing.waits(call, inos, request.session, partial(self._question, again=True), again=again):
+        if not self.leasing.waits(call, inos, request.session, partial(self._question, stage=Stage.AGAIN), again=again):
             self._counts["reads_covered"] += not confirmed
             self.leasing.answer(call, results, inos, confirmed=confirmed)
 

@@ -248,9 +248,22 @@ def test_a_silent_mount_loses_its_locks_only_to_who_wants_them(wanted: bool, qui
     scene(play)
 
 
-@pytest.mark.parametrize(("away_s", "sliced"), [(7.0, False), (15.0, False), (7.0, True)])
-def test_nor_to_who_has_only_asked_for_the_file_ahead(away_s: float, sliced: bool, quick_line: None) -> None:
-    """Its leases end while the claim waits for the roll call, or have ended before. In a time slice there is none."""
+def queue_claims(truth: Locks, call: Any, inos: object, session: int, then: Callable[[Any], None]) -> bool:
+    """In place of ``Leasing.queues``: each waits a moment for its time slice."""
+
+    async def wait() -> None:
+        await trio.sleep(0.01)
+        then(call)
+
+    if claims := getattr(call.request, "own", False):
+        truth.nursery.start_soon(wait)
+    return claims
+
+
+@pytest.mark.parametrize(("away_s", "turn"), [(7.0, ""), (15.0, ""), (7.0, "has"), (0.5, "awaits")])
+def test_nor_to_who_has_only_asked_for_the_file_ahead(away_s: float, turn: str, quick_line: None) -> None:
+    """Its leases end while the claim waits for the roll call, or have ended before. In a time slice there is none; but
+    there is where the claim has waited for its turn, and nobody waits behind it."""
 
     async def play(truth: Locks, first: Volume, second: Volume) -> None:
         truth.nursery.start_soon(look_after, truth)
@@ -259,10 +272,14 @@ def test_nor_to_who_has_only_asked_for_the_file_ahead(away_s: float, sliced: boo
         await byte(first, one, 5, False)
         for volume in (first, second):
             await listed(volume)
+        if turn == "awaits":  # the first change would wait until its leases have ended
+            await second.setattr(others.pop(0), mode=0o600)
         truth.links[0].connected = False
         await trio.sleep(away_s)
         seen = served(truth)
-        with mock.patch.object(truth.leasing.table.slices, "in_slice", return_value=sliced):
+        if turn == "awaits":
+            truth.leasing.queues = partial(queue_claims, truth)
+        with mock.patch.object(truth.leasing.table.slices, "in_slice", return_value=turn == "has"):
             for ino in others:
                 await second.setattr(ino, mode=0o600)
         assert api.GetAttr(one.ino) in seen
