@@ -119,13 +119,14 @@ def recover(segments: Segments, catalog: Catalog, *, commit_entries: int) -> tup
     but left for ``salvage``. Holds at most ``commit_entries`` updates.
     """
     summary = catalog.summary()
-    found = Recovery()
+    found, shrunk = Recovery(), False
     if not _fits(summary, segments):
+        shrunk = summary.store == segments.store  # of records that are gone from an end, nothing else tells
         found.rebuilt = summary != Summary() or segments.used_bytes > SEGMENT_HEADER_BYTES
         if found.rebuilt:
             _log.warning("the catalog does not fit the segments: reading all %d of them", len(segments.numbers))
         catalog.clear()
-        summary = Summary()
+        summary = Summary(epoch_max=summary.epoch_max if shrunk else 0)
     segments.renew(summary.offset if summary.segment == segments.active else 0)
     at = Position(
         segments.active, SEGMENT_HEADER_BYTES, summary.blocks, summary.sequence, summary.epoch_max,
@@ -148,7 +149,7 @@ def recover(segments: Segments, catalog: Catalog, *, commit_entries: int) -> tup
     segments.read_around(segments.active, 1, segments.length(segments.active) - 1)
     if segments.misreads > misreads or any(number == segments.active for number, _, _ in at.unread):
         segments.seal()  # to append to a page, the kernel has to read it
-    lacking = bool(found.damaged) or (found.rebuilt and not segments.whole)
+    lacking = bool(found.damaged) or shrunk or (found.rebuilt and not segments.whole)
     if lacking:
         at.confirmed = 0, 0
         take(_bring_back(catalog, at))

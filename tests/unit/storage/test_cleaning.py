@@ -357,6 +357,26 @@ def test_what_came_back_lives_without_the_catalog_and_the_record_that_said_so(ho
     assert read(again, name) == plain(1, SIZE)
 
 
+@pytest.mark.parametrize("left_bytes", [None, 0, SEGMENT_HEADER_BYTES], ids=["removed", "empty", "only its header"])
+def test_what_came_back_lives_without_the_newest_segment(left_bytes: int | None) -> None:
+    """No number is missing then, and no record damaged: only the catalog knows that there was more."""
+    disk, catalog = FaultDisk(), MemoryCatalog()
+    store = open_store(disk, catalog, quarantine_s=0)
+    (name,) = fill(store, 1)
+    commit(store, delete(name, 1))
+    store.journal.roll()
+    assert commit(store, put(plain(1, SIZE), 9)) == [0]
+    store.close()
+    if left_bytes is None:
+        disk.remove(segment_name(2))
+    else:
+        disk.open(segment_name(2)).truncate(left_bytes)
+    again = open_store(disk, catalog, quarantine_s=0)
+    clean(again, cleaner_of(again)[0])
+    assert read(again, name) == plain(1, SIZE)
+    assert commit(again, delete(name, 8)) == [Code.STALE_EPOCH]
+
+
 def test_a_lost_catalog_after_compaction_keeps_late_deletes_off() -> None:
     disk = FaultDisk()
     store = open_store(disk, quarantine_s=0)
