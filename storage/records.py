@@ -190,7 +190,9 @@ def _search(window: _Window, salt: int, at: int, end: int) -> int:
     while end - at >= RECORD_HEADER_BYTES:
         hit = window.find(RECORD_MAGIC, at)
         if hit is None:
-            at = max(at + 1, window.end - len(RECORD_MAGIC) + 1)
+            if window.end - at < RECORD_HEADER_BYTES:  # somebody has cut the file
+                break
+            at = window.end - len(RECORD_MAGIC) + 1
             continue
         record = unpack_record(window.get(hit, RECORD_HEADER_BYTES), salt, hit)
         if record is not None and hit + RECORD_HEADER_BYTES + record.stored <= end:

@@ -313,6 +313,21 @@ def test_the_blocks_of_a_segment_that_is_gone_are_damaged(monkeypatch: pytest.Mo
     assert 1 not in store.journal.segments.numbers
 
 
+@pytest.mark.parametrize("left_bytes", [0, SEGMENT_HEADER_BYTES, 5000])
+def test_what_was_cut_off_a_segment_is_not_searched_byte_by_byte(left_bytes: int) -> None:
+    """That would be one step of many minutes, of the cleaner's too, for which writers and a stop wait."""
+    disk = FaultDisk()
+    store = open_store(disk)
+    entries = {name: store.locate(name) for name in fill(store, 40)}
+    lost = {name for name, entry in entries.items() if entry.segment == 1 and entry.offset + entry.stored > left_bytes}
+    disk.open(segment_name(1)).truncate(left_bytes)
+    scrub(store)
+    assert set(store.bad_blocks(100)) == lost
+    confirm_all(store)
+    clean(store, cleaner_of(store)[0])
+    assert disk.reads < 1000
+
+
 def test_a_disk_that_cannot_read_a_stretch(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = FaultDisk()
     store = open_store(disk)
