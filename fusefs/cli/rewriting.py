@@ -13,7 +13,7 @@ import click
 from fusefs.cli.layout import Layout, config_path_of
 from fusefs.cli.options import as_text, key_option, output_of, with_json
 from fusefs.cli.output import Failure, Output
-from fusefs.cli.processes import Ending
+from fusefs.cli.processes import OUT_OF_REACH, Ending
 from node.host.cluster import ChunkServer, ClusterConfig, Member, load_cluster, split_address
 from node.host.editing import alone_with
 from node.host.exitcodes import UsageError
@@ -70,6 +70,8 @@ def stop(layout: Layout, name: str) -> bool:
         return False
     ending = Ending(functools.partial(layout.holder, name))
     ending.terminate()
+    if ending.stays_out_of_reach():
+        raise Failure(f"{name} is removed, but its process {OUT_OF_REACH}")
     if not ending.wait(STOP_FLUSH_S):
         raise Failure(f"{name} is removed, but its process {ending.pid} has not stopped; see {layout.log(name)}")
     layout.pid(name).unlink(missing_ok=True)

@@ -18,8 +18,8 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from fusefs.cli import processes
-from fusefs.cli.layout import layout_of
+from fusefs.cli import processes, rewriting
+from fusefs.cli.layout import Layout, layout_of
 from fusefs.cli.notifications import Notifications
 from fusefs.cli.output import Failure
 from fusefs.cli.processes import Child, Ending, command_of
@@ -107,6 +107,17 @@ def test_nobody_is_waited_for_when_nobody_is_there() -> None:
     nobody = Ending(lambda: None)
     nobody.terminate()
     assert nobody.wait(0)
+
+
+def test_a_removed_server_that_cannot_be_told_to_stop_is_not_waited_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Layout, "living", lambda _: {"storage-1": 0})
+    monkeypatch.setattr(Layout, "holder", lambda *_: 0)
+    monkeypatch.setattr(processes, "_UNSEEN_S", 0.0)
+    monkeypatch.setattr(rewriting, "STOP_FLUSH_S", 1.0)
+    with pytest.raises(Failure, match="storage-1 is removed, but .* stop it there"):
+        rewriting.stop(layout_of(tmp_path), "storage-1")
 
 
 def test_the_command_line_of_a_server_names_its_cluster(tmp_path: Path) -> None:
