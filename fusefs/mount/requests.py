@@ -302,8 +302,9 @@ class KernelRequests:
             copied = await self._volume.copy(source, offset, target, target_offset, length)
         self._kernel.doubt(target.ino)
         await self._kernel.strip(target, request.uid, request.pid)
-        await self._kernel.uncover(target.ino, target_offset + copied)
-        self._kernel.grown(target.ino, target_offset + copied, request.pid)
+        end = target_offset + copied if copied else 0  # the source may end sooner than the kernel believes
+        await self._kernel.uncover(target.ino, end)
+        self._kernel.grown(target.ino, end, request.pid)
         self._copied(request, copied)
 
     def _copied(self, request: Request, copied: int) -> None:

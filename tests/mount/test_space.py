@@ -209,6 +209,19 @@ def test_copying_takes_what_is_not_written_back_yet(work: Path, other: Path) -> 
     assert (other / "g").read_bytes() == b"".join(b"------%06d" % i for i in range(20))
 
 
+def test_a_copy_of_nothing_makes_no_file_longer(work: Path, other: Path) -> None:
+    """The kernel asks for one where it has not heard that the source was cut. RWF_APPEND goes by the end it knows."""
+    for name in "fg":
+        (work / name).write_bytes(b"-" * 100)
+    with open(work / "f", "rb") as source, open(work / "g", "r+b") as target, mmap.mmap(target.fileno(), 0) as mapped:
+        os.truncate(other / "f", 0)
+        os.truncate(other / "g", 100)  # from now on others may move its end
+        assert mapped[:1] == b"-"
+        assert os.copy_file_range(source.fileno(), target.fileno(), 100, 0, 9000) == 0
+        os.pwritev(target.fileno(), [b"+"], 0, os.RWF_APPEND)
+    assert (other / "g").read_bytes() == b"-" * 100 + b"+"
+
+
 def test_a_program_that_walks_a_sparse_file(work: Path) -> None:
     with open(work / "f", "wb") as file:
         for part in range(5):
