@@ -128,7 +128,7 @@ class FileIO:
                 await self._writeback.written_through(file)
             if not file.placed:
                 await self._writeback.flush(file)
-            placed = file.placed  # not: it was written since
+            placed = file.placed and not file.through  # not: it was written since
             try:
                 data = await self._reader.read(file, handle, offset, length, placed=placed, held=held)
             except Overtaken:

@@ -20,6 +20,7 @@ from node.wire.errors import Code, FsError
 from node.wire.limits import LOG_DATA_COMMIT_BYTES, MIB
 from node.wire.types import ROOT_INO
 from storage.api import Put
+from tests.seeded import order_of_tasks
 
 from .test_leases import Link, Truth, with_two_mounts
 from .test_shared_writes import looked_at
@@ -268,3 +269,23 @@ def test_nor_is_a_truncation_that_goes_as_part_of_the_journal() -> None:
             await second._session.submit(SetAttr(theirs.ino, size=1), journal=True)
 
     with_two_mounts(scene)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_read_that_has_waited_for_an_append_is_not_shown_a_write_that_fails(seed: int) -> None:
+    """Both wait until the append is settled, and either may go on first."""
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        mine, theirs = await looked_at(truth, first, second)
+        refuse(truth.links[0], Code.UNREACHABLE)
+        with pytest.raises(FsError):
+            await first.write(mine, 0, b"+", flags=os.O_APPEND)
+        await second.write(theirs, 0, b"new")  # so it stays shared
+        refuse(truth.links[0], None)
+        truth.world.store.before.append(always(Put, Code.NO_SPACE))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fail, first, mine, 0)
+            assert bytes(await first.read(mine, 0, 100)) == b"new+"
+
+    with order_of_tasks(seed):
+        with_two_mounts(scene)
