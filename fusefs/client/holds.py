@@ -30,13 +30,14 @@ from fusefs.client.session import Session
 from fusefs.client.unwritten import Unwritten
 from metadata.api import Attr, AttrResult, GetAttr, Release
 from node.wire.errors import UNDECIDED, Code, FsError
+from node.wire.limits import INLINE_EXTENTS_MAX, SUBMIT_EXTENTS_MAX
 
 log = logging.getLogger(__name__)
 
 HINTS_MAX = 32_768
 RELEASED_MAX = 65_536
 RELEASE_DELAY_S = 0.05  # for others to come along, as of a program that uses many temporary files
-RELEASE_BATCH = 4096
+RELEASE_BATCH = SUBMIT_EXTENTS_MAX // INLINE_EXTENTS_MAX  # the service frees their extents within the one entry
 
 
 class Last(NamedTuple):
@@ -285,7 +286,8 @@ class Holds:
         """Release what waits; what fails is in the orphan list of a later renewal again."""
         try:
             while self._queue:
-                await trio.sleep(RELEASE_DELAY_S)
+                if len(self._queue) < RELEASE_BATCH:
+                    await trio.sleep(RELEASE_DELAY_S)
                 inos = tuple(self._queue)[:RELEASE_BATCH]
                 for ino in inos:
                     del self._queue[ino]

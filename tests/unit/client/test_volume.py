@@ -16,7 +16,9 @@ from fusefs.client.directories import RENEWED_MAX
 from fusefs.client.holds import RELEASE_DELAY_S
 from metadata import api
 from node.wire.errors import Code, FsError
-from node.wire.limits import BLOCK_BYTES_MAX, EXTENTS_PER_CHUNK_MAX, REWRITTEN_CHUNKS_MAX
+from node.wire.limits import (
+    BLOCK_BYTES_MAX, EXTENTS_PER_CHUNK_MAX, INLINE_EXTENTS_MAX, REWRITTEN_CHUNKS_MAX, SUBMIT_EXTENTS_MAX,
+)
 from node.wire.types import ROOT_INO
 from storage import api as storage
 
@@ -386,6 +388,21 @@ async def test_other_mounts_removals_are_released_by_renewal() -> None:
         await second._session.renew()
         await trio.sleep(2 * RELEASE_DELAY_S)
         assert world.machine.files == 1
+
+
+async def test_many_removals_are_released_in_short_entries_without_pauses(autojump_clock: object) -> None:
+    """The last release of an inode frees the extents in it at once, and no member does anything else meanwhile."""
+    most = SUBMIT_EXTENTS_MAX // INLINE_EXTENTS_MAX
+    world = World()
+    async with world.mount() as first, world.mount() as second:
+        for _ in range(2 * most + 1):
+            handle, _ = await first.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+            await first.release(handle)
+            await first.unlink(ROOT_INO, b"f")
+        await second._session.renew()
+        await trio.sleep(2 * RELEASE_DELAY_S)
+        assert world.machine.files == 1
+        assert max(len(op.inos) for op in world.ops(api.Release)) <= most
 
 
 async def test_an_old_file_is_released_while_newer_ones_are_removed_all_the_time() -> None:
