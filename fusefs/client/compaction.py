@@ -85,9 +85,11 @@ class Compactor:
             del waiting[ino, chunk]
             file = self._files.get(ino)
             if file is not None and not file.idle_data:
-                continue  # its commit will say so again
+                if waiting is self._since:  # its commit tells only of the chunks that it changes
+                    self.fragmented(ino, chunk)
+                continue
             if waiting is self._found and self._taken(ino):
-                continue  # and so will the next reader
+                continue  # the next reader will say so again
             try:
                 read_bytes = await self._merge(ino, chunk)
             except FsError as error:

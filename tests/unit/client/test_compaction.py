@@ -121,6 +121,25 @@ async def test_a_file_that_is_written_on_is_left_alone(autojump_clock: object) -
         await volume.release(handle)
 
 
+async def test_a_chunk_that_is_due_while_another_is_committed_comes_up_again(autojump_clock: object) -> None:
+    world = World()
+    async with world.mount() as volume:
+        handle, attr = await volume.create(ROOT_INO, b"f", 0o644, os.O_RDWR, 0, 0)
+        await scatter(volume, handle, 20, 100, 100)
+        await trio.sleep(COMPACT_QUIET_S - 2.0)
+        world.member.before.append(gate := Gate(submits(api.Commit)))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(volume.write, handle, BLOCK_BYTES_MAX, b"in the next chunk")
+            nursery.start_soon(volume.fsync, handle)
+            await trio.sleep(4.0)
+            gate.opened.set()
+        await volume.release(handle)
+        assert not merges(world)
+        await trio.sleep(QUIET_S)
+        assert [extent.offset for extent in extents_of(world, attr.ino)] == [0, BLOCK_BYTES_MAX]
+    world.check()
+
+
 async def test_a_removed_file_is_no_error(autojump_clock: object) -> None:
     world = World()
     async with world.mount() as volume:
