@@ -28,6 +28,7 @@ class Orders:
     def forget(self) -> None:
         """Give up what was ordered by a table that counts no more."""
         self._healing.forget()
+        self._scrubbing.forget()
 
     def reports(self) -> tuple[api.Report, ...]:
         """Return what changed since the leader acknowledged it last."""

@@ -42,6 +42,10 @@ class Scrubbing:
         self._told = None
         self._ordered.set()
 
+    def forget(self) -> None:
+        """Know no order, as at the start: its number may be given again. The pass goes on."""
+        self._order, self._begun, self._bytes_per_s = None, 0, SCRUB_BYTES_PER_S
+
     def report(self) -> Optional[api.ScrubReport]:
         """Return how far the pass is, None where that was told."""
         state = self._scrubber.state
@@ -61,7 +65,8 @@ class Scrubbing:
         while True:
             passes, order = self._scrubber.state.passes, self._order
             read_bytes = await in_thread(self._scrubber.step)
-            self._begun = order.order if order is not None else 0
+            if order is not None and order is self._order:
+                self._begun = order.order
             if self._scrubber.state.passes != passes:
                 self._finished()
             with trio.move_on_after(read_bytes / self._bytes_per_s if read_bytes else _IDLE_S):

@@ -21,6 +21,7 @@ from storage.entry import Entry
 from storage.records import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES
 from storage.scrubbing import Scrubber
 from storage.segments import segment_name
+from storage.server.orders import Orders
 from storage.server.scrubbing import Scrubbing
 from storage.store import BlockStore
 from tests.unit.storage.faultdisk import FaultDisk
@@ -502,6 +503,33 @@ async def test_an_order_is_not_told_of_before_its_pass_has_begun(monkeypatch: py
         nursery.cancel_scope.cancel()
     assert early is not None and (early.order == 0 or early.number > early.passes), early
     assert late is not None and (late.order, late.number) == (1, 2)
+
+
+@pytest.mark.parametrize("bytes_per_s", [0, 2 * SCRUB_BYTES_PER_S])
+async def test_an_order_has_its_own_pass_although_a_state_that_is_lost_has_given_its_number(
+    bytes_per_s: int, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def here(work: Callable[[], int]) -> int:
+        return work()
+
+    monkeypatch.setattr("storage.server.scrubbing.in_thread", here)
+    fill(store := open_store(FaultDisk()), 4)
+    scrubbing = Scrubbing(Scrubber(store, clock=Clock()), finished=lambda: None)
+    orders, told = Orders(mock.Mock(reports=lambda limit: ()), scrubbing), []
+    async with trio.open_nursery() as nursery:
+        for number, rate in enumerate((0, bytes_per_s)):
+            book = OrderBook(2)
+            book.scrub(rate)
+            orders.take(book.orders_for(1, 16))
+            if not number:
+                await nursery.start(scrubbing.run)
+            await trio.sleep(10)
+            book.reported(1, reports := orders.reports())
+            orders.acknowledged(reports)
+            told += [(report.order == book.scrub_order, report.passes) for report in book.scrubs.values()]
+            orders.forget()
+        nursery.cancel_scope.cancel()
+    assert told == [(True, 1), (True, 2)]
 
 
 @pytest.mark.parametrize("in_a_pass", [False, True])
