@@ -332,8 +332,11 @@ class Healer:
         for name, address in there.items():
             if address == request.address and name != request.name:
                 raise FsError(Code.EXISTS, f"{name} answers at {address} already")
-        for known in self._machine.servers():
-            if known.name == request.name and known.address != request.address and self._fleet().alive(known.server):
+        namesakes = [known for known in self._machine.servers() if known.name == request.name]
+        elsewhere = [known for known in namesakes if known.address != request.address]
+        self._check_heard(elsewhere)
+        for known in elsewhere:
+            if self._fleet().alive(known.server):
                 raise FsError(Code.EXISTS, f"there is a chunk server {known.name} already, at {known.address}")
         if (awaited := self._awaited(request.name)) and awaited.public_key != request.public_key:
             raise FsError(

@@ -111,7 +111,10 @@ async def test_a_new_leader_waits_for_the_other_one_only_until_it_would_have_bee
         assert (await made.call(1, beat(1))).server == 1
 
 
-@pytest.mark.parametrize("how, heard, code", [("drain", 1, None), ("drain", 2, Code.NO_SPACE), ("lost", 2, Code.BUSY)])
+@pytest.mark.parametrize(
+    "how, heard, code",
+    [("drain", 1, None), ("drain", 2, Code.NO_SPACE), ("lost", 2, Code.BUSY), ("introduce", 2, Code.EXISTS)],
+)
 async def test_a_new_leader_hears_the_servers_before_it_lets_one_go(
     tmp_path: Path, how: str, heard: int, code: Code | None
 ) -> None:
@@ -124,7 +127,8 @@ async def test_a_new_leader_hears_the_servers_before_it_lets_one_go(
         beats = {1: beat(1, used=1000), 2: beat(2, used=1 << 30 if code else 0)}
         await made.ask(beats.pop(heard))
         await made.ask(api.GetHealing())  # it has begun
-        request = api.ChangeServer(how, "storage-1")
+        namesake = ("tcp://127.0.0.1:1", "k" * 40) if how == "introduce" else ()
+        request = api.ChangeServer(how, "storage-1", *namesake)
         with pytest.raises(FsError, match="the leader is new"):
             await made.call(1, request)
         await made.ask(*beats.values())
