@@ -156,7 +156,7 @@ class Connection:
 
     @property
     def reached(self) -> bool:
-        """Whether somebody is at the address: the connection stands, or the handshake goes on."""
+        """Whether somebody is at the address: the connection stands, or handshake and hello go on."""
         return self._up or self._link.reaching
 
     async def wait_connected(self) -> None:

@@ -49,7 +49,7 @@ class ClientLink(Protocol):
 
     @property
     def reaching(self) -> bool:
-        """Whether somebody is at the address and how the introduction ends is still open: neither up nor refused."""
+        """Whether somebody is at the address and has not refused the link, be that up or not: the hello comes later."""
 
     def wake_at(self, deadline: float) -> None:
         """Have link_turn called at ``deadline`` (trio's clock) at the latest."""

@@ -142,7 +142,7 @@ class ZmqClientLink:
             self._events.link_down(os.strerror(error.errno or 0))
             return
         try:
-            self._announce = self._stands = self._reached = False
+            self._announce = self._stands = False
             owned = OwnedSocket(sock, 1, self._message, self._turn)
             monitor = self._monitor = OwnedSocket(watch, 2, self._event, never)
             with trio.CancelScope() as self._session:
@@ -155,6 +155,7 @@ class ZmqClientLink:
                     task_status.started()
         finally:
             self._owned = self._monitor = None
+            self._reached = False
             _close(sock, watch)
 
     def _choose_host(self, name: Name) -> bool:
@@ -242,7 +243,7 @@ class ZmqClientLink:
 
     @property
     def reaching(self) -> bool:
-        return (self._reached and not self._stands) or (self._name is not None and not self._name.tried)
+        return self._reached or (self._name is not None and not self._name.tried)
 
     def wake_at(self, deadline: float) -> None:
         if self._owned is not None:

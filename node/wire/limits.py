@@ -405,7 +405,7 @@ assert RAFT_ENVELOPE_BYTES_MAX + RAFT_ENTRY_BYTES_MAX + RAFT_MESSAGE_BYTES_MAX <
 
 # Connections
 RECONNECT_GRACE_S = 1.0  # a request waits this long for a connection, then the peer counts as down
-INTRODUCTION_GRACE_S = 5.0  # and this long where somebody is there and the handshake has not ended
+INTRODUCTION_GRACE_S = 5.0  # and this long where somebody is there and has not answered the hello yet
 RECONNECT_MIN_S = 0.025
 RECONNECT_MAX_S = 0.1  # a dead peer costs ten attempts a second; it is back within one of them
 NAME_AGAIN_S = 2.0  # while nobody answers at a host's name: how often it is looked up

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import pytest
 import trio
@@ -14,8 +15,9 @@ from node.rpc import client, zmqlink
 from node.rpc.client import Connection
 from node.rpc.context import Transport
 from node.rpc.security import CurveKeys, Security
+from node.rpc.server import Server
 from node.wire.errors import Code, FsError
-from tests.unit.node.echo_process import CATALOGUE, CLUSTER, Echo
+from tests.unit.node.echo_process import CATALOGUE, CLUSTER, Echo, EchoReply
 
 
 async def outcome_of(port: int, security: Security | None = None) -> FsError:
@@ -93,6 +95,40 @@ async def test_a_peer_that_is_slow_to_refuse_is_not_unreachable(
     listeners = await nursery.start(partial(trio.serve_tcp, slow, 0, host="127.0.0.1"))
     assert (await outcome_of(listeners[0].socket.getsockname()[1])).code == Code.UNAUTHORIZED
     nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("cluster", [CLUSTER, b"another cluster!"])
+async def test_a_peer_whose_answer_to_the_hello_takes_long_is_not_unreachable(
+    monkeypatch: pytest.MonkeyPatch, cluster: bytes
+) -> None:
+    """As behind a long line, where the handshake alone has used up the time of a peer that is not there."""
+    monkeypatch.setattr(client, "RECONNECT_GRACE_S", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as vacant:
+        address = f"tcp://127.0.0.1:{vacant.getsockname()[1]}"
+    async with Transport(insecure_tcp=True) as transport, trio.open_nursery() as nursery:
+        server = Server(transport, address, cluster_id=cluster)
+        server.register(CATALOGUE.by_request[Echo], lambda call: call.reply(EchoReply(call.request.value)))
+        connection = Connection(transport, address, CATALOGUE, cluster_id=CLUSTER)
+        on_hello = server._on_hello
+
+        async def later(*hello: Any) -> None:
+            await trio.sleep(0.2)
+            assert connection.reached
+            on_hello(*hello)
+
+        monkeypatch.setattr(server, "_on_hello", lambda *hello: nursery.start_soon(later, *hello))
+        await nursery.start(server.run)
+        await nursery.start(connection.run)
+        with trio.fail_after(20):
+            while not connection.reached:  # noqa: ASYNC110  nobody announces it
+                await trio.sleep(0.001)
+        if cluster == CLUSTER:
+            assert (await connection.call(Echo(1))).body == EchoReply(1)
+        else:
+            with pytest.raises(FsError) as caught:
+                await connection.call(Echo(1))
+            assert caught.value.code is Code.FOREIGN_CLUSTER
+        nursery.cancel_scope.cancel()
 
 
 async def test_a_connection_ends_after_its_loop_stood_still_for_many_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
