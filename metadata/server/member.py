@@ -401,7 +401,7 @@ class Parts:
             config,
             wall_ns=wall_ns,
             owner=volume_owner(place.path),
-            audits=audits,
+            audits=None if backups.doubtful else audits,  # an entry that meets the damage would end each start
             members=lambda: reporter.roster(),
             gone=certainly_gone,
         )

@@ -285,7 +285,8 @@ class LmdbEngine:
 
     @contextmanager
     def snapshot(self) -> Iterator[LmdbView]:
-        """As in Engine. A commit may end the view: to read it then ends the block with NO_SPACE."""
+        """As in Engine. A commit may end the view: to read it then ends the block with NO_SPACE. Damage in a state
+        that is ``doubtful`` ends it with STATE_DAMAGED."""
         environment = self._environment
         transaction = environment.lmdb.begin(write=False)
         environment.views += 1
@@ -296,9 +297,11 @@ class LmdbEngine:
         except lmdb.Error as error:
             if transaction not in environment.lent:
                 raise FsError(Code.NO_SPACE, f"{self._path}: a view was ended, as it made the file grow") from error
-            if isinstance(error, lmdbrows.DAMAGE):
-                self._fail("snapshot", error)
-            raise
+            if not isinstance(error, lmdbrows.DAMAGE):
+                raise
+            if self.doubtful:
+                raise FsError(Code.STATE_DAMAGED, f"{self._path}: the state is damaged: {error}") from error
+            self._fail("snapshot", error)
         finally:
             if transaction in environment.lent:
                 environment.end(transaction)

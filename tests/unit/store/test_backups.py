@@ -22,6 +22,7 @@ from metadata.store.disk import RealDisk
 from metadata.store.log import LogStore
 from node.host.seal import unseal
 from node.wire.errors import Code, FatalDiskError, FsError
+from node.wire.limits import AUDIT_IDLE_S
 from storage.api import Delete, Heartbeat, ListUnconfirmed, ServerStatus, Unconfirmed
 from tests.harness import rot
 from tests.unit.metaserver.world import Session, World, make, without_a_thread, world
@@ -227,6 +228,25 @@ async def test_without_a_backup_all_is_served_that_is_whole(tmp_path: Path, auto
         with pytest.raises(FsError) as failed:
             await session.look(NAME)
         assert failed.value.code is Code.IO and await has(session, b"39") and backups(made)
+
+
+@pytest.mark.parametrize("runs", [False, True])
+async def test_a_learner_does_not_end_a_member_that_has_only_a_damaged_state(
+    tmp_path: Path, autojump_clock: object, runs: bool
+) -> None:
+    """For its sake all rows are read: to be compared, in an entry that each start would apply again, and to be sent."""
+    async with world(tmp_path, 1, trailing=5) as made:
+        session = await at_rest(made, 1)
+        await made.running[1].stop()
+        lose_backup(made)
+        assert unseal(state_of(made))
+        rot(state_of(made), NAME)
+        await made.start(1)
+        await made.add(2)
+        if runs:
+            await made.start(2)
+        await trio.sleep(AUDIT_IDLE_S + 1)
+        assert await has(session, b"39")
 
 
 async def test_a_backup_that_the_log_does_not_continue_does_not_replace_a_damaged_state(
