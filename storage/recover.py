@@ -126,7 +126,11 @@ def recover(segments: Segments, catalog: Catalog, *, commit_entries: int) -> tup
         if found.rebuilt:
             _log.warning("the catalog does not fit the segments: reading all %d of them", len(segments.numbers))
         catalog.clear()
-        summary = Summary(epoch_max=summary.epoch_max if shrunk else 0)
+        if shrunk:  # it goes on naming what was there, and so fits nothing: this start may not come to its end
+            summary = Summary(store=summary.store, segments=summary.segments, epoch_max=summary.epoch_max)
+            _flush(catalog, summary)
+        else:
+            summary = Summary()
     segments.renew(summary.offset if summary.segment == segments.active else 0)
     at = Position(
         segments.active, SEGMENT_HEADER_BYTES, summary.blocks, summary.sequence, summary.epoch_max,

@@ -8,6 +8,7 @@ import time
 import tracemalloc
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -357,8 +358,9 @@ def test_what_came_back_lives_without_the_catalog_and_the_record_that_said_so(ho
     assert read(again, name) == plain(1, SIZE)
 
 
+@pytest.mark.parametrize("stopped", [False, True], ids=["first start", "after one that was stopped"])
 @pytest.mark.parametrize("left_bytes", [None, 0, SEGMENT_HEADER_BYTES], ids=["removed", "empty", "only its header"])
-def test_what_came_back_lives_without_the_newest_segment(left_bytes: int | None) -> None:
+def test_what_came_back_lives_without_the_newest_segment(left_bytes: int | None, stopped: bool) -> None:
     """No number is missing then, and no record damaged: only the catalog knows that there was more."""
     disk, catalog = FaultDisk(), MemoryCatalog()
     store = open_store(disk, catalog, quarantine_s=0)
@@ -371,6 +373,10 @@ def test_what_came_back_lives_without_the_newest_segment(left_bytes: int | None)
         disk.remove(segment_name(2))
     else:
         disk.open(segment_name(2)).truncate(left_bytes)
+    for commit_entries in (1000, 1) if stopped else ():  # without a commit of entries on its way, and with
+        with mock.patch("storage.recover.Position.summary", side_effect=PowerLoss), pytest.raises(PowerLoss):
+            open_store(disk, catalog, commit_entries=commit_entries)
+        catalog.crash()
     again = open_store(disk, catalog, quarantine_s=0)
     clean(again, cleaner_of(again)[0])
     assert read(again, name) == plain(1, SIZE)
