@@ -286,12 +286,14 @@ class Holds:
         """Release what waits; what fails is in the orphan list of a later renewal again."""
         try:
             while self._queue:
-                if len(self._queue) < RELEASE_BATCH:
-                    await trio.sleep(RELEASE_DELAY_S)
-                inos = tuple(self._queue)[:RELEASE_BATCH]
-                for ino in inos:
-                    del self._queue[ino]
-                await self._session.submit(Release(inos), incarnation=self._session.incarnation)
+                await trio.sleep(RELEASE_DELAY_S)
+                waiting, incarnation = tuple(self._queue), self._session.incarnation
+                for at in range(0, len(waiting), RELEASE_BATCH):
+                    inos = waiting[at : at + RELEASE_BATCH]
+                    for ino in inos:
+                        self._queue.pop(ino, None)
+                    # The first waits for what the journal has of any of them: on a slow line that may take a minute
+                    await self._session.submit(Release(inos), incarnation=incarnation, passes=at > 0)
         except FsError as error:
             log.info("release of removed inodes: %s", error)
             self._queue.clear()

@@ -26,6 +26,7 @@ class Mutation:
     bases: tuple[tuple[int, int], ...] = ()
     settled: tuple[int, ...] = ()  # inodes of which nothing old is shown here until it is answered
     gives: tuple[int, ...] = ()  # inodes whose leases are given back with it
+    passes: bool = False  # it does not wait for the journal
 
     @property
     def batch(self) -> bool:

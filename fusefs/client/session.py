@@ -71,11 +71,12 @@ class Session(Questions):
         journal: Callable[[], bool] | bool = False,
         under: int = 0,
         keeps: Optional[Callable[[Mutation], bool]] = None,
+        passes: bool = False,
     ) -> tuple[api.Result, ...]:
         """Execute mutations, exactly once, as one step. Results may be Failed; durable when this returns.
 
         What the journal holds goes first. ``journal``: these are part of it, changes of what is leased exclusively
-        (or a function that tells so when it has come to that).
+        (or a function that tells so when it has come to that). ``passes``: nothing in it has to go first.
 
         With ``incarnation`` they are for that session only: UNKNOWN_SESSION where it has ended. ``under``: who asks
         began when this one was ``standing``; else now. After TIMEOUT, IO or a cancellation they may or may not have
@@ -87,6 +88,7 @@ class Session(Questions):
             mutation = await self.begin(
                 *ops, stop_on_error=stop_on_error, incarnation=incarnation, deadline=deadline, journal=journal
             )
+            mutation.passes = passes
             try:
                 self.believe(under)
                 results = await self.finish(mutation, deadline)
@@ -142,7 +144,7 @@ class Session(Questions):
             return await self._insist(mutation, deadline)
         first = not (mutation.sequence or mutation.doubtful)  # else it has had its turn behind the journal
         # Numbers for inodes need not wait for anything, and who makes files must not run out of them meanwhile
-        ordered = first and not all(isinstance(op, api.AllocateInos) for op in mutation.ops)
+        ordered = first and not mutation.passes and not all(isinstance(op, api.AllocateInos) for op in mutation.ops)
         if first and not self.journal.open:  # as while a recall is served
             if ordered and self.journal and self.recalls.serving:  # which takes as long as that, however slow it is
                 deadline = await self.behind_journal(deadline)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 from collections.abc import AsyncIterator
@@ -12,7 +13,7 @@ import msgspec
 import pytest
 import trio
 
-from fusefs.client import journal, logdata
+from fusefs.client import holds, journal, logdata
 from fusefs.client.handles import Handle
 from fusefs.client.pace import BYTES_MAX, BYTES_MIN, Pace
 from fusefs.client.volume import Volume
@@ -22,6 +23,7 @@ from node.wire.limits import BLOCK_BYTES_MAX, MIB, REQUEST_TIMEOUT_S
 from node.wire.types import ROOT_INO
 from storage import api as storage
 
+from .test_leases import Truth, with_two_mounts
 from .world import World, always, contents, own_directory
 
 
@@ -501,3 +503,33 @@ def test_after_a_while_the_line_may_be_another_one() -> None:
     run(pace, lambda size: 0.01)
     pace.begin(1000.0)
     assert pace.bytes_max == BYTES_MIN
+
+
+def test_releases_wait_for_a_busy_journal_once_and_not_entry_by_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each wait is as long as the line takes for all that may be unwritten."""
+    monkeypatch.setattr(holds, "RELEASE_BATCH", 1)
+
+    async def write_on(volume: Volume, directory: int) -> None:
+        for number in itertools.count():
+            handle, _ = await volume.create(directory, b"%d" % number, 0o600, os.O_WRONLY, 0, 0)
+            await volume.write(handle, 0, random.Random(number).randbytes(MIB))
+            await volume.release(handle)
+            await trio.sleep(0.01)
+
+    async def scene(truth: Truth, first: Volume, second: Volume) -> None:
+        directory, machine = await own_directory(first), truth.world.machine
+        names = [b"old %d" % number for number in range(4)]
+        for name in names:
+            await second.mknod(ROOT_INO, name, 0o100644, 0, 0, 0)
+        truth.world.store.before.append(Line(10 * 125_000))
+        truth.nursery.start_soon(write_on, first, directory)
+        await trio.sleep(5)
+        for name in names:
+            await second.unlink(ROOT_INO, name)
+        await second.syncfs()
+        while len(machine.orphans_of(first._session.id)) == len(names):  # noqa: ASYNC110  nothing tells of it
+            await trio.sleep(1)
+        await trio.sleep(1)
+        assert not machine.orphans_of(first._session.id)
+
+    with_two_mounts(scene)
