@@ -6,8 +6,8 @@ cluster.toml may be out of date, and names learners too.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 from metadata.raft.messages import SnapshotMeta
 from metadata.server.alone import memberships, parting
@@ -22,6 +22,7 @@ from metadata.store.replay import Damaged, Shorter
 from metadata.store.rescue import begin_anew, rescue
 from metadata.store.scan import has_log
 from node.host.cluster import ClusterConfig
+from node.host.lmdbrows import DAMAGE
 from node.host.logging import get_logger
 from node.wire.errors import Code, FsError
 
@@ -51,6 +52,7 @@ class Recovery:
         self._directory = directory
         self._config = config
         self._own = directory.identity.member
+        self._doubtful = False
 
     def open(self, trailing: int) -> tuple[Stable, Backups]:
         """Return log and state, in step and durable. STATE_DAMAGED where something is lost that nobody can bring back.
@@ -73,6 +75,22 @@ class Recovery:
         if store.damaged:  # also after a restart, when nothing else says why it never stands for election
             log.warning("entries are missing: this member does not lead without them", up_to=store.lost[1])
         return stable, backups
+
+    @contextmanager
+    def serving(self) -> Iterator[None]:
+        """Around all that the member does. STATE_DAMAGED where an entry meets the damage of a state that was kept for
+        want of another. It cannot be left out: those behind it would get other inode numbers than they had."""
+        try:
+            yield
+        except ExceptionGroup as group:
+            if not (self._doubtful and group.subgroup(DAMAGE)):
+                raise
+            path, consent = self._directory.log_path, f"{self._directory.path}/{WITHOUT_LOG}"
+            raise FsError(
+                Code.STATE_DAMAGED,
+                f"{self._directory.state_path}: a change has met the damage, and will at each start. To read the rest, "
+                f"without about a second of changes, move {path} away and create {consent}",
+            ) from group
 
     # --- the log ---------------------------------------------------------------------------------------------
 
@@ -98,13 +116,14 @@ class Recovery:
     def _do_without_log(self) -> None:
         """Only when told so, each time: it may be on a disk that is not mounted, and have more than the state."""
         home, path = self._directory.path, self._directory.log_path
-        state, advice = self._committed(), REPLACE_IT
+        whole, advice = self._committed(), REPLACE_IT
+        state = whole or self._committed_to_damaged()
         if state is not None:
             only = state.conf.has_only(self._own)
             consent = f"{home}/{WITHOUT_LOG if only else ALONE_WITHOUT_LOG}"
             if self._disk.exists(consent):
                 self._forget_consent()
-                return self._begin_anew(state)
+                return self._begin_anew(state, doubtful=whole is None)
             if only:
                 advice = f"bring it back, or create the file {consent} to go on without about a second of changes"
             else:
@@ -124,10 +143,10 @@ class Recovery:
                 self._disk.remove(consent)
                 self._disk.sync_directory(self._directory.path)
 
-    def _begin_anew(self, state: SnapshotMeta) -> None:
+    def _begin_anew(self, state: SnapshotMeta, *, doubtful: bool) -> None:
         """As one that goes on alone: mounts and learners may know terms, entries and numbers beyond the state."""
         log.warning("the log is gone, and begins anew behind the state", applied=state.index)
-        with closing(self._open_state()) as engine:
+        with closing(self._open_state(doubtful=doubtful)) as engine:
             highest = directory_of(engine).highest
         end = parting(state.conf, self._own, self._wall_ns(), highest=highest, term=state.term, last=state.index)
         begin_anew(self._disk, self._directory.log_path, self._directory.identity.cluster_id, state, *end)
@@ -154,10 +173,18 @@ class Recovery:
         cache_bytes = self._config.metadata.log_cache_bytes
         return LogStore.open(self._disk, path, cluster_id=cluster_id, sole_voter=sole_voter, cache_bytes=cache_bytes)
 
-    def _committed(self) -> SnapshotMeta | None:
-        """Return what the state holds, None where it is damaged or gone."""
+    def _committed_to_damaged(self) -> SnapshotMeta | None:
+        """Return what a damaged state holds, where it tells and is that of the only voter."""
+        with suppress(*DAMAGE):
+            state = self._committed(doubtful=True)
+            if state is not None and state.conf.has_only(self._own):
+                return state
+        return None
+
+    def _committed(self, *, doubtful: bool = False) -> SnapshotMeta | None:
+        """Return what the state holds, None where it is gone, or damaged and not taken as ``doubtful``."""
         try:
-            engine = self._open_begun_state()
+            engine = self._open_begun_state(doubtful=doubtful)
         except FsError as error:
             if error.code is not Code.STATE_DAMAGED:
                 raise
@@ -207,6 +234,7 @@ class Recovery:
             error.detail += ", and no other voter has one"
             raise
         log.critical("there is no other state, and no backup: copy the files out of this volume")
+        self._doubtful = True
         return engine
 
     def _set_aside(self) -> None:

@@ -16,6 +16,7 @@ import pytest
 import trio
 
 from metadata import api
+from metadata.server.recovery import WITHOUT_LOG
 from metadata.state import keys
 from metadata.store import layout
 from metadata.store.disk import RealDisk
@@ -247,6 +248,36 @@ async def test_a_learner_does_not_end_a_member_that_has_only_a_damaged_state(
             await made.start(2)
         await trio.sleep(AUDIT_IDLE_S + 1)
         assert await has(session, b"39")
+
+
+async def test_what_is_whole_can_be_read_after_a_change_has_met_the_damage(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    home = tmp_path / "metadata-1"
+
+    def refusal(advice: str) -> pytest.RaisesExc[FsError]:
+        return pytest.RaisesExc(FsError, match=advice, check=lambda error: error.code is Code.STATE_DAMAGED)
+
+    async with world(tmp_path, 1, trailing=5) as made:
+        session = await at_rest(made, 1)
+        await made.running[1].stop()
+        lose_backup(made)
+        assert unseal(state_of(made))
+        rot(state_of(made), NAME)
+        with pytest.RaisesGroup(refusal(f"move {home}/log away and create {home}/{WITHOUT_LOG}")):
+            async with trio.open_nursery() as nursery:
+                await nursery.start(made.make(1).run, trio.Event())
+                await session.do(make(NAME))
+        with refusal("a change has met the damage"), trio.fail_after(60):
+            await made.make(1).run(trio.Event())
+        (home / "log").rename(tmp_path / "aside")
+        with refusal("the log is gone; bring it back, or create"):
+            await made.make(1).run(trio.Event())
+        (home / WITHOUT_LOG).touch()
+        for _ in range(2):
+            await made.start(1)
+            assert await has(await Session.open(made), b"39") and made.parts(1).backups.doubtful
+            await made.running[1].stop()
 
 
 async def test_a_backup_that_the_log_does_not_continue_does_not_replace_a_damaged_state(
