@@ -13,6 +13,7 @@ import trio
 from fusefs.client.closing import Closing
 from fusefs.client.exclusive import Exclusive
 from fusefs.client.leases import Leases
+from fusefs.client.reader import Reader
 from fusefs.client.recalls import Recalls
 from fusefs.client.session import Session
 from fusefs.client.writeback import WriteBack
@@ -117,6 +118,13 @@ def without_a_lease_on_each(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("tests.sim.troubles.check_made", lambda *_: None)  # programs are to notice it
 
 
+def without_waiting_for_writes(patch: pytest.MonkeyPatch) -> None:
+    """A read neither waits for writes that are being committed, nor leaves their bytes out."""
+    read = Reader.read
+    patch.setattr(WriteBack, "written_through", nothing)
+    patch.setattr(Reader, "read", lambda self, file, *at, **how: read(self, file, *at, **how | {"placed": file.placed}))
+
+
 WEAKENINGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "lease what a journal has made": without_a_lease_on_each,
     "bring before the acknowledgement": lambda patch: patch.setattr(Exclusive, "recalled", nothing),
@@ -125,7 +133,7 @@ WEAKENINGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "wait before proposing": lambda patch: patch.setattr(Debts, "unsaid", lambda *_: set()),
     "grace": lambda patch: patch.setattr(LeaseTable, "begin", without_grace(LeaseTable.begin)),
     "tell a new leader what is kept": lambda patch: patch.setattr(LeaseTable, "reclaim", lambda *_: True),
-    "show what is written when it is committed": lambda patch: patch.setattr(WriteBack, "written_through", nothing),
+    "show what is written when it is committed": without_waiting_for_writes,
     "late answers": lambda patch: patch.setattr(Leases, "fresh", lambda self, ticket, ino: True),
     "forget once more what was read meanwhile": lambda patch: patch.setattr(
         Recalls, "passes", lambda self, held: any(map(self._claimed, held))
