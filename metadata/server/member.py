@@ -306,7 +306,7 @@ class MetadataMember:
                 )
             recovery = Recovery(self._disk, directory, config, self._wall_ns, alone=self._alone)
             stable, backups = recovery.open(self._trailing)
-            with closing(stable), recovery.serving():
+            with closing(stable), recovery.serving(doubtful=backups.doubtful):
                 if self._alone:
                     go_on_alone(stable, self.place.own.id, self._wall_ns())
                 self.parts = parts = Parts(

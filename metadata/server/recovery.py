@@ -52,7 +52,6 @@ class Recovery:
         self._directory = directory
         self._config = config
         self._own = directory.identity.member
-        self._doubtful = False
 
     def open(self, trailing: int) -> tuple[Stable, Backups]:
         """Return log and state, in step and durable. STATE_DAMAGED where something is lost that nobody can bring back.
@@ -77,13 +76,13 @@ class Recovery:
         return stable, backups
 
     @contextmanager
-    def serving(self) -> Iterator[None]:
-        """Around all that the member does. STATE_DAMAGED where an entry meets the damage of a state that was kept for
-        want of another. It cannot be left out: those behind it would get other inode numbers than they had."""
+    def serving(self, *, doubtful: bool) -> Iterator[None]:
+        """Around all that the member does. STATE_DAMAGED where an entry meets the damage of a ``doubtful`` state.
+        It cannot be left out: those behind it would get other inode numbers than they had."""
         try:
             yield
         except ExceptionGroup as group:
-            if not (self._doubtful and group.subgroup(DAMAGE)):
+            if not (doubtful and group.subgroup(DAMAGE)):
                 raise
             path, consent = self._directory.log_path, f"{self._directory.path}/{WITHOUT_LOG}"
             raise FsError(
@@ -234,7 +233,6 @@ class Recovery:
             error.detail += ", and no other voter has one"
             raise
         log.critical("there is no other state, and no backup: copy the files out of this volume")
-        self._doubtful = True
         return engine
 
     def _set_aside(self) -> None:
